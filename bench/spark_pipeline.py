@@ -27,6 +27,7 @@ from typing import Any
 
 from raftq.bench.brokers.kafka import Kafka
 from raftq.bench.recorded import local_cluster
+from raftq.bench.warm_up import warm_up
 from raftq.client.partitions import Columns, PartitionClient, gather
 from raftq.spark.pipeline.connection import Connection, loop_thread
 from raftq.spark.pipeline.export import export
@@ -88,7 +89,8 @@ def kafka_brokers(directory: Path) -> Iterator[str]:
     with loop_thread() as thread:
         try:
             thread.run(kafka.start(directory))
-            yield f"127.0.0.1:{kafka._ports[0]}"  # noqa: SLF001
+            thread.run(warm_up(kafka))
+            yield kafka.servers
         finally:
             thread.run(kafka.stop())
 

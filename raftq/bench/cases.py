@@ -15,10 +15,13 @@ from raftq.bench.brokers.peer import Consumer, NotMeasured, Peer, Work
 from raftq.bench.failover import failover
 from raftq.bench.latency import latency
 from raftq.bench.metering import Found, metered
+from raftq.bench.warm_up import steady
 from raftq.bench.workloads import PUBLISHERS, WARM, Measured
 
 _SMALL: Final = 100
 _QUEUES: Final = 100
+_ROUND_TRIPS_MAX: Final = 2_000
+"""Per second, roughly; sizes the backlog of a consumer with a small prefetch."""
 _SLOW_PER_SECOND: Final = 1_000
 _SLOW_SECONDS: Final = 0.1
 """A slow consumer acknowledges so often."""
@@ -43,10 +46,17 @@ async def publish(peer: Peer, work: Work, seconds: float) -> Found:
     await peer.prepare(work.queues)
     async with load.publishing(peer, work) as going:
         await going.run(seconds * WARM)
-        measuring = going.measure(seconds * (1 - WARM))
-        return await metered(
-            peer, measuring, connections=work.connections, in_flight=work.in_flight
-        )
+        shape = {"connections": work.connections, "in_flight": work.in_flight}
+        return await steady(lambda: metered(peer, going.measure(seconds * (1 - WARM)), **shape))
+
+
+async def native(peer: Peer, work: Work, seconds: float) -> Found:
+    """Publish and then drain with the vendor's load generator. The rate is that of publishing."""
+    await peer.prepare()
+    messages, published, read = await peer.generate_load(work.message_bytes, seconds)
+    measured = Measured(messages, messages * work.message_bytes, messages / published, 0.0)
+    facts = {"published_per_second": round(published), "read_per_second": round(read)}
+    return Found(measured, facts=facts | {"client_share": None, "client_us_per_message": None})
 
 
 def drain(consumers: int) -> Callable[[Peer, Work, float], Awaitable[Found]]:
@@ -58,6 +68,19 @@ def drain(consumers: int) -> Callable[[Peer, Work, float], Awaitable[Found]]:
         await load.fill(peer, work, backlog)
         async with load.consumers(peer, consumers) as opened:
             return await metered(peer, load.drain(opened, backlog), consumers=consumers)
+
+    return run
+
+
+def blocking(prefetch: int) -> Callable[[Peer, Work, float], Awaitable[Found]]:
+    """A blocking consumer with that prefetch acknowledges each message of a backlog."""
+
+    async def run(peer: Peer, work: Work, seconds: float) -> Found:
+        consume = peer.blocking_consumer()
+        backlog = int(seconds * min(peer.drained_per_second / 2, prefetch * _ROUND_TRIPS_MAX))
+        await peer.prepare()
+        await load.fill(peer, work, backlog)
+        return await metered(peer, asyncio.to_thread(consume, prefetch, backlog, seconds))
 
     return run
 
@@ -83,7 +106,7 @@ async def slow_consumer(peer: Peer, work: Work, seconds: float) -> Found:
     if not alone:
         raise NotMeasured("no message was done without the consumer; give it more --seconds")
     kept = found.measured.messages / found.measured.seconds / alone
-    return found._replace(facts={"kept_share": round(kept, 2)})
+    return found._replace(facts=found.facts | {"kept_share": round(kept, 2)})
 
 
 async def _handle_slowly(consumer: Consumer) -> None:
@@ -130,7 +153,7 @@ async def mixed(peer: Peer, work: Work, seconds: float) -> Found:
         "published_per_second": round(published / spent),
         "read_per_second": round((found.measured.messages - published) / spent),
     }
-    return found._replace(facts=rates)
+    return found._replace(facts=found.facts | rates)
 
 
 CASES: Final = {
@@ -142,6 +165,8 @@ CASES: Final = {
     "callers-64": Case(Work(_SMALL, 1, in_flight=PUBLISHERS, one_by_one=True), publish),
     "drain": Case(Work(_SMALL, 1), drain(1)),
     "drain-4": Case(Work(_SMALL, 1), drain(4)),
+    **{f"blocking-{n}": Case(Work(_SMALL, 1), blocking(n)) for n in (1, 10, 1_000)},
+    "native-100": Case(Work(_SMALL, 1, in_flight=1), native),
     "mixed": Case(Work(_SMALL, 1), mixed),
     "slow-consumer": Case(Work(_SMALL, 1), slow_consumer),
     "latency": Case(Work(_SMALL, 1, in_flight=1_000), latency, is_saturated=False),

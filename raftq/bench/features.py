@@ -18,7 +18,6 @@ from raftq.bench.brokers.processes import Costs, costs_of
 from raftq.bench.processes import Processes
 from raftq.bench.results import NODES, row_of
 from raftq.bench.workloads import Measured, cpu_seconds
-from raftq.client.blocking import Client
 from raftq.client.client import AsyncClient
 from raftq.env import loop
 from raftq.errors import Timeout
@@ -47,9 +46,11 @@ class Setup(NamedTuple):
     def costs(self) -> Costs:
         return costs_of([self.nodes.process_id(name) for name in self.nodes.names])
 
-    async def terms(self) -> int:
-        """The sum of all groups' Raft terms, which every election raises."""
-        return sum(group["term"] for group in (await self.client.status())["groups"])
+    async def elections(self) -> int:
+        """Raft terms so far, without those of leadership transfers that balance the nodes."""
+        terms: int = sum(group["term"] for group in (await self.client.status())["groups"])
+        logs = [self.nodes.log_path(name).read_bytes() for name in self.nodes.names]
+        return terms - sum(log.count(b"leads more than its share") for log in logs)
 
 
 def _no_options(_: range) -> dict[str, Any]:
@@ -107,7 +108,7 @@ async def _restart(nodes: Processes) -> float:
 async def _backlog(options: Options, config: dict[str, Any], setup: Setup) -> Row:
     """Publish a backlog, drain it, and restart the cluster."""
     await setup.client.create_queue(_QUEUE, partitions=1, **config)
-    terms, empty = await setup.terms(), setup.costs()
+    elections, empty = await setup.elections(), setup.costs()
     await _publish(setup, options)
     full = setup.costs()
     measured = await _drain(setup)
@@ -116,21 +117,9 @@ async def _backlog(options: Options, config: dict[str, Any], setup: Setup) -> Ro
         "drain_cpu_seconds": round(drained.cpu_seconds - full.cpu_seconds, 2),
         "node_cpu_seconds": round(drained.cpu_seconds - empty.cpu_seconds, 2),
         "node_rss_megabytes_max": round(full.resident_bytes / 1e6, 1),
-        "elections": await setup.terms() - terms,
+        "elections": await setup.elections() - elections,
         "restart_seconds": round(await _restart(setup.nodes), 2),
     }
-
-
-def _consume(setup: Setup, prefetch: int) -> Measured:
-    with Client(setup.nodes.url) as client, client.consumer(_QUEUE, prefetch=prefetch) as consumer:
-        begin, cpu, done = time.perf_counter(), cpu_seconds(), 0
-        for message in consumer:
-            message.ack()
-            done += 1
-            if done == setup.messages or time.perf_counter() - begin > setup.seconds:
-                break
-        consumer.flush()
-        return Measured(done, done * len(_BODY), time.perf_counter() - begin, cpu_seconds() - cpu)
 
 
 async def _blocking(prefetch: int, setup: Setup) -> Row:
@@ -138,7 +127,9 @@ async def _blocking(prefetch: int, setup: Setup) -> Row:
     await setup.client.create_queue(_QUEUE, partitions=1)
     await _publish(setup, _no_options)
     syncs, before = await setup.nodes.count_syncs(), setup.costs()
-    measured = await asyncio.to_thread(_consume, setup, prefetch)
+    measured = await asyncio.to_thread(
+        workloads.consume_blocking, setup.nodes.url, _QUEUE, prefetch, setup.messages, setup.seconds
+    )
     spent = setup.costs().cpu_seconds - before.cpu_seconds
     return row_of(measured) | {
         "node_cpu_seconds_per_million": round(spent / measured.messages * 1e6, 2),

@@ -36,7 +36,7 @@ _DUE: Final = struct.Struct("d")
 async def latency(peer: Peer, work: Work, seconds: float) -> Found:
     """From when a message was due to its receipt, at half of the broker's own load."""
     await peer.prepare()
-    publisher = await peer.connect(work.message_bytes)
+    publisher = await peer.publisher(work)
     try:
         async with load.consumers(peer, 1) as (consumer,):
             line = _Line(publisher, consumer, work)

@@ -24,8 +24,12 @@ async def metered(peer: Peer, work: Awaitable[Measured], **facts: Any) -> Found:
     """What was measured, and what it has cost the nodes."""
     syncs = await peer.count_syncs()
     before = costs_of(peer.process_ids())
+    compiled = peer.compiler_seconds()
     measured = await work
     after = costs_of(peer.process_ids())
+    if compiled is not None:
+        compiled = (peer.compiler_seconds() or 0) - compiled
+        facts["jit_share"] = round(compiled / measured.seconds, 2)
     if syncs is not None:
         syncs = (await peer.count_syncs() or 0) - syncs
     spent = Costs(after.cpu_seconds - before.cpu_seconds, after.resident_bytes)

@@ -24,11 +24,15 @@ from raftq.bench.disk import synced_per_second
 from raftq.bench.histogram import encode
 from raftq.bench.metering import Found
 from raftq.bench.results import NODES, row_of
+from raftq.bench.warm_up import steady, warm_up
 from raftq.errors import Corrupted
 
 Row = dict[str, Any]
 
 _DISK_SECONDS_MAX: Final = 1.0
+_STALL_SECONDS: Final = 120.0
+_STALL_FACTOR: Final = 20
+"""A workload is abandoned after that time plus this multiple of its planned duration."""
 
 
 class Rounds:
@@ -79,6 +83,8 @@ class Rounds:
             data = Path(directory)
             try:
                 await broker.start(data)
+                self._begin(f"{title} warms up")
+                await warm_up(broker)
                 for name in self._cases:
                     self._begin(f"{title}, {name}")
                     rows.append(
@@ -101,7 +107,11 @@ class Rounds:
             "durability": broker.durability,
         }
         try:
-            found = await case.run(broker, await self._work(broker, case), self._seconds)
+            async with asyncio.timeout(_STALL_SECONDS + _STALL_FACTOR * self._seconds):
+                work = await self._work(broker, case)
+                found = await steady(lambda: case.run(broker, work, self._seconds))
+        except TimeoutError as reason:
+            return worth | {"not_measured": str(reason) or "the workload stalled"}
         except (NotMeasured, ConnectionError) as reason:
             return worth | {"not_measured": str(reason)}
         if not found.measured.messages:

@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftq.client.blocking import Client
 from raftq.client.client import AsyncClient
 from raftq.client.receipts import Receipt, Receipts
 from raftq.embedded.ledger import LedgerRow, digest_of
@@ -178,6 +179,21 @@ async def _synchronous(bench: Bench, clients: list[AsyncClient]) -> Measured:
 async def publishers_1(bench: Bench) -> Measured:
     """One synchronous publisher."""
     return await _synchronous(bench, [bench.client])
+
+
+def consume_blocking(
+    url: str, queue: str, prefetch: int, messages: int, seconds: float
+) -> Measured:
+    """Acknowledge messages one by one through the blocking client, until either limit is reached."""
+    with Client(url) as client, client.consumer(queue, prefetch=prefetch) as consumer:
+        begin, cpu, done, size = time.perf_counter(), cpu_seconds(), 0, 0
+        for message in consumer:
+            message.ack()
+            done, size = done + 1, size + len(message.body)
+            if done == messages or time.perf_counter() - begin > seconds:
+                break
+        consumer.flush()
+        return Measured(done, size, time.perf_counter() - begin, cpu_seconds() - cpu)
 
 
 async def publishers_64(bench: Bench) -> Measured:

@@ -79,7 +79,8 @@ def compare(
         raise typer.BadParameter("--seconds must be 0.2 to 3600, and --rounds 1 to 1000")
     provide(chosen, install=install, announce=print_note)
     # What is missing for the results is known now, not after minutes.
-    library("hdrh.histogram")
+    for module in ("hdrh.histogram", *(name for peer in chosen for name in peer.libraries)):
+        library(module)
     if plots is not None:
         library("matplotlib.figure")
         plots.mkdir(parents=True, exist_ok=True)

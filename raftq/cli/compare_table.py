@@ -30,6 +30,7 @@ _BESIDES: Final[dict[str, tuple[str, Callable[[Sequence[float]], float]]]] = {
     "read_per_second": ("{:,.0f}/s read", median),
     "published_per_second": ("{:,.0f}/s published", median),
     "disk_share": ("{:.0%} of the disk", median),
+    "jit_share": ("JIT uses {:.0%} of a core", median),
     "longest_gap_ms": ("silent for {:,.0f} ms", median),
     "lost": ("{:,.0f} lost", sum),
     "syncs_per_second": ("{:,.0f} syncs/s", median),
@@ -58,7 +59,7 @@ def _cells(found: Summary, ours: float | None) -> list[str]:
     rates = found.values("messages_per_second")
     if not rates:
         return [*["-"] * 8, f"not measured: {found.not_measured[0]}"]
-    busy = found.median("client_share") or 0.0
+    busy = found.median("client_share")
     besides = [
         words.format(together(values))
         for name, (words, together) in _BESIDES.items()
@@ -74,7 +75,7 @@ def _cells(found: Summary, ours: float | None) -> list[str]:
         _number(found.percentile_ms(99)),
         _number(found.median("node_cpu_seconds_per_million")),
         _number(found.median("node_rss_megabytes_max"), 0),
-        f"{busy:.0%}{' (the limit)' if busy >= _CLIENT_IS_BUSY else ''}",
+        f"{busy:.0%}{' (the limit)' if busy >= _CLIENT_IS_BUSY else ''}" if busy else "-",
         ", ".join(besides) or "-",
     ]
 

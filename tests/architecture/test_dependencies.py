@@ -16,7 +16,16 @@ EXTRAS = [items for name, items in PROJECT["optional-dependencies"].items() if n
 REQUIREMENTS = [Requirement(item) for items in (PROJECT["dependencies"], *EXTRAS) for item in items]
 DECLARED = {canonicalize_name(requirement.name) for requirement in REQUIREMENTS}
 
-LOADED_BY_NAME = {"lz4", "zstandard", "cryptography", "hdrh", "matplotlib"}
+LOADED_BY_NAME = {
+    "lz4",
+    "zstandard",
+    "cryptography",
+    "hdrh",
+    "matplotlib",
+    "confluent_kafka",
+    "nats",
+    "pika",
+}
 """Optional modules that are loaded through importlib, so their names appear as strings."""
 
 

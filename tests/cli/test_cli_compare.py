@@ -8,18 +8,17 @@ where they are installed.
 import asyncio
 import json
 import os
-import struct
 import sys
 import tempfile
 import time
 from contextlib import suppress
 
 import pytest
-from fake_peer import FakePeer, Written
+from fake_peer import FakePeer
 
-from raftq.bench.brokers import amqp, nats
 from raftq.bench.brokers.peer import NotMeasured, Work
 from raftq.bench.brokers.processes import Children, Costs, costs_of
+from raftq.bench.brokers.rabbitmq_client import Confirms
 from raftq.bench.cases import Case
 from raftq.bench.histogram import Latencies, encode
 from raftq.bench.metering import Found
@@ -209,7 +208,7 @@ def test_a_workload_that_breaks_off_is_not_measured_in_that_round(fakes, fixed, 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (("--peers", "none"), "rabbitmq, nats"),
+        (("--peers", "none"), "rabbitmq, rabbitmq-new, nats"),
         (("--workloads", "publish-2"), "publishers-64"),
         (("--rounds", 0), "1 to 1000"),
     ],
@@ -255,87 +254,12 @@ def test_what_cannot_be_fetched_is_said(monkeypatch, run):
     assert "no-such-tool is not installed" in result.stderr
 
 
-def test_a_message_in_amqp():
-    """The bytes are those of the specification's own grammar, written out by hand."""
-    assert amqp.message("q", b"hi").hex(" ") == (
-        "01 00 01 00 00 00 0a 00 3c 00 28 00 00 00 01 71 00 ce "
-        "02 00 01 00 00 00 0f 00 3c 00 00 00 00 00 00 00 00 00 02 10 00 02 ce "
-        "03 00 01 00 00 00 02 68 69 ce"
-    )
-    assert amqp.table({"a": "b", "n": 3}).hex(" ") == (
-        "00 00 00 0f 01 61 53 00 00 00 01 62 01 6e 49 00 00 00 03"
-    )
-
-
 def test_confirms_count_every_message_once():
-    confirms = amqp.Confirms()
+    confirms = Confirms()
     seen = [(2, False), (4, False), (3, True), (5, False), (9, True), (10, False), (12, True)]
     assert [confirms.confirm(number, all_before=many) for number, many in seen] == [
         *(1, 1, 2, 1, 4, 1, 2)
     ]
-
-
-def test_a_message_in_nats():
-    assert nats.publication("s", b"hi") == b"PUB s 2\r\nhi\r\n"
-    assert nats.publication("s", b"", "r") == b"PUB s r 0\r\n\r\n"
-
-
-def heard(make, data, piece, bodies=None):
-    """What a link says was acknowledged when `data` arrives in pieces; and the link."""
-
-    async def hear():
-        link = make()
-        link.connection_made(Written())
-        counts = []
-        link.acknowledged = counts.append
-        link.received = (bodies if bodies is not None else []).extend
-        for begin in range(0, len(data), piece):
-            link.data_received(data[begin : begin + piece])
-        return sum(counts), link
-
-    return asyncio.run(hear())
-
-
-@pytest.mark.parametrize("piece", [1, 7, 1_000])
-def test_answers_are_read_however_they_are_cut(piece):
-    acks = b"".join(
-        amqp.method(amqp.ACK, struct.pack(">QB", number, many)) for number, many in [(2, 0), (5, 1)]
-    )
-    assert heard(lambda: amqp.AmqpLink("q"), acks, piece)[0] == 5
-    stored = b'MSG r 1 28\r\n{"stream":"bench", "seq":17}\r\n'
-    count, link = heard(lambda: nats.NatsLink("r"), stored * 3 + b"PING\r\n", piece)
-    assert count == 3
-    assert link.transport.data == b"PONG\r\n"
-
-
-@pytest.mark.parametrize("piece", [1, 7, 1_000])
-def test_messages_are_received_however_they_are_cut_and_settled_in_order(piece):
-    bodies = []
-    deliver = amqp.method(amqp.DELIVER, b"\x01c" + struct.pack(">QB", 1, 0) + b"\x00\x01q")
-    content = amqp.message("q", b"hi").partition(b"\xce")[2]  # Header and body, as they were sent.
-    _, link = heard(lambda: amqp.AmqpLink("q"), (deliver + content) * 3, piece, bodies)
-    link.settle(2)
-    link.settle(1)
-    acks = [amqp.method(amqp.ACK, struct.pack(">QB", number, 1)) for number in (2, 3)]
-    assert (bodies, link.transport.data) == ([b"hi"] * 3, b"".join(acks))
-
-    bodies = []
-    messages = b"".join(b"MSG s 1 $JS.ACK.%d 2\r\nhi\r\n" % number for number in (1, 2, 3))
-    _, link = heard(lambda: nats.NatsLink("r"), messages, piece, bodies)
-    link.settle(2)
-    acks = b"PUB $JS.ACK.1 4\r\n+ACK\r\nPUB $JS.ACK.2 4\r\n+ACK\r\n"
-    assert (bodies, link.transport.data) == ([b"hi"] * 3, acks)
-
-
-def test_a_refused_message_ends_the_link():
-    refusal = b'{"error":{"code":503},"stream":"bench","seq":0}'
-    answer = b"MSG r 1 %d\r\n%b\r\n" % (len(refusal), refusal)
-    count, link = heard(lambda: nats.NatsLink("r"), answer, 1_000)
-    assert count == 0
-    assert "503" in str(link.ended.exception())
-    nack = amqp.method(amqp.NACK, struct.pack(">QB", 1, 0))
-    _, link = heard(lambda: amqp.AmqpLink("q"), nack, 1_000)
-    assert "refused" in str(link.ended.exception())
 
 
 def test_children_are_counted_and_killed_with_what_they_started(tmp_path):

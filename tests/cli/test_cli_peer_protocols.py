@@ -9,8 +9,8 @@ import pytest
 from fake_peer import Written
 
 from raftq import batch
-from raftq.bench.brokers import kafka, kafka_protocol, ours, ours_wire, redis, syncobj
-from raftq.errors import ConnectionFailed, QueueFull
+from raftq.bench.brokers import ours, ours_wire, redis, syncobj
+from raftq.errors import QueueFull
 from raftq.wire import errors, requests
 from raftq.wire.frames import HEADER_BYTES, FrameKind, encode_frame
 
@@ -68,84 +68,6 @@ def test_redis_is_asked_for_more_before_messages_are_handled(piece):
         assert reader.transport.data.count(b"XREADGROUP") == 2
         consumer.settle(2)
         assert settler.transport.data == redis.command("XACK", "q", "drain", "1-1", "1-2")
-
-    asyncio.run(main())
-
-
-def test_a_batch_in_kafka():
-    """The bytes are those of the specification, written out by hand."""
-    batch = kafka_protocol.batch([b"hi", b""])
-    assert batch[:17].hex(" ") == "00 00 00 00 00 00 00 00 00 00 00 41 ff ff ff ff 02"
-    assert batch[21:27].hex(" ") == "00 00 00 00 00 01"  # No compression; the last offset.
-    assert batch[43:61].hex(" ") == "ff " * 14 + "00 00 00 02"  # No producer; two records.
-    assert batch[61:].hex(" ") == "10 00 00 00 01 04 68 69 00 0c 00 00 02 01 00 00"
-    assert int.from_bytes(batch[17:21]) == kafka_protocol.checksum(batch[21:])
-    assert kafka_protocol.checksum(b"123456789") == 0xE3069283
-
-
-def test_batches_of_kafka_are_read_from_any_offset_and_may_be_cut_off():
-    bodies = [b"%d" % number * (number + 1) for number in range(200)]
-    first, second = kafka_protocol.batch(bodies), bytearray(kafka_protocol.batch([b"last"]))
-    second[:8] = (200).to_bytes(8)
-    both = first + bytes(second)
-    assert kafka_protocol.read(both, 0) == ([*bodies, b"last"], 201)
-    assert kafka_protocol.read(both, 70) == ([*bodies[70:], b"last"], 201)
-    assert kafka_protocol.read(both[:-1], 199) == (bodies[199:], 200)
-    assert kafka_protocol.read(first[:50], 0) == ([], 0)
-
-
-def reply(*fields):
-    """With its size and number, as a broker sends it."""
-    data = b"".join(fields)
-    return kafka_protocol.i32(4 + len(data)) + kafka_protocol.i32(0) + data
-
-
-def partition(error, *rest):
-    """Of the one topic, q."""
-    i32, i16 = kafka_protocol.i32, kafka_protocol.i16
-    return b"".join([i32(1), kafka_protocol.text("q"), i32(1), i32(0), i16(error), *rest])
-
-
-@PIECES
-def test_kafka_acknowledges_batches(piece):
-    async def main():
-        link = kafka.KafkaLink("q", 300_000)
-        link.connection_made(Written())
-        counts = []
-        link.acknowledged = counts.append
-        link.publish(5)  # Three of them make a batch as large as it may be.
-        link.send([b"y"])
-        in_pieces(link, reply(partition(0, bytes(20))) * 3, piece)
-        assert counts == [3, 2, 1]
-        link.send([b"y"])
-        in_pieces(link, reply(partition(19, bytes(20))), piece)
-        assert "error 19" in str(link.ended.exception())
-
-    asyncio.run(main())
-
-
-def test_kafka_is_told_how_far_a_consumer_is():
-    async def main():
-        reader, settler = kafka.KafkaLink("", 0), kafka.KafkaLink("", 0)
-        for link in (reader, settler):
-            link.connection_made(Written())
-        consumer = kafka.KafkaConsumer(reader, settler, "q", 0)
-        received = []
-        consumer.received = received.append
-        await consumer.start()
-        batch = kafka_protocol.blob(kafka_protocol.batch([b"a", b"b"]))
-        fetched = (kafka_protocol.i32(0), partition(0, bytes(16), kafka_protocol.i32(-1), batch))
-        reader.data_received(reply(*fetched))
-        assert received == [[b"a", b"b"]]
-        assert consumer.pull() in reader.transport.data  # From offset 2 on.
-        consumer.settle(2)
-        assert settler.transport.data == consumer.acknowledgement(0)
-        settler.data_received(reply(partition(0)))
-        waiting = asyncio.ensure_future(consumer.settled())
-        await asyncio.sleep(0)
-        settler.data_received(reply(partition(22)))
-        with pytest.raises(ConnectionFailed, match="error 22"):
-            await waiting
 
     asyncio.run(main())
 

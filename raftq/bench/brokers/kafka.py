@@ -1,140 +1,44 @@
 """Kafka: topics of one partition on three nodes, each a broker and a controller (KRaft).
 
-A publisher sends batches, as Kafka's own client makes them of what a program has at hand; one is
-acknowledged when all replicas have it that are in step, at least two. A consumer fetches batches and
-commits offsets.
+A message is acknowledged when all in-sync replicas have it, and there are at least two.
 """
 
 import asyncio
 import os
-from collections import deque
+import shlex
+import tempfile
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
-from typing import ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final
 
-from raftq.bench.brokers import kafka_protocol as protocol
-from raftq.bench.brokers.kafka_protocol import Fields, i8, i16, i32, i64, many, request, text
-from raftq.bench.brokers.load import HOST, publishing
-from raftq.bench.brokers.ordered import FramedLink, OrderedPeer, PullingConsumer
+from raftq.bench.brokers.generators import reported_rate
+from raftq.bench.brokers.kafka_client import (
+    TIMEOUT_SECONDS,
+    KafkaConsumer,
+    KafkaPublisher,
+    call,
+    client_settings,
+)
+from raftq.bench.brokers.load import HOST
+from raftq.bench.brokers.ordered import OrderedPeer
 from raftq.bench.brokers.peer import NotMeasured, Work, release_path
-from raftq.bench.brokers.processes import Children, free_ports
+from raftq.bench.brokers.processes import Children, free_ports, thread_seconds
+from raftq.bench.extra import library
 from raftq.errors import ConnectionFailed
 
 _VERSION: Final = "4.4.0"
-_GROUP: Final = "drain"
-_BATCH_BYTES: Final = 900_000
-"""Brokers take 1 MiB at most, unless they are told otherwise."""
+_GENERATED_MESSAGES: Final = 10_000_000
+"""Enough for the load generators' own JVMs to warm up."""
 _FIRST_OFFSET: Final = 1
-_FETCH_BYTES: Final = 1 << 20
-_WAIT_MILLIS: Final = 500
-_TIMEOUT_MILLIS: Final = 30_000
-_WARM_SECONDS: Final = 15.0
-"""A program in Java is slow until it has compiled what it does often: here, ten times slower."""
 _PROJECT: Final = Path(__file__).with_name("kafka.pom")
 _CLUSTER: Final = "cmFmdHEtYmVuY2gtY29tcA"
 """Any 16 bytes, in base 64."""
 _RUN: Final = (
     f"java kafka.tools.StorageTool format --cluster-id {_CLUSTER} --config $SETTINGS && "
     "exec java -server -Xms1G -Xmx1G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 "
-    "-XX:InitiatingHeapOccupancyPercent=35 kafka.Kafka $SETTINGS"
+    "-XX:InitiatingHeapOccupancyPercent=35 -XX:-UseDynamicNumberOfCompilerThreads kafka.Kafka $SETTINGS"
 )
-"""What Kafka's own scripts do."""
-
-
-def _error(reply: Fields) -> int:
-    """Of the one partition of the one topic that a reply speaks of; 0 is none."""
-    reply.i32()
-    reply.text()
-    reply.i32()
-    reply.i32()
-    return reply.i16()
-
-
-class KafkaLink(FramedLink[Fields]):
-    """One connection; it publishes to one topic. A broker handles its requests one after the other."""
-
-    def __init__(self, topic: str, message_bytes: int) -> None:
-        super().__init__()
-        self._topic = topic
-        self._message_bytes = message_bytes
-        self._most = max(_BATCH_BYTES // max(message_bytes, 1), 1)
-        self._sent: deque[int] = deque()
-        """Messages in each batch that is on its way."""
-
-    def publish(self, count: int) -> None:
-        for begin in range(0, count, self._most):
-            size = min(count - begin, self._most)
-            self._produce(protocol.same(size, self._message_bytes), size)
-
-    def store(self, bodies: Sequence[bytes]) -> None:
-        for begin in range(0, len(bodies), self._most):
-            part = bodies[begin : begin + self._most]
-            self._produce(protocol.batch(part), len(part))
-
-    def _produce(self, batch: bytes, count: int) -> None:
-        self._sent.append(count)
-        topics = many([text(self._topic) + many([i32(0) + protocol.blob(batch)])])
-        no_transaction, acks_of_all = i16(-1), i16(-1)
-        fields = (no_transaction, acks_of_all, i32(_TIMEOUT_MILLIS), topics)
-        self.write(request(protocol.PRODUCE, *fields), self._produced)
-
-    def _produced(self, reply: Fields) -> None:
-        if error := _error(reply):
-            self.fail(f"Kafka refused a batch, with its error {error}")
-        else:
-            self.acknowledged(self._sent.popleft())
-
-    def decode(self, data: bytes) -> Fields:
-        return Fields(data[4:])  # Behind the number of the request.
-
-
-class KafkaConsumer(PullingConsumer[Fields]):
-    """Has the partition to itself, and says to the group how far it is."""
-
-    def __init__(self, reader: KafkaLink, settler: KafkaLink, topic: str, offset: int) -> None:
-        super().__init__(reader, settler)
-        self._topic = topic
-        self._next = self._settled = offset
-
-    def pull(self) -> bytes:
-        partition = i32(0) + i64(self._next) + i32(_FETCH_BYTES)
-        no_replica, at_least_bytes, uncommitted_too = i32(-1), i32(1), i8(0)
-        limits = i32(_WAIT_MILLIS) + at_least_bytes + i32(_FETCH_BYTES) + uncommitted_too
-        topics = many([text(self._topic) + many([partition])])
-        return request(protocol.FETCH, no_replica, limits, topics)
-
-    def take(self, reply: Fields) -> list[bytes]:
-        reply.i32()  # For how long the broker would like to be left alone.
-        if error := _error(reply):
-            self._reader.fail(f"Kafka refused to read, with its error {error}")
-            return []
-        reply.raw(16)  # Offsets: the end, and that of transactions.
-        reply.many(lambda: reply.raw(16))  # Transactions that have failed.
-        bodies, self._next = protocol.read(reply.blob(), self._next)
-        return bodies
-
-    def acknowledgement(self, count: int) -> bytes:
-        self._settled += count
-        no_generation, no_member, kept_as_usual = i32(-1), text(""), i64(-1)
-        partition = i32(0) + i64(self._settled) + text("")
-        topics = many([text(self._topic) + many([partition])])
-        member = no_generation + no_member + kept_as_usual
-        return request(protocol.OFFSET_COMMIT, text(_GROUP), member, topics)
-
-    async def settled(self) -> None:
-        """An offset stands for all before it, so the last one is committed once more, and heard."""
-        if error := _error(await self._settler.ask(self.acknowledgement(0))):
-            raise ConnectionFailed(f"Kafka refused to commit, with its error {error}")
-
-
-class Partition(NamedTuple):
-    """The one of a topic, as a broker knows it."""
-
-    leader: int
-    """Which node, from 1 on; -1 while there is none."""
-    in_step: int
-    """Replicas that have all that is acknowledged."""
+"""What Kafka's own scripts do. Compiler threads are kept, so that their CPU time can be read."""
 
 
 class Kafka(OrderedPeer):
@@ -144,7 +48,8 @@ class Kafka(OrderedPeer):
     name: ClassVar[str] = "kafka"
     durability: ClassVar[str] = "held by all replicas in step, not synced"
     programs: ClassVar[tuple[str, ...]] = ("java",)
-    drained_per_second: ClassVar[int] = 300_000
+    libraries: ClassVar[tuple[str, ...]] = ("confluent_kafka",)
+    drained_per_second: ClassVar[int] = 500_000
     settings: ClassVar[dict[str, str]] = {}
     """Of a broker, beside those that make it one of three."""
     version = _VERSION
@@ -154,7 +59,7 @@ class Kafka(OrderedPeer):
         self._ports: list[int] = []
         self._topics: list[str] = []
         self._made = 0
-        self._consumer: KafkaConsumer | None = None
+        self._admin: Any = None
 
     @classmethod
     def missing(cls) -> list[str]:
@@ -182,6 +87,8 @@ class Kafka(OrderedPeer):
                 f"CONTROLLER://{HOST}:{controllers[number - 1]}",
                 "log.dirs": str(directory / name),
                 "min.insync.replicas": "2",
+                "group.initial.rebalance.delay.ms": "0",
+                "log.segment.delete.delay.ms": "1000",  # Deleted topics would fill the disk.
                 "offsets.topic.num.partitions": "1",  # For one group; 50 take a while to make.
             }
             settings = directory / f"{name}.properties"
@@ -189,123 +96,108 @@ class Kafka(OrderedPeer):
             settings.write_text("".join(lines), "ascii")
             environment = {"CLASSPATH": _classpath(), "SETTINGS": str(settings)}
             children.start(name, ["sh", "-c", _RUN], environment)
-        await children.until(self._serves)
-        await self.prepare()
-        async with publishing(self, Work(100, connections=16, in_flight=1)) as going:
-            await going.run(_WARM_SECONDS)
+        await children.until(self._listens)
+        self._admin = library("confluent_kafka.admin").AdminClient(client_settings(self.servers))
+        await children.until(self._has_brokers)
 
-    async def _ask(self, port: int, question: bytes) -> Fields:
-        link = await self._link(port)
-        try:
-            return await link.ask(question)
-        finally:
-            await link.close()
+    @property
+    def servers(self) -> str:
+        """The addresses of the running brokers."""
+        ports = zip(self.nodes, self._ports, strict=True)
+        return ",".join(f"{HOST}:{port}" for name, port in ports if self.children.is_running(name))
 
-    async def _link(self, port: int, topic: str = "", message_bytes: int = 0) -> KafkaLink:
-        loop = asyncio.get_running_loop()
-        _, link = await loop.create_connection(lambda: KafkaLink(topic, message_bytes), HOST, port)
-        return link
-
-    async def _serves(self) -> bool:
-        """Whether a group has a coordinator: that takes a topic, which takes three brokers."""
+    async def _listens(self) -> bool:
         for port in self._ports:
-            await self._coordinator(port)
+            _, writer = await asyncio.open_connection(HOST, port)
+            writer.close()
         return True
 
-    async def _coordinator(self, port: int) -> int:
-        """The port of the broker that keeps the group's offsets.
+    async def _has_brokers(self) -> bool:
+        return len((await call(self._admin.list_topics, timeout=1)).brokers) == len(self.nodes)
 
-        Raises: ConnectionFailed while there is none.
-        """
-        of_a_group = i8(0)
-        reply = await self._ask(port, request(protocol.FIND_COORDINATOR, text(_GROUP), of_a_group))
-        reply.i32()
-        error, said, _, _ = reply.i16(), reply.text(), reply.i32(), reply.text()
-        if error:
-            raise ConnectionFailed(f"the consumer group has no coordinator: {said}")
-        return reply.i32()
+    def compiler_seconds(self) -> float:
+        return thread_seconds(self.process_ids(), ("C1 Compiler", "C2 Compiler"))
+
+    def shapes(self, message_bytes: int) -> Sequence[tuple[int, int]]:
+        return [(1, size // message_bytes) for size in (500_000, 2_000_000, 8_000_000)]
 
     async def prepare(self, queues: int = 1) -> None:
-        """Topics with new names: Kafka goes on removing old ones for a while."""
-        port = self._ports[self.living()]
-        old = many(text(topic) for topic in self._topics)
-        await self._ask(port, request(protocol.DELETE_TOPICS, old, i32(_TIMEOUT_MILLIS)))
+        """Topics get new names, because Kafka takes a while to remove the old ones."""
+        changes = self._admin.delete_topics(self._topics) if self._topics else {}
         self._made += 1
         self._topics = [f"bench{self._made}-{queue}" for queue in range(queues)]
-        replicas, chosen_by_kafka, no_settings = i16(len(self.nodes)), i32(0), i32(0)
-        shape = i32(1) + replicas + chosen_by_kafka + no_settings
-        topics = many(text(topic) + shape for topic in self._topics)
-        create, not_only_validate = (topics, i32(_TIMEOUT_MILLIS)), i8(0)
-        await self._ask(port, request(protocol.CREATE_TOPICS, *create, not_only_validate))
-        await self.children.until(self._has_topics)
-        begun = (self.children.until(partial(self._begin, queue)) for queue in range(queues))
-        await asyncio.gather(*begun)
+        new = library("confluent_kafka.admin").NewTopic
+        changes |= self._admin.create_topics(
+            [new(name, 1, len(self.nodes)) for name in self._topics]
+        )
+        for change in changes.values():
+            await call(change.result, TIMEOUT_SECONDS)
+        await call(self._prime)
 
-    async def _begin(self, queue: int) -> bool:
-        """Publish a message that nobody reads: nodes may take a second to find a new topic."""
-        link = await self.connect(1, queue)
-        try:
-            stored: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-            link.acknowledged = stored.set_result
-            link.publish(_FIRST_OFFSET)
-            await link.answer(stored)
-            return True
-        finally:
-            await link.close()
+    def _prime(self) -> None:
+        """Write one message to each topic: followers may take a second to start fetching."""
+        settings = client_settings(self.servers) | {"max.in.flight": 1}
+        producer = library("confluent_kafka").Producer(settings)
+        errors: list[object] = []
+        for topic in self._topics:
+            producer.produce(topic, b"", on_delivery=lambda error, _: errors.append(error))
+        if producer.flush(TIMEOUT_SECONDS) or any(errors):
+            raise ConnectionFailed("Kafka's new topics accept no messages")
 
-    async def _has_topics(self) -> bool:
-        """Whether every broker has heard of them, and all replicas are in step."""
-        for port in self._ports:
-            for each in await self._partitions(port, self._topics):
-                if each.leader < 0 or each.in_step < len(self.nodes):
-                    return False
-        return True
-
-    async def _partitions(self, port: int, topics: list[str]) -> list[Partition]:
-        """Those of these topics, in any order, as this broker knows them.
-
-        Raises: ConnectionFailed when it lacks one.
-        """
-        asked = many(text(each) for each in topics)
-        reply = await self._ask(port, request(protocol.METADATA, asked))
-        reply.many(lambda: (reply.i32(), reply.text(), reply.i32(), reply.text()))  # Brokers.
-        reply.i32()  # The controller.
-
-        def partition() -> Partition:
-            reply.raw(6)  # Its error and number.
-            leader, _replicas, in_step = reply.i32(), reply.many(reply.i32), reply.many(reply.i32)
-            return Partition(leader, len(in_step))
-
-        def topic() -> Partition:
-            error, name, _ = reply.i16(), reply.text(), reply.i8()
-            found = reply.many(partition)
-            if error or not found:
-                raise ConnectionFailed(f"Kafka does not know {name} yet, by its error {error}")
-            return found[0]
-
-        return reply.many(topic)
-
-    async def _leader(self, queue: int) -> int:
-        """Raises: ConnectionFailed when there is none."""
-        (found,) = await self._partitions(self._ports[self.living()], [self._topics[queue]])
-        if found.leader < 0:
+    async def _leader(self) -> str:
+        """Raises: ConnectionFailed while the first topic has no running leader."""
+        (topic,) = (await call(self._admin.list_topics, self._topics[0], 1)).topics.values()
+        leader: int = topic.partitions[0].leader if topic.partitions else -1
+        if leader < 0 or not self.children.is_running(self.nodes[leader - 1]):
             raise ConnectionFailed("the topic has no leader")
-        return found.leader
+        return self.nodes[leader - 1]
 
-    async def connect(self, message_bytes: int, queue: int = 0) -> KafkaLink:
-        port = self._ports[await self._leader(queue) - 1]
-        return await self._link(port, self._topics[queue], message_bytes)
+    async def connect(self, message_bytes: int, queue: int = 0) -> KafkaPublisher:
+        await self._leader()
+        return await self.publisher(Work(message_bytes, 1, in_flight=1), queue)
+
+    async def publisher(self, work: Work, queue: int = 0) -> KafkaPublisher:
+        link = KafkaPublisher(
+            self.servers, self._topics[queue], work.message_bytes, in_flight=work.in_flight or 1
+        )
+        await link.open()
+        return link
 
     async def consume(self) -> KafkaConsumer:
-        if self._consumer is not None and not self._consumer.ended.done():
-            raise NotMeasured("a partition has one consumer of a group")
-        settler = await self._link(await self._coordinator(self._ports[self.living()]))
-        reader = await self.connect(0)
-        self._consumer = KafkaConsumer(reader, settler, self._topics[0], _FIRST_OFFSET)
-        return self._consumer
+        link = KafkaConsumer(self.servers, self._topics[0], _FIRST_OFFSET)
+        await link.open()
+        return link
+
+    async def shared_consumer(self) -> KafkaConsumer:
+        raise NotMeasured("a partition has one consumer of a group")
+
+    async def generate_load(self, message_bytes: int, _seconds: float) -> tuple[int, float, float]:
+        if "kafka-tools" not in _classpath():
+            raise NotMeasured(f"kafka-tools is missing; run: {shlex.join(self.fetching())}")
+
+        def tool(name: str, options: str) -> list[str]:
+            where = f"--bootstrap-server {self.servers} --topic {self._topics[0]}"
+            words = (
+                f"{where} --num-records {_GENERATED_MESSAGES} --reporting-interval 500 {options}"
+            )
+            return ["java", "-cp", _classpath(), f"org.apache.kafka.tools.{name}", *words.split()]
+
+        # Without a file it would spend most of its time on random bodies.
+        with tempfile.NamedTemporaryFile(buffering=0) as payload:
+            payload.write(b"x" * message_bytes)
+            settings = "--throughput -1 --command-property acks=all batch.size=500000"
+            produce = [*tool("ProducerPerformance", settings), "--payload-file", payload.name]
+            published = await reported_rate(produce, r"([\d.]+) records/sec.*max latency\.$")
+        consume = tool("ConsumerPerformance", "--show-detailed-stats")
+        read = await reported_rate(consume, r"^\d(?:[^,\n]+, ){5}([\d.]+),")
+        return _GENERATED_MESSAGES, published, read
 
     async def kill_leader(self) -> None:
-        self.children.kill(self.nodes[await self._leader(0) - 1])
+        self.children.kill(await self._leader())
+
+    async def stop(self) -> None:
+        self._admin, self._topics = None, []
+        await super().stop()
 
 
 class SyncedKafka(Kafka):

@@ -160,13 +160,12 @@ async def publishing(peer: Peer, work: Work) -> AsyncIterator[Load]:
     opened: list[Publisher] = []
     try:
         for number in range(work.connections):
-            opened.append(await peer.connect(work.message_bytes, number % work.queues))
+            opened.append(await peer.publisher(work, number % work.queues))
         load = Load(opened, work)
         yield load
         await load.stop()
     finally:
-        for each in opened:
-            await each.close()
+        await asyncio.gather(*(each.close() for each in opened))
 
 
 async def tune(peer: Peer, work: Work, seconds: float) -> Work:
@@ -202,7 +201,7 @@ async def consumers(peer: Peer, count: int) -> AsyncIterator[list[Consumer]]:
     opened: list[Consumer] = []
     try:
         for _ in range(count):
-            opened.append(await peer.consume())
+            opened.append(await (peer.shared_consumer() if count > 1 else peer.consume()))
         yield opened
     finally:
         for each in opened:

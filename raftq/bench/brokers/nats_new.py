@@ -1,12 +1,18 @@
 """NATS as it is released, where Debian's is years old: built with Go, from the module that NATS publishes."""
 
+import shlex
+from pathlib import Path
 from typing import ClassVar, Final
 
-from raftq.bench.brokers.nats import Nats
-from raftq.bench.brokers.peer import find_program, release_path
+from raftq.bench.brokers.generators import reported_rate
+from raftq.bench.brokers.load import HOST
+from raftq.bench.brokers.nats import Nats, stream_name
+from raftq.bench.brokers.nats_client import CONSUMER
+from raftq.bench.brokers.peer import NotMeasured, find_program, release_path
 
 _VERSION: Final = "2.15.3"
 _MODULE: Final = f"github.com/nats-io/nats-server/v2@v{_VERSION}"
+_TOOL_MODULE: Final = "github.com/nats-io/natscli/nats@v0.5.0"
 
 
 class NewNats(Nats):
@@ -25,7 +31,24 @@ class NewNats(Nats):
 
     @classmethod
     def fetching(cls) -> tuple[str, ...]:
-        return ("env", f"GOBIN={release_path(f'nats-{_VERSION}')}", "go", "install", _MODULE)
+        install = f"go install {_MODULE} && go install {_TOOL_MODULE}"
+        return ("env", f"GOBIN={release_path(f'nats-{_VERSION}')}", "sh", "-c", install)
+
+    async def generate_load(self, message_bytes: int, seconds: float) -> tuple[int, float, float]:
+        tool = Path(self.server()).with_name("nats")
+        if not tool.exists():
+            raise NotMeasured(f"the nats command is missing; run: {shlex.join(self.fetching())}")
+        messages, stream = int(2 * seconds * self.drained_per_second), stream_name(0)
+
+        async def bench(node: str, options: str) -> float:
+            where = f"--no-context --server {HOST}:{self._ports[node]}"
+            words = f"{where} bench js {options} --stream {stream} --msgs {messages} --no-progress"
+            return await reported_rate([str(tool), *words.split()], r"stats: ([\d,]+) msgs/sec")
+
+        publish = f"pub fast {stream} --size {message_bytes} --max-outstanding-acks 16"
+        published = await bench(self._leaders[0], publish)
+        fetch = f"fetch --consumer {CONSUMER} --acks all --batch 10000"
+        return messages, published, await bench(await self._create_consumer("all"), fetch)
 
 
 class SyncedNats(NewNats):

@@ -3,13 +3,15 @@
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
-from raftq.bench.brokers.peer import Peer, Publisher
+from raftq.bench.brokers.client_link import ClientLink
+from raftq.bench.brokers.peer import BlockingConsumer, Peer, Publisher
 from raftq.bench.processes import Processes
-from raftq.bench.workloads import LISTS, LISTS_IN_FLIGHT, RECEIVE_MESSAGES
+from raftq.bench.workloads import LISTS, LISTS_IN_FLIGHT, RECEIVE_MESSAGES, consume_blocking
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.errors import ConnectionFailed, Corrupted
@@ -19,31 +21,16 @@ from raftq.version import VERSION
 _WAIT_SECONDS: Final = 1.0
 
 
-class RaftqLink:
-    """A client of its own, and the tasks that use it. It ends when one of them fails."""
+class RaftqLink(ClientLink):
+    """A client of its own."""
 
     def __init__(self, client: AsyncClient, queue: str) -> None:
+        super().__init__()
         self._client = client
         self._queue = queue
-        self._tasks: set[asyncio.Task[None]] = set()
-        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._finished)
-        return task
-
-    def _finished(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) and not self.ended.done():
-            self.ended.set_exception(error)
-            self.ended.exception()  # Whoever waits hears it; nobody has to.
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        self.ended.cancel()
+        await super().close()
         await self._client.close(flush=False)
 
 
@@ -52,7 +39,6 @@ class RaftqPublisher(RaftqLink):
 
     def __init__(self, client: AsyncClient, queue: str, message_bytes: int) -> None:
         super().__init__(client, queue)
-        self.acknowledged: Callable[[int], None] = lambda _count: None
         self._bodies = [b"x" * message_bytes] * LISTS[message_bytes]
         self._wanted = 0
         """Messages that no task has taken yet."""
@@ -65,7 +51,7 @@ class RaftqPublisher(RaftqLink):
         self._wanted += count
         for _ in range(math.ceil(self._wanted / len(self._bodies)) - self._asking):
             self._asking += 1
-            self._begin(self._publish())
+            self._spawn(self._publish())
 
     async def _publish(self) -> None:
         self._asking -= 1
@@ -83,7 +69,7 @@ class RaftqPublisher(RaftqLink):
         self._alone += bodies
         for _ in range(len(self._alone) - self._asking):
             self._asking += 1
-            self._begin(self._send())
+            self._spawn(self._send())
 
     async def _send(self) -> None:
         """As a program does that has one message at a time."""
@@ -100,13 +86,12 @@ class RaftqConsumer(RaftqLink):
 
     def __init__(self, client: AsyncClient, queue: str) -> None:
         super().__init__(client, queue)
-        self.received: Callable[[list[bytes]], None] = lambda _bodies: None
         self._unsettled: deque[Message] = deque()
         self._room = asyncio.Event()
         self._receiving: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        self._receiving = self._begin(self._receive())
+        self._receiving = self._spawn(self._receive())
 
     async def _receive(self) -> None:
         while True:
@@ -122,7 +107,7 @@ class RaftqConsumer(RaftqLink):
                 await self._room.wait()
 
     def settle(self, count: int) -> None:
-        self._begin(self._client.ack([self._unsettled.popleft() for _ in range(count)]))
+        self._spawn(self._client.ack([self._unsettled.popleft() for _ in range(count)]))
         self._room.set()
 
     async def settled(self) -> None:
@@ -134,7 +119,7 @@ class Raftq(Peer):
 
     name: ClassVar[str] = "raftq"
     durability: ClassVar[str] = "synced on a majority"
-    drained_per_second: ClassVar[int] = 200_000
+    drained_per_second: ClassVar[int] = 500_000
 
     def __init__(self) -> None:
         self.version = VERSION
@@ -165,6 +150,9 @@ class Raftq(Peer):
 
     async def consume(self) -> RaftqConsumer:
         return RaftqConsumer(await self.nodes.client().connect(), queue_name(0))
+
+    def blocking_consumer(self) -> BlockingConsumer:
+        return partial(consume_blocking, self.nodes.url, queue_name(0))
 
     async def kill_leader(self) -> None:
         async with self.nodes.client() as client:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import ClassVar, Final, NamedTuple, Protocol
 
+from raftq.bench.workloads import Measured
 from raftq.errors import InvalidArgument
 
 SHAPES: Final = ((1, 250), (1, 1_000), (1, 4_000), (4, 250), (4, 1_000))
@@ -29,6 +30,10 @@ class Work(NamedTuple):
     """Connection n publishes to queue n, and begins again with the first."""
     one_by_one: bool = False
     """Whether each message on its way is sent by somebody who has no other."""
+
+
+BlockingConsumer = Callable[[int, int, float], Measured]
+"""Takes the prefetch, and the number of messages and of seconds after which to stop."""
 
 
 class NotMeasured(Exception):
@@ -86,6 +91,8 @@ class Peer(ABC):
     """Debian's package of it; None: `fetching` installs it, if anything has to."""
     programs: ClassVar[tuple[str, ...]] = ()
     """What has to be on the PATH."""
+    libraries: ClassVar[tuple[str, ...]] = ()
+    """Modules of the extra `bench` that its driver needs."""
     drained_per_second: ClassVar[int] = 40_000
     """Roughly, by one consumer: how large a backlog has to be to keep it busy for a second."""
 
@@ -127,6 +134,26 @@ class Peer(ABC):
 
         Raises: ConnectionFailed, OSError while there is no leader.
         """
+
+    async def publisher(self, work: Work, queue: int = 0) -> Publisher:
+        """As `connect`, for a client whose best settings depend on the work."""
+        return await self.connect(work.message_bytes, queue)
+
+    async def shared_consumer(self) -> Consumer:
+        """As `consume`, for one of several consumers that share the queue."""
+        return await self.consume()
+
+    def blocking_consumer(self) -> BlockingConsumer:
+        """What consumes the first queue with a blocking client, acknowledging each message."""
+        raise NotMeasured("it has no blocking client with per-message acknowledgements")
+
+    async def generate_load(self, _message_bytes: int, _seconds: float) -> tuple[int, float, float]:
+        """Fill and drain the first queue with the vendor's tool; returns the count and both rates."""
+        raise NotMeasured("no load generator is used for it; see publish-100 and drain")
+
+    def compiler_seconds(self) -> float | None:
+        """CPU time that the nodes have spent on JIT compilation; None if they need no warm-up."""
+        return None
 
     async def kill_leader(self) -> None:
         """SIGKILL the node that leads the first queue; `connect` and `consume` have to find the next."""

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -59,6 +60,18 @@ def costs_of(sessions: Sequence[int]) -> Costs:
             cpu_ticks += int(fields[11]) + int(fields[12])
             resident[session] += int(fields[21]) * _PAGE_BYTES
     return Costs(cpu_ticks / _TICKS_PER_SECOND, max(resident.values(), default=0))
+
+
+def thread_seconds(processes: Sequence[int], prefixes: tuple[str, ...]) -> float:
+    """The CPU time of the processes' threads whose names start with one of the prefixes."""
+    ticks = 0
+    for process in processes:
+        for path in Path(f"/proc/{process}/task").glob("*/stat"):
+            with suppress(OSError):
+                name, _, rest = path.read_text().partition("(")[2].rpartition(")")
+                if name.startswith(prefixes):
+                    ticks += sum(map(int, rest.split()[11:13]))
+    return ticks / _TICKS_PER_SECOND
 
 
 async def free_ports(count: int) -> list[int]:

@@ -13,14 +13,15 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar, Final
 
-from raftq.bench.brokers import amqp
 from raftq.bench.brokers.load import HOST
-from raftq.bench.brokers.peer import Peer, program
+from raftq.bench.brokers.peer import BlockingConsumer, Peer, program, release_path
 from raftq.bench.brokers.processes import READY_SECONDS, Children, free_ports
+from raftq.bench.brokers.rabbitmq_client import RabbitLink, consume_blocking
 from raftq.errors import ConnectionFailed
 
 _NAMES: Final = ("rabbit1", "rabbit2", "rabbit3")
 _DEBIAN: Final = Path("/usr/lib/rabbitmq/bin")
+_NEW_VERSION: Final = "4.2.5"
 _QUORUM: Final[dict[str, str | int]] = {
     "x-queue-type": "quorum",
     "x-quorum-initial-group-size": len(_NAMES),
@@ -35,18 +36,31 @@ class RabbitMQ(Peer):
     durability: ClassVar[str] = "synced on a majority"
     package: ClassVar[str | None] = "rabbitmq-server"
     programs: ClassVar[tuple[str, ...]] = ("rabbitmq-server", "rabbitmqctl", "epmd")
+    libraries: ClassVar[tuple[str, ...]] = ("pika",)
 
     def __init__(self) -> None:
         self._children: Children | None = None
         self._ports: list[int] = []
         self._queues = 0
 
+    @classmethod
+    def directories(cls) -> list[Path]:
+        """Where its programs are looked for first. Debian's wrappers switch to another user."""
+        return [_DEBIAN]
+
+    def _program(self, name: str) -> str:
+        found = (str(each / name) for each in self.directories() if (each / name).exists())
+        return next(found, None) or program(name)
+
     async def start(self, directory: Path) -> None:
         mapper, *ports = await free_ports(1 + 2 * len(_NAMES))
         self._ports = ports[:3]
         self._children = children = Children(directory)
         common = _common_environment(directory, mapper)
-        children.start("epmd", [program("epmd"), "-address", HOST, "-port", str(mapper)], common)
+        common["PATH"] = os.pathsep.join([*map(str, self.directories()), *os.get_exec_path()])
+        children.start(
+            "epmd", [self._program("epmd"), "-address", HOST, "-port", str(mapper)], common
+        )
         for name, port, peers in zip(_NAMES, self._ports, ports[3:], strict=True):
             own = {
                 "RABBITMQ_NODENAME": f"{name}@localhost",
@@ -54,43 +68,41 @@ class RabbitMQ(Peer):
                 "RABBITMQ_NODE_PORT": str(port),
                 "RABBITMQ_DIST_PORT": str(peers),
             }
-            children.start(name, [_script("rabbitmq-server")], common | own)
+            children.start(name, [self._program("rabbitmq-server")], common | own)
         for port in self._ports:
             await children.until(partial(self._listens, port))
-        await _wait_for_all(common)
+        await _wait_for_all(self._program("rabbitmqctl"), common)
 
     async def _listens(self, port: int) -> bool:
-        link = await amqp.connect(port, "")
+        link = await _open(port, "")
         self.version = link.version
         await link.close()
         return True
 
-    async def _connect(self, queue: int, message_bytes: int = 0) -> amqp.AmqpLink:
-        """To the node that the queue was declared at; to the next one if that is gone."""
-        first = queue % len(self._ports)
-        for port in self._ports[first:] + self._ports[:first]:
-            try:
-                return await amqp.connect(port, _name(queue), b"x" * message_bytes)
-            except ConnectionRefusedError:
-                continue
-        raise ConnectionFailed("no node of RabbitMQ listens any more")
-
     async def prepare(self, queues: int = 1) -> None:
         for queue in range(max(queues, self._queues)):
-            link = await self._connect(queue)
+            link = await self.connect(0, queue)
             try:
-                await link.delete(_name(queue))
+                await link.delete()
                 if queue < queues:
-                    await link.declare(_name(queue), _QUORUM)
+                    await link.declare(_QUORUM)
             finally:
                 await link.close()
         self._queues = queues
 
-    async def connect(self, message_bytes: int, queue: int = 0) -> amqp.AmqpLink:
-        return await self._connect(queue, message_bytes)
+    async def connect(self, message_bytes: int, queue: int = 0) -> RabbitLink:
+        """To the node that the queue was declared at; to the next one if that was killed."""
+        assert self._children is not None
+        node = queue % len(_NAMES)
+        if not self._children.is_running(_NAMES[node]):
+            node = (node + 1) % len(_NAMES)
+        return await _open(self._ports[node], _name(queue), message_bytes)
 
-    async def consume(self) -> amqp.AmqpLink:
-        return await self._connect(0)
+    async def consume(self) -> RabbitLink:
+        return await self.connect(0)
+
+    def blocking_consumer(self) -> BlockingConsumer:
+        return partial(consume_blocking, self._ports[0], _name(0))
 
     async def kill_leader(self) -> None:
         assert self._children is not None
@@ -105,14 +117,43 @@ class RabbitMQ(Peer):
         return [self._children.process_id(name) for name in _NAMES]
 
 
+class NewRabbitMQ(RabbitMQ):
+    """A recent release, from conda-forge."""
+
+    name: ClassVar[str] = "rabbitmq-new"
+    package: ClassVar[str | None] = None
+
+    @classmethod
+    def directories(cls) -> list[Path]:
+        return [_prefix() / "lib/rabbitmq/sbin", _prefix() / "bin"]
+
+    @classmethod
+    def missing(cls) -> list[str]:
+        is_here = (cls.directories()[0] / "rabbitmq-server").exists()
+        return [] if is_here else [f"rabbitmq-server {_NEW_VERSION}"]
+
+    @classmethod
+    def fetching(cls) -> tuple[str, ...]:
+        create = ("micromamba", "create", "--yes", "--prefix", str(_prefix()))
+        return (*create, "--channel", "conda-forge", f"rabbitmq-server={_NEW_VERSION}")
+
+
+def _prefix() -> Path:
+    return release_path(f"rabbitmq-{_NEW_VERSION}")
+
+
 def _name(queue: int) -> str:
     return f"bench{queue}"
 
 
-def _script(name: str) -> str:
-    """Debian's command of this name becomes the user rabbitmq, who cannot write here."""
-    direct = _DEBIAN / name
-    return str(direct) if direct.exists() else program(name)
+async def _open(port: int, queue: str, message_bytes: int = 0) -> RabbitLink:
+    link = RabbitLink(queue, message_bytes)
+    try:
+        await link.open(port)
+    except BaseException:
+        await link.close()
+        raise
+    return link
 
 
 def _common_environment(directory: Path, mapper: int) -> dict[str, str]:
@@ -141,13 +182,13 @@ def _common_environment(directory: Path, mapper: int) -> dict[str, str]:
     }
 
 
-async def _wait_for_all(environment: dict[str, str]) -> None:
+async def _wait_for_all(control: str, environment: dict[str, str]) -> None:
     """Wait until the three nodes know each other: a queue declared before has fewer replicas.
 
     Raises: ConnectionFailed.
     """
     own = {**os.environ, **environment, "RABBITMQ_CTL_ERL_ARGS": _LOOPBACK}
-    command = [_script("rabbitmqctl"), "-n", f"{_NAMES[0]}@localhost"]
+    command = [control, "-n", f"{_NAMES[0]}@localhost"]
     process = await asyncio.create_subprocess_exec(
         *command,
         "await_online_nodes",

@@ -11,7 +11,7 @@ from raftq.bench.brokers.nats import Nats
 from raftq.bench.brokers.nats_new import NewNats, SyncedNats
 from raftq.bench.brokers.ours_wire import WireRaftq
 from raftq.bench.brokers.peer import Peer, program
-from raftq.bench.brokers.rabbitmq import RabbitMQ
+from raftq.bench.brokers.rabbitmq import NewRabbitMQ, RabbitMQ
 from raftq.bench.brokers.redis import Redis
 from raftq.bench.brokers.syncobj import PySyncObj
 from raftq.errors import InvalidArgument
@@ -20,6 +20,7 @@ PEERS: Final[dict[str, type[Peer]]] = {
     peer.name: peer
     for peer in (
         RabbitMQ,
+        NewRabbitMQ,
         Nats,
         NewNats,
         SyncedNats,

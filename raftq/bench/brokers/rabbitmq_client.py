@@ -1,0 +1,176 @@
+"""Publishes to and consumes from RabbitMQ with pika."""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from raftq.bench.brokers.client_link import ClientLink
+from raftq.bench.brokers.load import HOST
+from raftq.bench.extra import library
+from raftq.bench.workloads import Measured, cpu_seconds
+from raftq.errors import ConnectionFailed
+
+_PREFETCH: Final = 2_000
+_PERSISTENT: Final = 2
+_TIMEOUT_SECONDS: Final = 30.0
+
+
+class Confirms:
+    """Counts confirmed messages: singly and in any order, or all up to a number."""
+
+    def __init__(self) -> None:
+        self._floor = 0
+        self._above: set[int] = set()
+
+    def confirm(self, number: int, *, all_before: bool) -> int:
+        """How many messages this confirms that were not confirmed before."""
+        found = number - self._floor if all_before else 1
+        if all_before:
+            early = {each for each in self._above if each <= number}
+            self._above -= early
+            found -= len(early)
+        elif number != self._floor + 1:
+            self._above.add(number)
+            return found
+        self._floor = number
+        while self._floor + 1 in self._above:
+            self._floor += 1
+            self._above.remove(self._floor)
+        return found
+
+
+class RabbitLink(ClientLink):
+    """One connection with one channel, in confirm mode."""
+
+    def __init__(self, queue: str, message_bytes: int = 0) -> None:
+        super().__init__()
+        self._pika = library("pika")
+        self._queue = queue
+        self._body = b"x" * message_bytes
+        self._properties = self._pika.BasicProperties(delivery_mode=_PERSISTENT)
+        self._confirms = Confirms()
+        self._connection: Any = None
+        self._channel: Any = None
+        self._closed = asyncio.Event()
+        self._bodies: list[bytes] = []
+        self._settled = 0
+
+    async def open(self, port: int) -> None:
+        """Raises: ConnectionFailed."""
+        self._connection = library("pika.adapters.asyncio_connection").AsyncioConnection(
+            self._pika.ConnectionParameters(HOST, port),
+            on_open_error_callback=self._on_closed,
+            on_close_callback=self._on_closed,
+            custom_ioloop=self._loop,
+        )
+        await self._call(self._connection.add_on_open_callback)
+        self._channel = await self._call(lambda callback: self._connection.channel(1, callback))
+        self._channel.add_on_close_callback(lambda _channel, reason: self.fail(reason))
+        await self._call(self._channel.confirm_delivery, self._on_confirm)
+
+    def _on_closed(self, _connection: object, reason: object) -> None:
+        self.fail(reason)
+        self._closed.set()
+
+    async def _call(self, method: Callable[..., object], *args: Any, **options: Any) -> Any:
+        """Call a method of pika and wait for its callback. Raises: ConnectionFailed."""
+        reply = self._loop.create_future()
+        if not self.ended.done():
+            method(*args, callback=reply.set_result, **options)
+        either = [reply, self.ended]
+        await asyncio.wait(either, timeout=_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        if not reply.done():
+            self.fail(f"RabbitMQ did not respond within {_TIMEOUT_SECONDS:g} s")
+            self.ended.result()
+        return reply.result()
+
+    @property
+    def version(self) -> str:
+        return str(self._connection.server_properties["version"])
+
+    async def delete(self) -> None:
+        """Delete the queue if it exists."""
+        await self._call(self._channel.queue_delete, self._queue)
+
+    async def declare(self, arguments: dict[str, str | int]) -> None:
+        await self._call(
+            self._channel.queue_declare, self._queue, durable=True, arguments=arguments
+        )
+
+    def publish(self, count: int) -> None:
+        self.send([self._body] * count)
+
+    def send(self, bodies: Sequence[bytes]) -> None:
+        if self._channel.is_open:
+            for body in bodies:
+                self._channel.basic_publish("", self._queue, body, self._properties)
+
+    def _on_confirm(self, frame: Any) -> None:
+        method = frame.method
+        if method.NAME != "Basic.Ack":
+            self.fail("RabbitMQ refused a message")
+        elif count := self._confirms.confirm(method.delivery_tag, all_before=method.multiple):
+            self.acknowledged(count)
+
+    async def start(self) -> None:
+        await self.settled()
+        await self._call(self._channel.basic_consume, self._queue, self._on_message)
+
+    def _on_message(self, _channel: object, _method: object, _fields: object, body: bytes) -> None:
+        if not self._bodies:
+            self._loop.call_soon(self._deliver)
+        self._bodies.append(body)
+
+    def _deliver(self) -> None:
+        bodies, self._bodies = self._bodies, []
+        self.received(bodies)
+
+    def settle(self, count: int) -> None:
+        self._settled += count  # A channel numbers its deliveries from 1.
+        if self._channel.is_open:
+            self._channel.basic_ack(self._settled, multiple=True)
+
+    async def settled(self) -> None:
+        """Acks have no response, but a channel answers this request only after them."""
+        await self._call(self._channel.basic_qos, prefetch_count=_PREFETCH)
+
+    async def close(self) -> None:
+        await super().close()
+        if not (self._connection.is_closed or self._connection.is_closing):
+            self._connection.close()
+            await self._closed.wait()
+
+
+def consume_blocking(
+    port: int, queue: str, prefetch: int, messages: int, seconds: float
+) -> Measured:
+    """Acknowledge messages one by one through a `BlockingConnection`.
+
+    Raises: ConnectionFailed.
+    """
+    pika = library("pika")
+    done = size = 0
+
+    def handle(channel: Any, method: Any, _properties: object, body: bytes) -> None:
+        nonlocal done, size
+        channel.basic_ack(method.delivery_tag)
+        done, size = done + 1, size + len(body)
+        if done == messages or time.perf_counter() - begin > seconds:
+            results.append(Measured(done, size, time.perf_counter() - begin, cpu_seconds() - cpu))
+            channel.stop_consuming()
+
+    results: list[Measured] = []
+    try:
+        with pika.BlockingConnection(pika.ConnectionParameters(HOST, port)) as connection:
+            channel = connection.channel()
+            channel.basic_qos(prefetch_count=prefetch)
+            connection.call_later(seconds + _TIMEOUT_SECONDS, channel.stop_consuming)
+            begin, cpu = time.perf_counter(), cpu_seconds()
+            channel.basic_consume(queue, handle)
+            channel.start_consuming()
+    except pika.exceptions.AMQPError as error:
+        raise ConnectionFailed(f"RabbitMQ: {error!r}") from error
+    if not results:
+        raise ConnectionFailed(f"RabbitMQ delivered only {done} of {messages} messages")
+    return results[0]
