@@ -111,6 +111,9 @@ def _pick(state: State, meta: Meta, session: Session, taker: Taker) -> list[Deli
             if subscription.line.can_give:
                 break  # The next message is too long for what is left.
             continue
+        if subscription.line.encoding_cost:
+            # They came from single spans, which `held` may show merged.
+            state.apply_cost += (taker_left - messages) // 2
         if first:
             state.touch(state.shared)
             if len(state.queues[taker.queue]) > 1:

@@ -64,14 +64,17 @@ def introduce(
     late = _note_traits(partition, header, body, base, now)
     partition.lifetimes.forget(partition.is_gone)
     partition.scheduled.forget(partition.is_gone, partition.awaits_all_scheduled)
-    partition.lifetimes.add(_expiries(partition.config, header, body, base, now))
+    expiries = _expiries(partition.config, header, body, base, now)
+    partition.lifetimes.add(expiries)
     dues = _dues(partition, header, body, base, now)
     partition.scheduled.add([run for run in dues if run[0] > now])
+    state.apply_cost += (len(expiries) + len(dues)) // 2
     state.watch_schedules(partition)
     repeated: tuple[tuple[int, int], ...] = ()
     ids = column(body, header, "dedup_hash")
     if ids is not None:
         window = partition.config.dedup_window_us
+        state.apply_cost += header.count // 2
         repeated = partition.known_ids.publish(ids, base, now=now, window=window)
         if state.level >= 2 and ALWAYS_REPEATED in (hashes := bytes(ids)):
             size = len(ALWAYS_REPEATED)

@@ -102,11 +102,10 @@ _WITHOUT_SESSION: Final = frozenset(
 class QueueMachine:
     """One group's partitions, sessions and producers. Implements `raftq.machine.Machine`, `Retaining`."""
 
-    __slots__ = ("_apply_cost", "_state")
+    __slots__ = ("_state",)
 
     def __init__(self) -> None:
         self._state = State()
-        self._apply_cost = 0
 
     def apply(self, meta: Meta, header: bytes, body: Buffer) -> Applied:
         kind = header[0] if header else 0
@@ -117,7 +116,7 @@ class QueueMachine:
             feature_level.check_active(self._state, kind)
         except RaftqError as refusal:
             return Applied(refusal)
-        self._apply_cost += len(header) // layout.ITEM_STRUCT.size
+        self._state.apply_cost += len(header) // layout.ITEM_STRUCT.size
         handler = _PLAIN.get(kind)
         if handler is not None:
             return handler(self._state, meta, command)
@@ -154,18 +153,11 @@ class QueueMachine:
         return applied
 
     def take_apply_cost(self) -> int:
-        """About the number of ranges that commands named; each was delivered separately, too."""
-        cost, self._apply_cost = self._apply_cost, 0
+        cost, self._state.apply_cost = self._state.apply_cost, 0
         return cost
 
     def snapshot_cost(self) -> int:
-        return sum(
-            len(partition.scheduled)
-            + len(partition.lifetimes)
-            + len(partition.known_ids) // 16
-            + sum(each.line.span_count for each in partition.subscriptions.values())
-            for partition in self._state.partitions.values()
-        )
+        return sum(map(encoding.cost, self._state.partitions.values()))
 
     def keep_journal(self) -> list[Change]:
         """Append what happens to messages from now on to the returned list; the caller empties it."""

@@ -51,6 +51,7 @@ def tick(state: State, meta: Meta, _: Tick) -> Applied:
             more = list(_HAPPENS[due.kind](state, meta, due))
             left -= 1
         effects += more
+    state.apply_cost += TICK_WORK - left
     # Many spans of one subscription wake its watches once.
     return Applied(Ticked(), tuple(dict.fromkeys(effects)))
 

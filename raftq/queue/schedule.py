@@ -5,11 +5,15 @@ anything. Both are facts of the messages and hold for every subscription, also f
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from heapq import heapify, heappop, heappush
+from itertools import islice
 from operator import itemgetter
-from typing import Final
+from struct import Struct
+from typing import Any, Final
+
+import cbor2
 
 from raftq.queue.ranges import RangeSet
+from raftq.queue.sorted_rows import SortedRows, decode_rows
 
 _Entry = tuple[int, int, int]
 """(time, start, stop)"""
@@ -18,33 +22,45 @@ _CLEARED_MIN: Final = 1_024
 """Below this many entries clearing out is not worth its while."""
 
 
-_U64: Final = (1 << 64) - 1
+_ROW: Final = Struct(">HQBIBI")
+"""The row of an entry whose time takes eight bytes, and whose offsets take four."""
+_BOUNDS: Final = itemgetter(1, 2)
+_DECODED_TOGETHER: Final = 1_024
 
 
-def _unpacked(packed: int) -> _Entry:
-    return packed >> 128, packed >> 64 & _U64, packed & _U64
+def _rows(entries: Iterable[_Entry]) -> list[bytes]:
+    pack = _ROW.pack
+    return [
+        pack(0x831B, time, 0x1A, start, 0x1A, stop)
+        if 1 << 16 <= start < stop < 1 << 32 <= time < 1 << 64
+        else cbor2.dumps((time, start, stop))
+        for time, start, stop in entries
+    ]
 
 
 class Schedule:
     """Entries by time. Invariant: `waiting` has the messages of all entries."""
 
-    __slots__ = ("_clear_at", "_heap", "waiting")
+    __slots__ = ("_clear_at", "_rows", "waiting")
 
     def __init__(self) -> None:
-        self._heap: list[int] = []
-        """Each entry is packed into one integer, which is smaller and compares faster."""
+        self._rows = SortedRows()
         self._clear_at = _CLEARED_MIN
         """With so many entries it is time to look at all. In snapshots, as what is here is."""
         self.waiting = RangeSet()
 
     def __len__(self) -> int:
-        return len(self._heap)
+        return len(self._rows)
 
-    def add(self, entries: Iterable[_Entry]) -> None:
-        """Fastest if their offsets ascend."""
-        heap, low, high = self._heap, 0, 0
-        for time, start, stop in entries:
-            heappush(heap, time << 128 | start << 64 | stop)
+    def add(self, entries: list[_Entry]) -> None:
+        """Fastest if their offsets ascend. Times are not negative."""
+        if entries:
+            self._rows.add(_rows(entries))
+            self._add_waiting(entries)
+
+    def _add_waiting(self, entries: list[_Entry]) -> None:
+        low = high = 0
+        for _, start, stop in entries:
             if start != high:
                 if low < high:
                     self.waiting.add(low, high)
@@ -54,22 +70,18 @@ class Schedule:
             self.waiting.add(low, high)
 
     def first(self) -> _Entry | None:
-        return _unpacked(self._heap[0]) if self._heap else None
+        return tuple(cbor2.loads(self._rows.first())) if self._rows else None
 
     def pop(self) -> tuple[int, int]:
         """The range whose time is first."""
-        _, start, stop = _unpacked(heappop(self._heap))
+        _, start, stop = cbor2.loads(*self._rows.remove(1))
         self.waiting.remove(start, stop)
         return start, stop
 
     def pop_until(self, time: int, most: int) -> list[tuple[int, int]]:
         """The first `most` ranges that are due at `time`, by offset."""
-        heap, ranges = self._heap, list[tuple[int, int]]()
-        later = time + 1 << 128
-        while heap and heap[0] < later and len(ranges) < most:
-            packed = heappop(heap)
-            ranges.append((packed >> 64 & _U64, packed & _U64))
-        ranges.sort(key=itemgetter(0))
+        due = self._rows.remove(most, high=cbor2.dumps((time + 1, 0, 0)))
+        ranges = sorted(map(_BOUNDS, decode_rows(due)), key=itemgetter(0))
         for start, stop in ranges:
             self.waiting.remove(start, stop)
         return ranges
@@ -81,32 +93,31 @@ class Schedule:
         at once; those behind one that is needed for long when they may have become the greater part.
         `all_needed` may spare that search.
         """
-        while self._heap and is_gone(*_unpacked(self._heap[0])[1:]):
+        while (first := self.first()) is not None and is_gone(*first[1:]):
             self.pop()
-        if len(self._heap) < self._clear_at:
+        if len(self._rows) < self._clear_at:
             return
-        if all_needed is not None and all_needed():
-            self._clear_at = max(_CLEARED_MIN, 2 * len(self._heap))
-            return
-        kept = []
-        for entry in self._heap:
-            start, stop = entry >> 64 & _U64, entry & _U64
-            if is_gone(start, stop):
-                self.waiting.remove(start, stop)
-            else:
-                kept.append(entry)
-        heapify(kept)
-        self._heap = kept
-        self._clear_at = max(_CLEARED_MIN, 2 * len(kept))
+        if all_needed is None or not all_needed():
+            kept = []
+            for row, (_, start, stop) in zip(self._rows, self, strict=True):
+                if is_gone(start, stop):
+                    self.waiting.remove(start, stop)
+                else:
+                    kept.append(row)
+            self._rows = SortedRows(kept)
+        self._clear_at = max(_CLEARED_MIN, 2 * len(self._rows))
 
     def __iter__(self) -> Iterator[_Entry]:
         """By time."""
-        return map(_unpacked, sorted(self._heap))
+        rows = iter(self._rows)
+        while some := list(islice(rows, _DECODED_TOGETHER)):
+            yield from map(tuple, decode_rows(some))
 
-    def encoded(self) -> tuple[int, list[_Entry]]:
-        return self._clear_at, list(self)
+    def encoded(self) -> list[Any]:
+        return [self._clear_at, self._rows.encoded()]
 
     def restore(self, clear_at: int, entries: list[_Entry]) -> None:
         """What `encoded` gave, into an empty schedule."""
         self._clear_at = clear_at
-        self.add(entries)
+        self._rows = SortedRows(_rows(entries))
+        self._add_waiting(sorted(entries, key=itemgetter(1)))

@@ -36,6 +36,7 @@ from raftq.queue.producers import Producer
 from raftq.queue.ranges import RangeSet
 from raftq.queue.replies import decode_stored, encode_stored
 from raftq.queue.sessions import Session
+from raftq.queue.sorted_rows import ROWS_PER_SPAN, Encoded
 from raftq.queue.spans import read_history, read_spans
 from raftq.queue.state import Item, Shared, State
 from raftq.queue.subscription import Subscription
@@ -44,6 +45,9 @@ _MAGIC: Final = b"rqqs"
 _FRAME: Final = Struct("<BI")
 _MANY: Final = 4_096
 _LARGE_BYTES: Final = 1 << 16
+_BYTES_PER_SPAN: Final = 1_024
+_JOINED: Final = 32
+"""Blocks of rows in one piece. Each piece takes an iteration of the event loop."""
 _SHORT: Final = 24
 """CBOR writes the length of such a list into its first byte."""
 _LIST: Final = 0x80
@@ -68,13 +72,29 @@ def encode_item(item: Item) -> list[bytes]:
         kind, values = _SESSION, _session(item)
     else:
         kind, values = _SHARED, _shared(item)
-    pieces = list(_pieces(values)) if _is_large(item) else [cbor2.dumps(values)]
+    pieces = list(_pieces(values)) if _is_large(item) else [_dumps(values)]
     return [_FRAME.pack(kind, sum(map(len, pieces))), *pieces]
 
 
+def _dumps(value: Any) -> bytes:
+    return cbor2.dumps(value, default=_write_encoded)
+
+
+def _write_encoded(encoder: cbor2.CBOREncoder, value: Encoded) -> None:
+    encoder.write(b"".join(value.pieces))
+
+
+def cost(partition: Partition) -> int:
+    """Roughly the work of encoding it, in units of one span."""
+    rows = len(partition.scheduled) + len(partition.lifetimes) + len(partition.known_ids)
+    spans = sum(each.line.encoding_cost for each in partition.subscriptions.values())
+    return spans + rows // ROWS_PER_SPAN + partition.traits.size // _BYTES_PER_SPAN
+
+
 def _is_large(item: Item) -> bool:
-    return isinstance(item, Partition) and any(
-        len(subscription.in_flight) >= _MANY for subscription in item.subscriptions.values()
+    return isinstance(item, Partition) and (
+        cost(item) >= _MANY
+        or any(len(each.in_flight) >= _MANY for each in item.subscriptions.values())
     )
 
 
@@ -87,8 +107,11 @@ def _pieces(value: Any) -> Iterator[bytes]:
     elif isinstance(value, bytes) and len(value) >= _LARGE_BYTES:
         yield _BYTES.pack(_BYTES_U32, len(value))
         yield value
+    elif isinstance(value, Encoded):
+        for at in range(0, len(value.pieces), _JOINED):
+            yield b"".join(value.pieces[at : at + _JOINED])
     else:
-        yield cbor2.dumps(value)
+        yield _dumps(value)
 
 
 def _shared(shared: Shared) -> list[Any]:

@@ -69,6 +69,7 @@ class State:
         "_last_place",
         "_places",
         "_producer_order",
+        "apply_cost",
         "deadlines",
         "drawings",
         "journal",
@@ -83,6 +84,8 @@ class State:
 
     def __init__(self) -> None:
         self.shared = Shared()
+        self.apply_cost = 0
+        """Ranges handled one by one since the host last asked; see `Costed`. Not replicated."""
         self.journal: list[Change] | None = None
         self.partitions: dict[tuple[int, int], Partition] = {}
         self.queues: dict[int, list[Partition]] = {}

@@ -149,14 +149,12 @@ class Retention:
             queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
         ) -> list[tuple[int, int]]:
             found = kept.get((queue, partition))
-            settled = machine.settled(queue, partition, start, stop)
-            if found is None or is_pressed or not settled:
-                return settled
-            young = self._first_young(found.audit_micros)
-            if young is not None and last < young:
-                return settled
-            old = newest[queue, partition]
-            return [(low, min(high, old)) for low, high in settled if low < old]
+            if found is not None and not is_pressed:
+                young = self._first_young(found.audit_micros)
+                if young is None or last >= young:
+                    # Before asking the machine: only parts that are returned count towards a step.
+                    stop = Offset(min(stop, newest[queue, partition]))
+            return machine.settled(queue, partition, start, stop) if start < stop else []
 
         return dead
 

@@ -29,6 +29,9 @@ from raftq.storage.snapshots import SnapshotWriter
 
 _log = logger("raftq.host")
 
+_AMORTIZED = 16
+"""An optional snapshot waits until the entries since the last have cost this many times as much."""
+
 
 class Snapshotter:
     """Decides when, and draws the slices."""
@@ -69,7 +72,8 @@ class Snapshotter:
         # Asking visits every partition, so it happens only each hundredth of the limit.
         if self._cost_since < limit or self._cost_since % (limit // 100 + 1) >= cost:
             return False
-        return 2 * self._costed.snapshot_cost() < limit
+        pause = self._costed.snapshot_cost()
+        return 2 * pause < limit and _AMORTIZED * pause <= self._cost_since
 
     def take_soon(self) -> None:
         """Take a snapshot at the next applied entry, to replace a damaged one or to free space."""

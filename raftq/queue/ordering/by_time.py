@@ -23,7 +23,7 @@ class ByTime:
         self.messages = 0
 
     @property
-    def span_count(self) -> int:
+    def encoding_cost(self) -> int:
         return len(self._heap)
 
     @property

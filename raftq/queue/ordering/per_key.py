@@ -97,7 +97,7 @@ class PerKeyQueue:
     # --- Who is next --------------------------------------------------------------------------
 
     @property
-    def span_count(self) -> int:
+    def encoding_cost(self) -> int:
         return self.in_lanes
 
     @property

@@ -81,7 +81,7 @@ class PriorityLevel(FifoQueue):
 
     def head(self) -> Span | None:
         if self.waiting:
-            return self.waiting[0]
+            return self.waiting.first()
         found = next(self._level_of.where(self._level, self.first, self.last), None)
         return None if found is None else Span(*found, 0, 0, ())
 
@@ -126,8 +126,8 @@ class PriorityQueue:
         return sum([line.messages for line in self._lines])
 
     @property
-    def span_count(self) -> int:
-        return sum([line.span_count for line in self._lines])
+    def encoding_cost(self) -> int:
+        return sum([line.encoding_cost for line in self._lines])
 
     @property
     def can_give(self) -> int:

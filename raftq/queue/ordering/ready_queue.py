@@ -12,11 +12,12 @@ the others do not.
 """
 
 from collections.abc import Iterable
-from heapq import heapify, heappop, heappush
 from typing import Any, Protocol
 
 from raftq.queue.message_bytes import MessageBytes
-from raftq.queue.spans import BOUNDS, START, Span, SpanFields, as_spans, cut, read_spans
+from raftq.queue.ordering.waiting import WaitingSpans
+from raftq.queue.sorted_rows import ROWS_PER_SPAN
+from raftq.queue.spans import BOUNDS, START, Span, SpanFields, as_spans, read_spans
 
 
 class ReadyQueue(Protocol):
@@ -33,8 +34,8 @@ class ReadyQueue(Protocol):
         ...
 
     @property
-    def span_count(self) -> int:
-        """At most how many spans a snapshot has to encode."""
+    def encoding_cost(self) -> int:
+        """Roughly the work of `encoded`, in spans."""
         ...
 
     def publish(self, start: int, stop: int) -> None:
@@ -162,7 +163,7 @@ def _delivered(taken: list[SpanFields]) -> list[Span]:
 
 
 class FifoQueue:
-    """The order of offsets. New messages are one range; others, which may be fewer, a heap of spans."""
+    """The order of offsets. New messages are one range; the others are spans."""
 
     __slots__ = ("first", "last", "messages", "waiting")
 
@@ -170,7 +171,7 @@ class FifoQueue:
         self.first = 0
         self.last = 0
         """[first, last) is new: never handed out, whatever the backlog."""
-        self.waiting: list[Span] = []
+        self.waiting = WaitingSpans()
         """Handed out before, or older than what is new. Handed out first."""
         self.messages = 0
 
@@ -179,8 +180,8 @@ class FifoQueue:
         return self.messages
 
     @property
-    def span_count(self) -> int:
-        return len(self.waiting)
+    def encoding_cost(self) -> int:
+        return len(self.waiting.tried()) + len(self.waiting) // ROWS_PER_SPAN
 
     def new(self, start: int, stop: int) -> list[Span]:
         """What a part of the new range holds."""
@@ -188,8 +189,7 @@ class FifoQueue:
 
     def publish(self, start: int, stop: int) -> None:
         if start != self.last:
-            for span in self.new(self.first, self.last):
-                heappush(self.waiting, span)
+            self.waiting.add(self.new(self.first, self.last))
             self.first = start
         self.last = stop
         self.messages += stop - start
@@ -198,12 +198,11 @@ class FifoQueue:
         """Nothing of it is here until it is woken."""
 
     def wake(self, ranges: list[tuple[int, int]]) -> None:
-        for span in as_spans([(start, stop, 0, 0, ()) for start, stop in ranges]):
-            heappush(self.waiting, span)
+        self.waiting.add_fresh(ranges)
         self.messages += sum([stop - start for start, stop in ranges])
 
     def revive(self, span: Span) -> None:
-        heappush(self.waiting, span)
+        self.waiting.add([span])
         self.messages += span.stop - span.start
 
     come_back = revive
@@ -213,36 +212,19 @@ class FifoQueue:
 
     def head(self) -> Span | None:
         if self.waiting:
-            return self.waiting[0]
+            return self.waiting.first()
         return Span(self.first, self.last, 0, 0, ()) if self.first < self.last else None
 
     def take_head(self, stop: int) -> None:
-        waiting = self.waiting
-        if not waiting:
+        if self.waiting:
+            self.take(stop - self.waiting.first().start, [])
+        else:
             self.messages -= stop - self.first
             self.first = stop
-            return
-        head = waiting[0]
-        self.messages -= stop - head.start
-        if stop == head.stop:
-            heappop(waiting)
-        else:
-            # What is left still begins below all others: the heap stays one.
-            waiting[0] = head._replace(start=stop)
 
     def take(self, count: int, taken: list[SpanFields]) -> int:
-        left = count = min(count, self.messages)
-        waiting = self.waiting
-        while left and waiting:
-            head = waiting[0]
-            size = head.stop - head.start
-            if size > left:
-                size = left
-                taken.append(head._replace(stop=head.start + size))
-                waiting[0] = head._replace(start=head.start + size)
-            else:
-                taken.append(heappop(waiting))
-            left -= size
+        count = min(count, self.messages)
+        left = self.waiting.take(count, taken)
         if left:
             self._take_new(left, taken)
         self.messages -= count
@@ -257,12 +239,7 @@ class FifoQueue:
 
     def withdraw_waiting(self, start: int, stop: int) -> list[Span]:
         """The same for what is not new."""
-        if not any(span.start < stop and start < span.stop for span in self.waiting):
-            return []
-        waiting = sorted(self.waiting)
-        found = cut(waiting, start, stop)
-        heapify(waiting)
-        self.waiting = waiting
+        found = self.waiting.withdraw(start, stop)
         self.messages -= sum([span.stop - span.start for span in found])
         return found
 
@@ -272,8 +249,7 @@ class FifoQueue:
         if low < high:
             found += self.new(low, high)
             if self.first < low and high < self.last:
-                for span in self.new(self.first, low):
-                    heappush(self.waiting, span)
+                self.waiting.add(self.new(self.first, low))
                 self.first = high
             elif self.first < low:
                 # What comes next is not next to it any more: `publish` sees that.
@@ -293,17 +269,19 @@ class FifoQueue:
 
     def oldest(self) -> int | None:
         new = [self.first] if self.first < self.last else []
-        return min([span.start for span in self.waiting[:1]] + new, default=None)
+        return min([self.waiting.first().start, *new] if self.waiting else new, default=None)
 
     def tried(self) -> Iterable[Span]:
-        return (span for span in self.waiting if span.delivery_count)
+        return (span for span in self.waiting.tried() if span.delivery_count)
 
     def encoded(self) -> list[Any]:
-        return [self.first, self.last, sorted(self.waiting)]
+        return [self.first, self.last, self.waiting.encoded()]
 
     def restore(self, encoded: list[Any], out: list[Span]) -> None:
         del out
         self.first, self.last, waiting = encoded
-        self.waiting = read_spans(waiting)
+        spans = read_spans(waiting)
+        self.waiting = WaitingSpans()
+        self.waiting.add(spans)
         self.messages = self.last - self.first
-        self.messages += sum(span.stop - span.start for span in self.waiting)
+        self.messages += sum(span.stop - span.start for span in spans)

@@ -44,6 +44,11 @@ class Column:
         """The lowest offset that may be asked for."""
         return self._first
 
+    @property
+    def size(self) -> int:
+        """The bytes that a snapshot holds of it."""
+        return (len(self._values) - (self._first - self._base)) * self._values.itemsize
+
     def encoded(self) -> tuple[int, bytes]:
         """What the constructor takes behind the code."""
         return self._first, self._values[self._first - self._base :].tobytes()
@@ -142,6 +147,10 @@ class Traits:
         """Priorities, as far as the queue tells them apart."""
         self.times = Column("q") if times else None
         """When producers say that the messages were made."""
+
+    @property
+    def size(self) -> int:
+        return sum(column.size for column in (self.keys, self.levels, self.times) if column)
 
     def encoded(self) -> list[Any]:
         return [
