@@ -52,6 +52,7 @@ from raftq.errors import (
     RaftqError,
     SequenceGap,
     SessionExpired,
+    Throttled,
     Timeout,
 )
 from raftq.ids import GroupId, Partition, QueueId
@@ -107,7 +108,10 @@ class Outbox:
         self._queue = queue
         self._group = group
         self._compression = compression
-        self._window = window
+        self._window_max = self._window = window
+        """After Throttled the window starts at 0, which sends one batch, and each success adds one."""
+        self._to_resend: deque[OutgoingBatch] = deque()
+        """The last outstanding batches, which this generation has had no room for yet."""
         self._seconds = seconds
         self._connection: Connection | None = None
         self._queued: deque[OutgoingBatch] = deque()
@@ -148,6 +152,7 @@ class Outbox:
         batches = self.batches()
         # First of all nothing is left: who hears of the first failure may look for more to send.
         self._outstanding.clear()
+        self._to_resend.clear()
         self._queued.clear()
         self.open = None
         for batch in batches:
@@ -175,6 +180,8 @@ class Outbox:
             # The server may have begun anew already, and take nothing under the old epoch.
             self._recover(None)
             return
+        if self._to_resend and not self._resend_more():
+            return
         connection = self._connection
         direct = self._router.open_to(self._group)
         if connection is None or not connection.is_open:
@@ -187,7 +194,7 @@ class Outbox:
             if self._outstanding:
                 return  # It must not be overtaken: the detour ends when all of it is answered.
             connection = self._connection = direct
-        while self._queued and len(self._outstanding) < self._window:
+        while self._queued and len(self._outstanding) < (self._window or 1):
             batch = self._queued.popleft()
             if not self._number(batch):
                 continue
@@ -243,6 +250,8 @@ class Outbox:
                 self._give_up(batch, error)
             else:
                 self._tries, self._reason = 0, None
+                if self._window < self._window_max:
+                    self._window += 1
                 last = batch.sequence + published.count - 1
                 if published.acks == requests.ACKS_QUORUM and last > self._acknowledged:
                     self._acknowledged = last
@@ -274,6 +283,8 @@ class Outbox:
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
         elif isinstance(error, NotLeader | Moved) or error.retriable:
+            if isinstance(error, Throttled):
+                self._window = 0  # The node would read and refuse a full window on every retry.
             self._router.heard(self._group, error)
             self._recover(error)
         else:
@@ -301,7 +312,7 @@ class Outbox:
             outstanding.popleft()
         if batch.published is not None:
             self._owner.batch_done(self, batch)
-        if self._recovery is None and self._queued:
+        if self._recovery is None and (self._queued or self._to_resend):
             self._pump()
 
     # --- Recovery ----------------------------------------------------------------------------
@@ -316,6 +327,7 @@ class Outbox:
         if error is not None:
             self._note(error)
         self._generation += 1
+        self._to_resend.clear()
         self._connection = None
         if self._recovery is None:
             loop = asyncio.get_running_loop()
@@ -395,13 +407,20 @@ class Outbox:
         self._outstanding = in_log
 
     def _resend(self) -> None:
-        connection = self._connection
-        assert connection is not None
-        for batch in list(self._outstanding):
-            if not batch.is_done and not self._send(batch, connection):
-                return
+        self._to_resend = self._outstanding.copy()
         self._error = None
+        self._resend_more()
         self._watch()
+
+    def _resend_more(self) -> bool:
+        """Send outstanding batches again while the window has room; returns whether all are sent."""
+        connection, waiting = self._connection, self._to_resend
+        assert connection is not None
+        while waiting and len(self._outstanding) - len(waiting) < (self._window or 1):
+            batch = waiting.popleft()
+            if not batch.is_done and not self._send(batch, connection):
+                return False
+        return not waiting
 
     def _drop_expired(self) -> None:
         now = self._clock.monotonic()
@@ -437,13 +456,14 @@ class Outbox:
         self._drop_expired()
         if self._outstanding:
             first = self._outstanding[0]
-            if first.sent_us + ATTEMPT_US <= self._clock.monotonic():
+            is_sent = not (self._to_resend and first in self._to_resend)
+            if is_sent and first.sent_us + ATTEMPT_US <= self._clock.monotonic():
                 first.is_unknown = True
                 error = Timeout(f"no answer within {ATTEMPT_SECONDS:g} s")
                 self._router.heard(self._group, ConnectionFailed())
                 self._recover(error)
                 return
-        if self._queued:
+        if self._queued or self._to_resend:
             self._pump()
         self._watch()
 
