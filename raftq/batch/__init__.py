@@ -107,8 +107,8 @@ class Batch:
             data, header = unpacked(data, header)
         self.data = data
         self.header = header
-        self._cursors: dict[str, tuple[int, int]] = {}
-        """By column of lengths: the position read last, and the bytes before it."""
+        self._cursors: dict[str, tuple[memoryview, int, int]] = {}
+        """By name: a column of lengths, the position read last, and where its bytes begin."""
 
     @property
     def count(self) -> int:
@@ -159,15 +159,18 @@ class Batch:
         header = self.header
         stop = header.count if stop is None else stop
         assert 0 <= start <= stop <= header.count, "a range outside the batch"
-        lengths = self.column(lengths_name)
+        lengths, position, begin = self._cursors.get(lengths_name) or (
+            self.column(lengths_name),
+            0,
+            blobs_start(header) + skipped,
+        )
         if lengths is None:
             return [b""] * (stop - start)
-        begin = blobs_start(header) + skipped
-        if start:
-            position, before = self._cursors.get(lengths_name, (0, 0))
-            before += sum(lengths[position:start]) - sum(lengths[start:position])
-            self._cursors[lengths_name] = (start, before)
-            begin += before
+        if start != position:
+            begin += (
+                sum(lengths[position:start]) if position < start else -sum(lengths[start:position])
+            )
+            self._cursors[lengths_name] = (lengths, start, begin)
         chosen = lengths[start:stop]
         # A BytesIO shares the bytes it is made from, and its read is the cheapest way to cut them.
         if type(self.data) is bytes:

@@ -1,5 +1,8 @@
 """The bytes of a delivery: the stored batches in which its messages lie, or just the messages."""
 
+from bisect import bisect_left
+from contextlib import suppress
+from itertools import chain
 from typing import Final, cast
 
 from raftq import batch
@@ -13,6 +16,9 @@ from raftq.storage.group_log import StoredBatch
 from raftq.wire import reading, requests
 
 _NO_LIMIT: Final = 1 << 62
+
+_EXCERPT_FROM_BYTES: Final = 32 * 1024
+_EXCERPT_MESSAGES: Final = 128
 
 _WHOLE_BYTES_MAX: Final = MAX_RECEIVE_BYTES + MAX_RECEIVE_BYTES // 4
 """Batches in one answer, unpacked; it leaves room in the frame for all ranges. A larger one goes alone."""
@@ -28,24 +34,35 @@ def stored(group: Group, deliveries: tuple[Delivery, ...]) -> requests.Delivered
 
     Raises: ReplicaDamaged when the bytes cannot be read here.
     """
-    batches: dict[tuple[int, int], reading.StoredBatch] = {}
+    batches: list[reading.StoredBatch] = []
     size = 0
+    by_partition: dict[int, list[Delivery]] = {}
     for delivery in deliveries:
-        read_until = 0
-        for start, stop, _ in sorted(delivery.ranges):
+        by_partition.setdefault(delivery.partition, []).append(delivery)
+    for same in by_partition.values():
+        delivery, read_until = same[0], 0
+        ranges = sorted(chain.from_iterable(each.ranges for each in same))
+        for start, stop, _ in ranges:
             if stop <= read_until:
                 continue
             for found in _read(group, delivery, max(start, read_until), stop):
                 read_until = found.base_offset + found.count
-                key = (delivery.partition, found.base_offset)
-                if key not in batches:
-                    size += batch.unpacked_bytes(found.data)
-                    batches[key] = reading.StoredBatch(
-                        delivery.partition, found.base_offset, found.log_time, found.data
-                    )
+                _, end, _ = ranges[bisect_left(ranges, (read_until,)) - 1]
+                first, data = _excerpt(found, start, end)
+                size += batch.unpacked_bytes(data)
+                batches.append(reading.StoredBatch(delivery.partition, first, found.log_time, data))
             if size > _WHOLE_BYTES_MAX:
                 return requests.Delivered(_as_sent(deliveries), _cuts(group, deliveries))
-    return requests.Delivered(_as_sent(deliveries), tuple(batches.values()))
+    return requests.Delivered(_as_sent(deliveries), tuple(batches))
+
+
+def _excerpt(found: StoredBatch, start: int, stop: int) -> tuple[Offset, Buffer]:
+    """`cut_out` where that is cheaper than sending the batch, as it is for a small prefetch."""
+    count = min(stop, found.base_offset + found.count) - max(start, found.base_offset)
+    if len(found.data) >= _EXCERPT_FROM_BYTES and count <= min(_EXCERPT_MESSAGES, found.count // 4):
+        with suppress(RaftqError):  # Malformed headers are for the client to report.
+            return cut_out(found, start, stop)
+    return found.base_offset, found.data
 
 
 def _cuts(group: Group, deliveries: tuple[Delivery, ...]) -> tuple[reading.StoredBatch, ...]:
