@@ -145,12 +145,13 @@ class Batch:
         headers, times and priorities, and without what only matters to a queue.
         """
         header = self.header
+        headers = self._blobs("header_length", header.body_bytes + header.key_bytes, start, stop)
         return encode(
             self.bodies(start, stop),
             queue=header.queue,
             partition=header.partition,
             keys=self.keys(start, stop) if header.flags & KEYS else None,
-            headers=self.headers(start, stop) if header.flags & HEADERS else None,
+            headers=EncodedHeaders(headers) if header.flags & HEADERS else None,
             times=list(self.times[start:stop]),
             priorities=list(self.priorities[start:stop]),
         )

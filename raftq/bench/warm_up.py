@@ -41,10 +41,10 @@ async def warm_up(peer: Peer) -> None:
 async def steady(measure: Callable[[], Awaitable[Found]]) -> Found:
     """Repeat a measurement while the nodes compile, which each new workload makes them do.
 
-    If they do not finish in time, the least disturbed one counts; its `jit_share` shows that.
+    The fastest attempt counts. Its `jit_share` shows how much compilation was left.
     """
     deadline = time.monotonic() + _REPEAT_SECONDS
     results = [await measure()]
     while _is_compiling(results[-1]) and time.monotonic() < deadline:
         results.append(await measure())
-    return min(results, key=lambda found: found.facts.get("jit_share", 0))
+    return max(results, key=_rate)

@@ -249,8 +249,10 @@ class Outbox:
             except ProtocolError as error:
                 self._give_up(batch, error)
             else:
-                self._tries, self._reason = 0, None
-                if self._window < self._window_max:
+                self._tries = 0
+                if not self._to_resend:
+                    self._reason = None
+                if self._window < self._window_max and generation == self._generation:
                     self._window += 1
                 last = batch.sequence + published.count - 1
                 if published.acks == requests.ACKS_QUORUM and last > self._acknowledged:
@@ -310,6 +312,8 @@ class Outbox:
         outstanding = self._outstanding
         while outstanding and outstanding[0].is_done:
             outstanding.popleft()
+        if self._to_resend:
+            self._drop_expired()
         if batch.published is not None:
             self._owner.batch_done(self, batch)
         if self._recovery is None and (self._queued or self._to_resend):

@@ -113,7 +113,7 @@ Files
 -----
 `machine` joins the rest. Input: `commands/`. Output: `replies`, `effects`. State: `state`, `partition`,
 `subscription`, `flights`, `producers`, `sessions`, `dead_letters`, `known_ids`, built from `spans`, `ranges`,
-`table`, `message_bytes`, `schedule`, `deadlines`. Delivery order: `ordering/`. Applying commands: `publish` with
+`table`, `message_bytes`, `schedule`, `sorted_rows`, `deadlines`. Delivery order: `ordering/`. Applying commands: `publish` with
 `delivery_options` and `room`, `deliver`, `settle`, `transactions`, `session_commands`, `administration`,
 `passing_time`, `retention`. `admit` and `endings` validate proposals on the leader, `snapshot` and
 `incremental_snapshot` serialize the state, and `queries` reads it.

@@ -99,7 +99,7 @@ def _pick(state: State, meta: Meta, session: Session, taker: Taker) -> list[Deli
             continue
         first = not deliveries
         state.touch(partition)
-        taker_left = messages
+        taker_left, is_fragmented = messages, subscription.line.encoding_cost > 1
         held, messages, message_bytes = hand_out(
             subscription.line,
             partition.sizes,
@@ -111,7 +111,7 @@ def _pick(state: State, meta: Meta, session: Session, taker: Taker) -> list[Deli
             if subscription.line.can_give:
                 break  # The next message is too long for what is left.
             continue
-        if subscription.line.encoding_cost:
+        if is_fragmented:
             # They came from single spans, which `held` may show merged.
             state.apply_cost += (taker_left - messages) // 2
         if first:

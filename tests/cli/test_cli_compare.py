@@ -1,7 +1,7 @@
 """Goal: `raftq bench compare` gives every broker the same work, says what its acknowledgement is worth,
 leaves no broker running, and teaches whoever lacks one.
 
-Method: fake brokers for the rounds; known bytes for the protocols; the real brokers for a moment each
+Method: fake brokers for the rounds; the real brokers for a moment each
 where they are installed.
 """
 
@@ -174,6 +174,15 @@ def test_data_that_is_not_sound_is_kept_and_ends_the_comparison(
     assert run("bench", "compare", *options, "--rounds", 1, "--no-audit").exit_code == 0
 
 
+def test_a_stalled_workload_is_abandoned(fakes, run, monkeypatch):
+    monkeypatch.setattr("raftq.bench.rounds._STALL_SECONDS", 0.01)
+    monkeypatch.setattr("raftq.bench.rounds._STALL_FACTOR", 0)
+    stalled = Case(Work(1_024, 1, in_flight=1), lambda *_: asyncio.Event().wait())
+    monkeypatch.setitem(compare.CASES, "publish-1k", stalled)
+    rows = compared(run, "--workloads", "publish-1k", "--rounds", 1)
+    assert [row["not_measured"] for row in rows] == ["the workload stalled"] * 2
+
+
 def test_a_broker_that_fails_is_stopped(fakes, fixed, run):
     fixed["raftq"] = ProtocolError("it speaks in tongues")
     result = run("bench", "compare", "--peers", "nats", "--workloads", "publish-1k")
@@ -288,12 +297,13 @@ def test_a_child_that_ends_at_its_start_says_why(tmp_path):
 @pytest.mark.timeout(300)
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", list(compare.PEERS))
-def test_the_real_broker(name, tmp_path):
+def test_the_real_broker(name, tmp_path, monkeypatch):
     peer = compare.PEERS[name]()
     if peer.missing():
         pytest.skip(f"not installed: {', '.join(peer.missing())}")
     if not os.environ.get("RAFTQ_TEST_PEERS"):
         pytest.skip("RAFTQ_TEST_PEERS is not set: other brokers take half a minute to start")
+    monkeypatch.setattr("raftq.bench.warm_up._REPEAT_SECONDS", 0)
 
     async def main():
         try:

@@ -10,6 +10,7 @@ from server_world import NAMES, SECOND, bodies_of
 from test_server_recover import Offline
 
 from raftq import AccessDenied, AuthenticationFailed, Busy, Quota, RaftqError, Throttled
+from raftq.client.outbox import Outbox
 from raftq.metadata import MetadataMachine
 from raftq.wire import handshake, reading
 from raftq.wire.frames import FrameKind
@@ -346,3 +347,20 @@ def test_a_token_given_as_the_user_name_stays_out_of_the_trail(world):
         name_of(world, token.secret)
     logins = [each["user"] for each in world.records("__audit") if each["action"] == "login"]
     assert set(logins) == {token.id}
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_throttled_producer_does_not_resend_its_whole_window(world, monkeypatch, killed):
+    world.call(lambda admin: admin.set_quota(queue="orders", bytes_per_second=1_000_000))
+    sent, send, leader = [], Outbox._send, world.leader(1)
+
+    def counted(outbox, batch, connection):
+        sent.append(batch.sequence)
+        if killed and len(sent) == 30:
+            world.loop.call_soon(world.kill, leader)
+        return send(outbox, batch, connection)
+
+    monkeypatch.setattr(Outbox, "_send", counted)
+    receipts = world.call(lambda shop: shop.send_many("orders", [bytes(270_000)] * 20), "shop")
+    assert [receipt.offset for receipt in receipts] == list(range(20))
+    assert 30 < len(sent) < 80

@@ -119,3 +119,30 @@ def test_a_flood_is_paced_only_beside_another_queue(world, monkeypatch, neighbou
         assert world.group(leader, 1).raft.term > term
     else:
         assert (max(in_flight) < MIB // 2) == neighbour
+
+
+def test_a_small_receive_gets_an_excerpt_of_a_large_batch(world):
+    async def scenario(client):
+        await client.create_queue("jobs", partitions=1, priorities=2)
+        sent = [(b"%100d" % n, b"k%d" % n, {"n": n}) for n in range(1_000)]
+        bodies, keys, headers = map(list, zip(*sent, strict=True))
+        await client.send_many("jobs", bodies, keys=keys, headers=headers, priority=[0, 1] * 500)
+        few = await client.receive("jobs", max_messages=12)
+        rest = await client.receive("jobs", max_messages=1_000)
+        assert len(few[0].source.batch.data) < 5_000 < len(rest[0].source.batch.data)
+        messages = sorted(few + rest, key=lambda message: message.offset)
+        assert [(each.body, each.key, each.headers) for each in messages] == sent
+        assert len({each.source.time_us(each.offset) for each in messages}) == 1
+
+    world.carry_out(scenario)
+
+
+def test_ended_delays_count_towards_a_snapshot(world):
+    async def scenario(client):
+        await client.create_queue("jobs", partitions=1)
+        await client.send_many("jobs", [b"x"] * 600, delay=[5 + n / 1_000 for n in range(600)])
+
+    world.carry_out(scenario)
+    assert world.led.log.snapshot.index == 0
+    world.run(7)
+    assert world.led.log.snapshot.index > 0

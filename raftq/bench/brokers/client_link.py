@@ -20,8 +20,11 @@ class ClientLink:
     def fail(self, reason: object) -> None:
         """End the link. Only the first reason is kept."""
         if not self.ended.done():
-            self.ended.set_exception(ConnectionFailed(str(reason) or repr(reason)))
+            self.ended.set_exception(self._error(reason))
             self.ended.exception()  # It is fine if nobody waits for it.
+
+    def _error(self, reason: object) -> BaseException:
+        return ConnectionFailed(str(reason) or repr(reason))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a task whose failure ends the link."""

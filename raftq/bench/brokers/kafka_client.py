@@ -12,12 +12,14 @@ from raftq.errors import ConnectionFailed
 
 TIMEOUT_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.05
+_READ_SECONDS: Final = 0.003
+"""Short, because the last, empty poll counts towards the time of a drain."""
 _COMMIT_SECONDS: Final = 1.0
 _BATCH_MESSAGES: Final = 10_000
 _PRODUCER: Final = {
     "acks": "all",
     "socket.nagle.disable": True,
-    "message.timeout.ms": 0,
+    "queue.buffering.max.messages": 0,  # No limit: an open loop keeps sending during a stall.
 }
 _CONSUMER: Final = {
     "group.id": "drain",
@@ -74,8 +76,11 @@ class KafkaPublisher(ClientLink):
 
     def send(self, bodies: Sequence[bytes]) -> None:
         produce, topic, report = self._producer.produce, self._topic, self._report
-        for body in bodies:
-            produce(topic, body, None, 0, report)
+        try:
+            for body in bodies:
+                produce(topic, body, None, 0, report)
+        except BufferError as error:
+            self.fail(f"Kafka's producer fell behind: {error}")
         if not (self._polling or self._thread):
             self._thread = threading.Thread(target=self._poll_on_thread, daemon=True)
             self._thread.start()
@@ -154,7 +159,7 @@ class KafkaConsumer(ClientLink):
             self._room.clear()
             if self._next - self._settled > _BATCH_MESSAGES:
                 self._room.wait(_POLL_SECONDS)
-            elif (first := self._consumer.poll(_POLL_SECONDS)) is not None:
+            elif (first := self._consumer.poll(_READ_SECONDS)) is not None:
                 batch = [first, *self._consumer.consume(_BATCH_MESSAGES - 1, 0)]
                 if error := next(filter(None, map(message.error, batch)), None):
                     raise self._kafka.KafkaException(error)

@@ -29,6 +29,10 @@ class RaftqLink(ClientLink):
         self._client = client
         self._queue = queue
 
+    def _error(self, reason: object) -> BaseException:
+        """Errors such as Corrupted must end the comparison, not just one workload."""
+        return reason if isinstance(reason, BaseException) else super()._error(reason)
+
     async def close(self) -> None:
         await super().close()
         await self._client.close(flush=False)

@@ -60,7 +60,7 @@ def _excerpt(found: StoredBatch, start: int, stop: int) -> tuple[Offset, Buffer]
     """`cut_out` where that is cheaper than sending the batch, as it is for a small prefetch."""
     count = min(stop, found.base_offset + found.count) - max(start, found.base_offset)
     if len(found.data) >= _EXCERPT_FROM_BYTES and count <= min(_EXCERPT_MESSAGES, found.count // 4):
-        with suppress(RaftqError):  # Malformed headers are for the client to report.
+        with suppress(RaftqError):  # A batch that cannot be rebuilt can still go whole.
             return cut_out(found, start, stop)
     return found.base_offset, found.data
 
