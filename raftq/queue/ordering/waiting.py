@@ -97,7 +97,7 @@ class WaitingSpans:
             return []
         rows = self._rows.remove(len(self._rows), self._rows.before(_key(start)) or b"", _key(stop))
         spans = [
-            self._tried.pop(row, None) or Span(fields[0], fields[1], 0, 0, ())
+            self._tried.pop(row) if row in self._tried else Span(fields[0], fields[1], 0, 0, ())
             for row, fields in zip(rows, decode_rows(rows), strict=True)
         ]
         found = cut(spans, start, stop)
