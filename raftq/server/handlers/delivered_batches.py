@@ -19,6 +19,7 @@ _NO_LIMIT: Final = 1 << 62
 
 _EXCERPT_FROM_BYTES: Final = 32 * 1024
 _EXCERPT_MESSAGES: Final = 128
+"""Up to this many messages are cut out of a batch of at least that size."""
 
 _WHOLE_BYTES_MAX: Final = MAX_RECEIVE_BYTES + MAX_RECEIVE_BYTES // 4
 """Batches in one answer, unpacked; it leaves room in the frame for all ranges. A larger one goes alone."""
