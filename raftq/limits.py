@@ -13,7 +13,7 @@ SECOND = 1_000_000  # microseconds
 FORMAT_VERSION = 1
 """Version of batch, entry, write unit, segment and snapshot. Each carries its own byte for it."""
 
-FEATURE_LEVEL = 2
+FEATURE_LEVEL = 3
 """The highest feature level this version supports. Every log starts at level 1."""
 
 MAX_QUEUE_NAME = 80

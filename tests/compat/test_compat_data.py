@@ -78,7 +78,7 @@ def test_a_node_below_the_stored_level_refuses_to_start(data):
     async def main():
         async with node_on(data):
             pass
-        with pytest.raises(UnsupportedVersion, match=r"needs feature level 2.*--max-feature-level"):
+        with pytest.raises(UnsupportedVersion, match=r"needs feature level 3.*--max-feature-level"):
             await node_on(data, max_feature_level=1).start()
         async with node_on(data):
             pass

@@ -20,7 +20,7 @@ def test_the_released_client_works_against_a_current_node(release, tmp_path):
     with Nodes(tmp_path, 1) as nodes:
         nodes.start("n1", CURRENT)
         assert str(release) in run_script(release, "compat_features.py", "use", nodes.url)
-        assert nodes.status("n1")["feature_level"] == 2
+        assert nodes.status("n1")["feature_level"] == 3
 
 
 def test_the_current_client_works_against_a_released_node(release, tmp_path):
@@ -116,7 +116,7 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_then_refuses_the_release
             nodes.stop("n3")
             shutil.copytree(tmp_path / "n3", tmp_path / "backup")
             restart("n3", CURRENT)
-            wait_for("level 2", lambda: all(levels(nodes, name) == {2} for name in nodes.names))
+            wait_for("level 3", lambda: all(levels(nodes, name) == {3} for name in nodes.names))
             progress()
             for name in nodes.names:
                 assert not any(group["quarantined"] for group in nodes.status(name)["groups"])
@@ -126,7 +126,7 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_then_refuses_the_release
             nodes.stop("n3")
             before = nodes.files("n3")
             assert nodes.start("n3", release).wait(WAIT_SECONDS) == 1
-            assert "needs feature level 2; upgrade raftq" in nodes.log("n3")
+            assert "needs feature level 3; upgrade raftq" in nodes.log("n3")
             assert nodes.files("n3") == before
 
             # On a level-1 directory the release starts, but gets no connection to its peers.

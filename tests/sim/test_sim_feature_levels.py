@@ -66,7 +66,7 @@ def test_activation_is_the_first_command_of_every_new_group(cluster, monkeypatch
 
     monkeypatch.setattr(QueueMachine, "apply", watched)
     cluster.start()
-    assert create(cluster)["feature_level"] == 2
+    assert create(cluster)["feature_level"] == 3
     create(cluster, "later", dedicated=True)
     cluster.loop.run_for(SECOND)
     assert at_level_1 == [ACTIVATE_LEVEL] * 6
@@ -75,14 +75,14 @@ def test_activation_is_the_first_command_of_every_new_group(cluster, monkeypatch
 def test_a_member_that_is_old_or_down_holds_the_level(cluster):
     cluster.held_back.add("n3")
     cluster.start()
-    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [2, 2, 1]
+    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [3, 3, 1]
     cluster.kill("n3")
     cluster.loop.run_for(3 * SECOND)
     assert levels(cluster, "n1") == levels(cluster, "n2") == {1}
     cluster.held_back.clear()
     cluster.restart("n3")
     cluster.loop.run_for(4 * SECOND)
-    assert all(levels(cluster, node) == {2} for node in cluster.nodes)
+    assert all(levels(cluster, node) == {3} for node in cluster.nodes)
 
 
 def test_a_node_that_cannot_store_the_level_gets_none_of_its_entries(cluster, monkeypatch):
@@ -99,10 +99,10 @@ def test_a_node_that_cannot_store_the_level_gets_none_of_its_entries(cluster, mo
     monkeypatch.setattr(identities, "save", fails_on_n2)
     restart_upgraded(cluster, "n3")
     cluster.loop.run_for(4 * SECOND)
-    assert [levels(cluster, node) for node in cluster.nodes] == [{2}, {1}, {2}]
+    assert [levels(cluster, node) for node in cluster.nodes] == [{3}, {1}, {3}]
     monkeypatch.undo()
     cluster.loop.run_for(3 * SECOND)
-    assert levels(cluster, "n2") == {2}
+    assert levels(cluster, "n2") == {3}
 
 
 def test_a_replacement_node_joins_only_if_it_supports_the_level(cluster):
@@ -111,10 +111,10 @@ def test_a_replacement_node_joins_only_if_it_supports_the_level(cluster):
     cluster.held_back.add("n2")
     cluster.replace_disk("n2")
     cluster.loop.run_for(3 * SECOND)
-    assert "needs feature level 2" in cluster.servers["n2"].host.bootstrap_state.problem
+    assert "needs feature level 3" in cluster.servers["n2"].host.bootstrap_state.problem
     restart_upgraded(cluster, "n2")
     cluster.loop.run_until_true(lambda: cluster.operator.is_done, limit=30 * SECOND)
-    assert levels(cluster, "n2") == {2}
+    assert levels(cluster, "n2") == {3}
 
 
 @pytest.fixture
