@@ -8,6 +8,7 @@ from pathlib import Path
 import typer
 
 from raftq.client.url import default_admin_password
+from raftq.env.owner import make_directories, owner_of
 from raftq.errors import InvalidArgument
 from raftq.parsing import decode_text, parse_path
 
@@ -43,8 +44,9 @@ def local_admin_password(data: Path, *, create: bool) -> str | None:
         return given
     path = data / "admin-password"
     if create and not path.exists():
-        data.mkdir(parents=True, exist_ok=True)
+        make_directories(data)
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+            owner_of(data).take(file.fileno())
             print(secrets.token_hex(16), file=file, flush=True)
             os.fsync(file.fileno())
     return read_password(path) if os.path.exists(path) else None  # noqa: PTH110 - never raises.

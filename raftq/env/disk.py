@@ -11,6 +11,7 @@ Rules
    sync would wait for all of it. Who still has such a file open, or another name for it, finds it whole: it
    goes in one piece then, with the last of them.
 4. `unlock` ends the background work after waiting for it; a disk is not used after that.
+5. What root creates belongs to the user whose data directory it is.
 """
 
 import contextlib
@@ -28,6 +29,7 @@ from raftq.env import Buffer, File
 from raftq.env.aio import AioSync, AioUnavailableError
 from raftq.env.descriptors import DescriptorReserve, open_file_limit
 from raftq.env.disk_threads import DiskThreads, Done
+from raftq.env.owner import owner_of
 from raftq.errors import InvalidArgument
 from raftq.limits import IOV_MAX, MIB
 
@@ -173,6 +175,9 @@ class RealDisk:
         self._lock_fd: int | None = None
         self._ending = threading.Event()
         self._reserve = DescriptorReserve()
+        # A volume may be root's, with the node's files in it. A new directory follows its parent.
+        nearest = next(each for each in (self._root, *self._root.parents) if each.exists())
+        self._owner = owner_of(nearest, self._root / "node")
         self.make_directory("")
         self._preparers = DiskThreads(name="raftq-prepare", threads_max=1)
         self._freers = DiskThreads(name="raftq-free", threads_max=1)
@@ -189,9 +194,19 @@ class RealDisk:
         return "threads" if self._aio is None else "aio"
 
     def open(self, path: str, *, create: bool = False) -> File:
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)
-        fd = self._reserve.call(partial(os.open, self._full(path), flags, 0o600))
+        opening = self._create if create else os.open
+        fd = self._reserve.call(partial(opening, self._full(path), os.O_RDWR | os.O_CLOEXEC))
         return RealFile(path, fd, self._sync_with, self._reserve.close)
+
+    def _create(self, full: pathlib.Path, flags: int) -> int:
+        fd = os.open(full, flags | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            self._owner.take(fd)
+        except OSError:
+            os.close(fd)
+            full.unlink()
+            raise
+        return fd
 
     def prepare(self, path: str, size: int, done: Done, *, written: bool) -> None:
         assert size > 0, "an empty file needs no preparing"
@@ -215,6 +230,7 @@ class RealDisk:
             # Another process may make the same one; the lock decides later whose it is.
             with contextlib.suppress(FileExistsError):
                 full.mkdir(mode=0o700)
+                self._owner.take(full)
             self._reserve.call(partial(_sync_directory, full.parent))
 
     def rename(self, old: str, new: str) -> None:
@@ -254,7 +270,10 @@ class RealDisk:
 
     def lock(self) -> None:
         assert self._lock_fd is None, "this disk is locked by itself"
-        fd = os.open(self._full("lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fd = self._create(self._full("lock"), os.O_RDWR | os.O_CLOEXEC)
+        except FileExistsError:
+            fd = os.open(self._full("lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -296,7 +315,7 @@ class RealDisk:
 
     def _make(self, full: pathlib.Path, size: int, written: bool) -> None:
         """Runs on the preparing thread. What is unfinished is removed again."""
-        fd = os.open(full, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        fd = self._create(full, os.O_WRONLY | os.O_CLOEXEC)
         try:
             if hasattr(os, "posix_fallocate"):
                 # Extents in one piece, and a full disk is noticed before the time is spent.

@@ -1,7 +1,9 @@
 """Issuing and inspecting X.509 certificates. Importing this module needs the extra `security`."""
 
+import os
 import re
 import ssl
+import stat
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,6 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftq.env.network import is_wildcard, parse_ip
+from raftq.env.owner import Owner, make_directories, owner_of
 from raftq.env.tls.contexts import read_file
 from raftq.errors import InvalidArgument, NotInstalled, TlsError
 
@@ -100,7 +103,7 @@ def create(directory: Path, hosts: Sequence[str], days: int) -> None:
     authority = (
         _builder(subject, key, _CA_DAYS, is_ca=True).issuer_name(subject).sign(key, hashes.SHA256())
     )
-    directory.mkdir(parents=True, exist_ok=True)
+    make_directories(directory)
     _save(directory / "ca", authority, key)
     issue(directory, hosts, days)
 
@@ -203,7 +206,18 @@ def _save(stem: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivat
         (".key", private, 0o600),
         (".pem", certificate.public_bytes(pem), 0o644),
     ):
-        with tempfile.NamedTemporaryFile(dir=stem.parent, delete=False) as file:
-            file.write(data)
-        Path(file.name).chmod(mode)
-        Path(file.name).replace(stem.with_suffix(suffix))
+        _replace(stem.with_suffix(suffix), data, mode)
+
+
+def _replace(path: Path, data: bytes, mode: int) -> None:
+    """Write a file atomically. Its user and group can read it if they could read the one before."""
+    with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
+        file.write(data)
+        owner_of(path, path.parent).take(file.fileno())
+        if path.exists():
+            before = path.stat()
+            Owner(group=before.st_gid).take(file.fileno())
+            if os.fstat(file.fileno()).st_gid == before.st_gid:
+                mode |= before.st_mode & stat.S_IRGRP
+        os.fchmod(file.fileno(), mode)
+    Path(file.name).replace(path)
