@@ -5,14 +5,9 @@ time that a JVM takes to start, and all of them run in one pytest-xdist worker, 
 worker would start a JVM of its own.
 """
 
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-
-from raftq.spark.java import SparkUnavailableError
-from raftq.spark.session import session
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -26,17 +21,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("spark"):
             item.add_marker(pytest.mark.xdist_group("spark"))
             item.add_marker(pytest.mark.timeout(180))
-
-
-@pytest.fixture(scope="session")
-def spark() -> Iterator[Any]:
-    """The session that all tests share: they must not stop it, nor change its settings."""
-    try:
-        starting = session(app_name="raftq tests", master="local[1]", memory="1g", short_job=True)
-        running = starting.__enter__()
-    except SparkUnavailableError as error:
-        pytest.skip(str(error))
-    try:
-        yield running
-    finally:
-        starting.__exit__(None, None, None)
