@@ -170,6 +170,15 @@ FAST_ELECTION_JITTER_MICROS = 10_000
 PREVOTE_GRANTED_PAUSE_MICROS = 50_000
 """Fast failover after a lost link ."""
 
+CLOCK_STEP_MICROS = 2 * SECOND
+"""A node follows a change of its wall clock at once if it is no larger than this."""
+
+CLOCK_CONFIRM_MICROS = 30 * SECOND
+"""A larger jump takes effect after it has lasted this long."""
+
+LOG_TIME_SLEW = 1_000
+"""Log time that is ahead of the clocks loses one microsecond in this many."""
+
 LOG_TIME_ALARM_MICROS = 10 * SECOND
 """Log time that goes, or is, this much beside the leader's clocks is said: see its alarm."""
 

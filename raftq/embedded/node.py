@@ -78,7 +78,7 @@ class Node(Lifecycle[BlockingNode]):
         admin_password: Secures an open cluster by creating the user `admin`, as whom `client()`
             logs in. The default is RAFTQ_ADMIN_PASSWORD.
         reset_admin_password: Give `admin` that password even if the cluster is secured already.
-        clock: Replaces the system clock, for tests.
+        clock: Replaces the system clock, for tests. Its jumps take effect at once.
 
     Raises:
         InvalidArgument: An argument is invalid.

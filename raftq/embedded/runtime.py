@@ -214,6 +214,8 @@ class LoopRuntime:
         environment = environment_of(RealDisk(str(self._options.data)))
         if self._options.clock is not None:
             environment = replace(environment, clock=self._options.clock)
+            # A test moves its clock on purpose.
+            config = replace(config, tuning=replace(config.tuning, clock_confirm_micros=0))
         secured = self._tls.secure(environment) if self._tls else environment
         self._node = ServerNode(secured, config, on_failure=self._on_failure)
         try:

@@ -15,3 +15,10 @@ class RealClock:
 
     def wall(self) -> Micros:
         return Micros(time.time_ns() // 1_000)
+
+    def suspended(self) -> Micros:
+        """How long the machine has been suspended since boot; 0 where the system does not say."""
+        since_boot = getattr(time, "CLOCK_BOOTTIME", None)
+        if since_boot is None:
+            return Micros(0)
+        return Micros((time.clock_gettime_ns(since_boot) - time.monotonic_ns()) // 1_000)

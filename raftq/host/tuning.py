@@ -12,6 +12,7 @@ from raftq.errors import InvalidArgument
 from raftq.limits import (
     CALM_MICROS,
     CHECKPOINT_ENTRIES,
+    CLOCK_CONFIRM_MICROS,
     EXPIRE_EVERY_MICROS,
     PARTITION_BYTES,
     RETENTION_EVERY_MICROS,
@@ -45,6 +46,9 @@ class Tuning:
 
     calm_micros: int = CALM_MICROS
     """How long no leader may have changed before leaderships are evened out."""
+
+    clock_confirm_micros: int = CLOCK_CONFIRM_MICROS
+    """How long a jump of the wall clock must last to take effect."""
 
     sizes: Sizes = DEFAULT_SIZES
 

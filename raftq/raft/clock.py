@@ -1,11 +1,11 @@
-"""Log time: the only clock a replicated machine sees, made by the leader.
+"""Log time: the only clock a replicated state machine sees. The leader stamps it on each entry.
 
-    log time = max(log time of the last entry,
-                   the highest time that a quorum of all voters' clocks has passed)
+Log time follows the *quorum time*, the latest time that a quorum of all voters' clocks has passed, so
+one wrong clock has no effect. When the quorum time falls behind the log, log time keeps advancing
+with the monotonic clock, slightly slower, until the two meet (`LogClock`).
 
-A single clock that is wrong, early or late, therefore moves nothing. A voter's clock is kept as the
-difference between its wall clock and this replica's monotonic clock, so that it goes on running
-here while the voter is silent. A voter never heard of has passed nothing.
+A voter's clock is kept as an offset from this replica's monotonic clock, so it keeps running while
+the voter is silent. A voter never heard from has passed nothing.
 
 Replies that waited for a disk show a wall clock that is too old, never one that is too new: they
 may raise the difference. Heartbeat replies do not wait; they may lower it too, and that is how a
@@ -16,9 +16,13 @@ clocks and to send what they show takes a little, and not always the same.
 from typing import Final
 
 from raftq.ids import Micros, ReplicaId
+from raftq.limits import LOG_TIME_SLEW, SECOND
 from raftq.raft.membership import Membership
 
 PRECISION_MICROS: Final = 1_000
+
+SMALL_LEAD_MICROS: Final = 1 * SECOND
+"""Up to this lead, as after a leap second or a late reply, log time runs at half speed to lose it."""
 
 
 class VoterClocks:
@@ -61,3 +65,27 @@ class VoterClocks:
         ranks = {voter: offset - lowest + 1 for voter, offset in self._offsets.items()}
         highest = membership.committed(ranks)
         return highest - 1 + lowest if highest else None
+
+
+class LogClock:
+    """Log time as of a reading of the monotonic clock. A follower keeps it for when it leads."""
+
+    __slots__ = ("_at", "_time")
+
+    def __init__(self, log_time: Micros, now: Micros) -> None:
+        self.set(log_time, now)
+
+    def set(self, log_time: Micros, now: Micros) -> None:
+        """Continue from the time of an entry or snapshot that was just received."""
+        self._time: int = log_time
+        self._at = now
+
+    def read(self, now: Micros, *, quorum_time: Micros, last: Micros) -> Micros:
+        """The present log time; `last` is that of the last entry."""
+        at = self._at
+        # Each reading is rounded, not their difference, so that frequent calls lose nothing.
+        time = self._time + now - at - (now // LOG_TIME_SLEW - at // LOG_TIME_SLEW)
+        if time - quorum_time <= SMALL_LEAD_MICROS:
+            time = self._time + now // 2 - at // 2
+        self._time, self._at = max(time, quorum_time, last), now
+        return Micros(self._time)

@@ -29,8 +29,7 @@ DEPARTURE_MICROS_MAX: Final = 10 * ELECTION_MICROS_MAX
 
 def log_time(leader: Replica) -> Micros:
     passed = leader.clocks.passed(leader.electorate, leader.now)
-    last = leader.log.last_log_time
-    return max(last, passed)
+    return leader.log_clock.read(leader.now, quorum_time=passed, last=leader.log.last_log_time)
 
 
 def append(leader: Replica, kind: int, commands: Sequence[Command], stamp: Micros) -> Index:

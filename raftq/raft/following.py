@@ -121,6 +121,7 @@ def _accept(follower: Replica, term: Term, fresh: tuple[Entry, ...]) -> bool:
         follower.persistence.void_from(first)
     for entry in fresh:
         log.append(entry)
+    follower.log_clock.set(log.last_log_time, follower.now)
     return True
 
 
@@ -315,6 +316,7 @@ def snapshot_received(follower: Replica, index: Index, *, valid: bool) -> None:
             memberships.decode(piece.membership),
         )
         follower.log.install(meta)
+        follower.log_clock.set(meta.log_time, follower.now)
         follower.persistence.void_from(Index(1))
         follower.commit_index = index
         follower.commit_chain = piece.chain

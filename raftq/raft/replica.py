@@ -24,7 +24,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from raftq.ids import NEVER, NOBODY, Index, Micros, ReplicaId, Term
-from raftq.raft.clock import VoterClocks
+from raftq.raft.clock import LogClock, VoterClocks
 from raftq.raft.entry import GENESIS
 from raftq.raft.log import RaftLog
 from raftq.raft.membership import Membership
@@ -89,6 +89,7 @@ class Replica:
         self.leader = NOBODY
         """Leader of `term` as far as known; nobody while this replica looks for another."""
         self.log = RaftLog(log)
+        self.log_clock = LogClock(self.log.last_log_time, monotonic)
         self.persistence = Persistence(state, self.log.last_index)
         # A commit index on disk that exceeds the log must not commit what is yet to come.
         self.commit_index = max(self.log.floor, min(state.commit_index, self.log.last_index))

@@ -20,6 +20,7 @@ from raftq.errors import ClusterMismatch
 from raftq.host import Group, Host, Identity
 from raftq.host import identity as identities
 from raftq.host.roster import removal_text
+from raftq.host.steady_clock import SteadyClock
 from raftq.host.transport.links import Link
 from raftq.ids import METADATA_GROUP, Micros
 from raftq.observability.logs import logger
@@ -79,7 +80,8 @@ class Node:
         *,
         on_failure: Callable[[BaseException], None] | None = None,
     ) -> None:
-        self.environment = environment
+        self.clock = SteadyClock(environment, confirm_micros=config.tuning.clock_confirm_micros)
+        self.environment = environment = replace(environment, clock=self.clock)
         self.config = config
         self.loop: AbstractEventLoop = asyncio.get_running_loop()
         self.failure: BaseException | None = None
@@ -209,6 +211,7 @@ class Node:
             state=self.host.identity.state,
         )
         self.access.start(self.listener.review, [self.client_address, self.peer_address])
+        self.clock.start()
         self.reconciler.start()
         self.stats.start(self.listener, on_tick=self._tick)
 

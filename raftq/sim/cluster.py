@@ -31,6 +31,7 @@ from raftq.raft import Role
 from raftq.server import Address, Node, NodeConfig
 from raftq.server.controller.feature_level import active_level
 from raftq.server.routing.request import Request
+from raftq.sim.clock_jumps import CONFIRM_MICROS
 from raftq.sim.disk import UNLIMITED_BYTES
 from raftq.sim.entropy import generator
 from raftq.sim.hardware import Hardware
@@ -72,6 +73,7 @@ def draw_tuning(choose: random.Random) -> Tuning:
         expire_micros=choose.choice(RETENTION_MICROS),
         partition_bytes=PARTITION_BYTES,
         calm_micros=choose.choice(CALM_MICROS),
+        clock_confirm_micros=CONFIRM_MICROS,
         sizes=Sizes(
             segment_bytes_first=first, segment_bytes_max=largest, reserve_bytes=RESERVE_BYTES
         ),
@@ -411,6 +413,7 @@ class SimCluster:
 
     def jump_wall(self, node: str, by: Micros) -> None:
         self._machines[node].clock.jump_wall(by)
+        self.watch.log_time.jumped(node, by, self.loop.now)
 
     def set_clock_rate(self, node: str, rate: int) -> None:
         self._machines[node].clock.set_rate(rate)

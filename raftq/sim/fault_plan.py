@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from raftq.ids import Micros
+from raftq.sim.clock_jumps import BRIEF_MICROS_MAX
 from raftq.sim.loop import MICROS
 
 FAULTS_MIN = 5
@@ -66,7 +67,10 @@ KINDS = {
 SCALING_KINDS = dict.fromkeys(("join", "drain", "remove"), Shape(3, 3 * MICROS, 6 * MICROS))
 """Carried out by `scaling.py`, for as long as they take."""
 
-ALL_KINDS = KINDS | SCALING_KINDS
+JUMP_ALL = "jump_all"
+"""All wall clocks jump together (`clock_jumps.py`). It also works on a single node."""
+
+ALL_KINDS = KINDS | SCALING_KINDS | {JUMP_ALL: Shape(2, 500_000, BRIEF_MICROS_MAX)}
 
 TAKE_COPIES = ("rot", "lose_disk")
 """A plan has one of them at most, and one lost disk: a copy of everything has to be left somewhere."""

@@ -16,7 +16,8 @@ import random
 from collections.abc import Callable, Sequence
 
 from raftq.ids import Micros
-from raftq.sim.fault_plan import SCALING_KINDS, Fault
+from raftq.sim.clock_jumps import jump_all_clocks
+from raftq.sim.fault_plan import JUMP_ALL, SCALING_KINDS, Fault
 from raftq.sim.link_faults import LinkFaults
 from raftq.sim.loop import MICROS, SimLoop
 from raftq.sim.target import Target
@@ -66,8 +67,8 @@ class Nemesis:
 
     def start(self, plan: Sequence[Fault]) -> None:
         """Let the plan happen, counted from now."""
-        is_scaling = all(fault.kind in SCALING_KINDS for fault in plan)
-        assert is_scaling or len(self._cluster.nodes) > 1, "links need two nodes"
+        needs_no_link = all(fault.kind in {*SCALING_KINDS, JUMP_ALL} for fault in plan)
+        assert needs_no_link or len(self._cluster.nodes) > 1, "links need two nodes"
         now = self._loop.now
         for fault in plan:
             self.healed_at = max(self.healed_at, Micros(now + fault.at + fault.duration))
@@ -340,7 +341,7 @@ class Nemesis:
         self._tell(self._cluster.rot(node, self._choose), node)
 
     def _one_with_wrong_wall(self) -> str:
-        """Always the same: two may be a quorum of a group, and its log time would stand still with them."""
+        """Always the same one, so that a quorum of clocks stays right."""
         if self._wrong_wall is None:
             self._wrong_wall = self._choose.choice(self._cluster.nodes)
         return self._wrong_wall
@@ -351,6 +352,9 @@ class Nemesis:
         by = Micros(self._choose.randint(-scale, scale))
         self._tell(f"wall {by // 1_000:+} ms", node)
         self._cluster.jump_wall(node, by)
+
+    def _jump_all(self, _fault: Fault) -> Ending:
+        return jump_all_clocks(self._loop, self._cluster, self._choose)
 
     def _leap(self, _fault: Fault) -> Ending:
         """The wall clock goes back a second, again and again."""

@@ -22,7 +22,7 @@ from raftq.ids import Micros, QueueId
 from raftq.sim.checkers import ViolationError
 from raftq.sim.cluster import SimCluster, draw_tuning
 from raftq.sim.entropy import generator
-from raftq.sim.fault_plan import QUIET_SHARE, SCALING_KINDS, Fault, draw_plan
+from raftq.sim.fault_plan import JUMP_ALL, QUIET_SHARE, SCALING_KINDS, Fault, draw_plan
 from raftq.sim.final import compare, has_converged, is_scrubbed, scrub
 from raftq.sim.hosts import CRASHING, HOSTS
 from raftq.sim.ledger import Availability
@@ -58,6 +58,9 @@ TIMER_SLACK = Micros(200)
 CLIENT_CRASHES_MAX = 3
 SCALING_ONE_IN = 5
 """Of runs that draw from all kinds, this share begins with a join, a drain or a removal."""
+
+JUMP_ALL_ONE_IN = 6
+"""Of those runs, this share has a jump of all clocks in place of another fault."""
 
 UPGRADE_ONE_IN = 3
 """Of runs with drawn faults, this share starts at feature level 1 and is upgraded under load."""
@@ -214,6 +217,9 @@ class _Run:
         faults = draw_plan(choose, self.duration, faults=plan.faults, kinds=plan.kinds)
         if faults and not plan.kinds and not choose.randrange(SCALING_ONE_IN):
             faults[0] = faults[0]._replace(kind=choose.choice(list(SCALING_KINDS)))
+        if faults and not plan.kinds and not choose.randrange(JUMP_ALL_ONE_IN):
+            at = choose.randrange(len(faults))
+            faults[at] = faults[at]._replace(kind=JUMP_ALL)
         self.nemesis.start(faults)
         self._plan_client_crashes()
         for node, after in self._upgrades.items():

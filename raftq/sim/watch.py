@@ -32,6 +32,7 @@ from raftq.sim.checkers import (
     ViolationError,
 )
 from raftq.sim.clock import EPOCH
+from raftq.sim.clock_jumps import LogTimeRules
 from raftq.sim.judge import Judge
 from raftq.sim.loop import SimLoop
 from raftq.storage.group_log import Condition
@@ -49,6 +50,7 @@ class Watch:
         self.durability = Durability()
         self.quorum = CommitQuorum()
         self.members = MembershipRules()
+        self.log_time = LogTimeRules()
         self.judges: dict[GroupId, Judge] = {}
         self.violations: list[str] = []
         self.entries_applied = 0
@@ -67,6 +69,7 @@ class Watch:
     def restored(self, group: Group) -> None:
         node = _speaker(group)
         self._replicas.setdefault(group.group, {})[group.replica] = group
+        self.log_time.started(group.nodes[group.replica])
         self.agreement.restored(node, group.group, group.applied_index)
         is_whole = group.log.condition is Condition.OK
         with self.kept():
@@ -134,8 +137,11 @@ class Watch:
             self.durability.truncated(node, number, write.truncate_from)
         for entry in write.entries:
             self.agreement.appended(node, number, entry.index, entry.term, entry.chain)
-            if entry.kind == MEMBERSHIP and self._is_own(group, entry):
-                self._changed(node, group, entry.index)
+            if self._is_own(group, entry):
+                now = self._loop.now
+                self.log_time.stamped(number, term=entry.term, log_time=entry.log_time, now=now)
+                if entry.kind == MEMBERSHIP:
+                    self._changed(node, group, entry.index)
         if write.entries:
             first = write.entries[0].index
             self.durability.wrote(node, number, write.seq, first=first, last=write.last_index)

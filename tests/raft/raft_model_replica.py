@@ -44,7 +44,7 @@ UNSEEN = frozenset(
         # Constants of a core, and the way back to its log, which the shell holds too.
         "draw", "now", "wall", "_reader",
         # All clocks show the same and stand still: log time is 0, whoever was heard.
-        "clocks",
+        "clocks", "log_clock",
     }
 )  # fmt: skip
 

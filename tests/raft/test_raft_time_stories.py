@@ -1,5 +1,6 @@
 """Stories of reads, hand-over and log time, and of groups that begin."""
 
+import pytest
 from raft_harness import WALL, Cluster, roles
 from raft_stories import deposed_with_tail, led
 
@@ -188,7 +189,7 @@ def test_silent_voter_keeps_running():
 
 
 def test_log_time_never_falls():
-    """Also across leaders: the no-op of a leader with an early clock has the last entry's time."""
+    """A new leader whose clock is behind continues from the last entry, and time keeps passing."""
     cluster = offsets(YEARS, YEARS, 0)
     cluster.elect(1)
     cluster.propose(1, b"late")
@@ -198,7 +199,9 @@ def test_log_time_never_falls():
         cluster[replica].wall_offset = 0
     cluster.elect(3)
     assert cluster.core(3).log.last_log_time >= late
-    assert cluster.core(3).log_time() == cluster.core(3).log.last_log_time
+    before = cluster.core(3).log_time()
+    cluster.advance(10_000_000)
+    assert cluster.core(3).log_time() - before == pytest.approx(9_990_000, abs=HEARTBEAT_MICROS)
 
 
 def test_no_op_is_stamped_from_the_votes():
