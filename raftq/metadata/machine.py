@@ -34,6 +34,7 @@ from raftq.metadata import (
     users,
     work,
 )
+from raftq.metadata.draft import Draft
 from raftq.metadata.records import Group, Node, Queue, RemovedNode, Settings
 from raftq.metadata.replies import Changed
 from raftq.metadata.tables import Tables
@@ -68,6 +69,13 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     **users.HANDLERS,
     **federation.HANDLERS,
 }
+
+
+def _execute(tables: Tables, header: bytes, body: Buffer = b"") -> object:
+    """Raises: RaftqError if the command is refused."""
+    command = commands.decode(header, body)
+    feature_level.check_active(tables, command)
+    return _HANDLERS[type(command)](tables, command)
 
 
 class MetadataAdmission:
@@ -119,9 +127,7 @@ class MetadataMachine:
         tables = self._tables
         before = tables.version
         try:
-            command = commands.decode(header, body)
-            feature_level.check_active(tables, command)
-            reply = _HANDLERS[type(command)](tables, command)
+            reply = _execute(tables, header, body)
         except RaftqError as error:
             assert tables.version == before, "a refused command has changed the table"
             # The reply outlives this call; what it was doing then must not live as long.
@@ -160,6 +166,10 @@ class MetadataMachine:
         return self._digest
 
     # --- Questions ------------------------------------------------------------------------------
+
+    def draft(self) -> Draft:
+        """For finding out what commands would do, without applying them."""
+        return Draft(self._tables, _execute)
 
     @property
     def version(self) -> int:

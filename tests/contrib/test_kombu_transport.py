@@ -92,6 +92,20 @@ def test_a_new_connection_gets_all_bindings_from_a_checkpoint(connect, node, pre
         Exchange("x", "topic")(connect()).declare()
 
 
+def test_declarations_that_change_nothing_write_nothing(connect, node, prefix):
+    def repeat():
+        queue = declare(connect(), "q", Exchange("x"), "key")
+        queue.unbind_from(Exchange("x"), "other")
+        queue.channel.exchange_delete("missing")
+        queue.channel.queue_delete("missing")
+        with node.client() as client:
+            return [each.body for each in client.reader(f"{prefix}kombu.topology", follow=False)]
+
+    first = repeat()
+    assert len(first) == 2
+    assert repeat() == first
+
+
 def test_any_names_become_distinct_valid_names():
     names = ["a@b", "a b", "a_b", ".a", "__a", "", "é", "\ud800", "a\n", "x" * 300, "x" * 301]
     assert len({check_queue_name(mapping.queue_name(name)) for name in names}) == len(names)

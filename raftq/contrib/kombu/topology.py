@@ -53,6 +53,12 @@ class Tables:
                 for pairs in self.bindings.values():
                     pairs[:] = [pair for pair in pairs if pair[1] != queue]
 
+    def is_changed_by(self, record: list[Any]) -> bool:
+        bindings = {exchange: list(pairs) for exchange, pairs in self.bindings.items()}
+        changed = Tables(dict(self.exchanges), bindings, dict(self.leases))
+        changed.apply(record)
+        return changed != self
+
     def is_bound(self, exchange: str, key: str, queue: str) -> bool:
         return [key, queue] in self.bindings.get(exchange, ())
 
@@ -85,8 +91,11 @@ class Topology:
             return self._tables
 
     async def write(self, *record: object) -> None:
+        """Append a record, unless it would leave the tables as they are."""
         async with self._lock:
             reader = await self._refresh()
+            if not self._tables.is_changed_by(list(record)):
+                return
             if (end := reader.next_offset or 0) - self._checkpoint >= CHECKPOINT_RECORDS:
                 await self._append("checkpoint", end, vars(self._tables))
                 await reader.commit()

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 from raftq.errors import Busy, InvalidArgument, ProtocolError
-from raftq.host import Group
+from raftq.host import Group, LogPosition
 from raftq.ids import Micros, Partition, QueueId
 from raftq.queue.machine import QueueMachine
 from raftq.queue.queries import PartitionStats
+from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven
 from raftq.server.admin.subscription_status import subscription_statuses
 from raftq.server.context import NodeContext
@@ -85,7 +86,18 @@ class GroupOperations:
         if type(header) is not bytes:
             raise ProtocolError("group_propose needs the bytes of a command")
         check_whole()
-        group.propose(header, b"", answer_map(request, counted), reserve=True)
+        done = answer_map(request, counted)
+
+        def confirmed(error: object, position: LogPosition | None) -> None:
+            if error is not None or is_repeat(_machine(group), header):
+                done(error, position)
+            else:
+                group.propose(header, b"", done, reserve=True)
+
+        if is_repeat(_machine(group), header):
+            group.read(confirmed)
+        else:
+            group.propose(header, b"", done, reserve=True)
 
     def _group_describe(self, request: Request, wanted: Map) -> None:
         group = self._router.lead_or_forward(request, wanted["group"])

@@ -1,22 +1,25 @@
 """Proposes commands to the metadata group and waits for them to take effect.
 
+Only a command that changes something enters the log. One that is refused, or repeats what is already
+there, is answered from the applied state after a linearizable read.
+
 A command that affects other groups (create, delete) gets its response once they have applied it:
 the leader of group 0 watches its own table until the queue's state says so.
 """
 
 from asyncio import TimerHandle
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from raftq.errors import Busy, ProtocolError
+from raftq.errors import Busy, ProtocolError, RaftqError
 from raftq.host import Done, Group, LogPosition
 from raftq.ids import METADATA_GROUP
-from raftq.metadata import (
-    QueueReply,
-)
+from raftq.metadata import MetadataMachine, QueueReply
+from raftq.metadata.draft import Draft
 from raftq.server.context import NodeContext
 from raftq.server.routing.answering import answer_map, answer_with
-from raftq.server.routing.operations import Operations, Permission
+from raftq.server.routing.operations import OperationHandler, Operations, Permission
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 
@@ -32,12 +35,67 @@ Waiter = Callable[[], bool]
 """Asked on every change of the metadata; True when it has answered and is done."""
 
 
+class ChangeFilter:
+    """Keeps commands that change nothing out of the log."""
+
+    def __init__(self) -> None:
+        self._draft: Draft | None = None
+        """The state after the proposals in flight; None without any. It only picks the path."""
+        self._deferred: list[Callable[[], None]] = []
+        """Run when the newest proposal has finished."""
+
+    def submit(self, leader: Group, header: bytes, done: Done) -> None:
+        """Like `Group.propose`."""
+        draft = self._draft or _draft_of(leader)
+        if draft.attempt(header).is_change:
+            self._append(leader, header, done, draft)
+        elif self._draft is not None:
+            self._deferred.append(partial(self._confirm, leader, header, done))
+        else:
+            self._confirm(leader, header, done)
+
+    def _append(self, leader: Group, header: bytes, done: Done, draft: Draft) -> None:
+        deferred: list[Callable[[], None]] = []
+        self._draft, self._deferred = draft, deferred
+
+        def finished(reply: object, position: LogPosition | None) -> None:
+            if self._deferred is deferred:
+                self._draft = None
+            for confirm in deferred:
+                confirm()
+            done(reply, position)
+
+        leader.propose(header, b"", finished, reserve=True)
+
+    def _confirm(self, leader: Group, header: bytes, done: Done) -> None:
+        """This node may have lost its leadership unawares, so decide again on confirmed state."""
+
+        def confirmed(error: object, position: LogPosition | None) -> None:
+            if isinstance(error, RaftqError):
+                done(error, None)
+                return
+            draft = _draft_of(leader)
+            outcome = draft.attempt(header)
+            if outcome.is_change:
+                self._append(leader, header, done, draft)
+            else:
+                done(outcome.reply, position)
+
+        leader.read(confirmed)
+
+
+def _draft_of(leader: Group) -> Draft:
+    assert isinstance(leader.machine, MetadataMachine)
+    return leader.machine.draft()
+
+
 class MetadataProposer:
     """Holds the requests that wait for a metadata change."""
 
     def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
         self._context = context
         self._router = router
+        self._filter = ChangeFilter()
         self._waiters: list[tuple[Request, Waiter, TimerHandle]] = []
         operations.register("propose_metadata", self._propose_metadata, Permission.NODE)
 
@@ -52,7 +110,27 @@ class MetadataProposer:
         if group is None:
             self._router.forward(request, METADATA_GROUP)
         else:
-            group.propose(header, b"", done, reserve=True)
+            self._filter.submit(group, header, done)
+
+    def when_current(
+        self, handler: OperationHandler, request: Request, fields: dict[str, Any]
+    ) -> None:
+        """Run a handler on the leader, once its metadata has every acknowledged change."""
+
+        def handle(_reply: object, _position: LogPosition) -> None:
+            try:
+                handler(request, fields)
+            except Exception as error:
+                if not request.is_answered:
+                    request.fail(error)
+                if not isinstance(error, RaftqError):
+                    raise
+
+        group = self._router.leading(METADATA_GROUP)
+        if group is None:
+            self._router.forward(request, METADATA_GROUP)
+        else:
+            group.read(answer_with(request, handle))
 
     def propose_queue(
         self,

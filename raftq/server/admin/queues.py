@@ -1,10 +1,10 @@
 """Operations that create, update, delete and list queues."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from raftq.errors import Busy, InvalidArgument, QueueNotEmpty
-from raftq.ids import METADATA_GROUP
 from raftq.metadata import (
     CreateQueue,
     DeleteQueue,
@@ -42,9 +42,13 @@ class QueueOperations:
         self._proposer = proposer
         operations.register("list_queues", self._list_queues, Permission.AUTHENTICATED)
         operations.register("create_queue", self._create_queue, Permission.MANAGE)
-        operations.register("update_queue", self._update_queue, Permission.MANAGE)
-        operations.register("update_labels", self._update_labels, Permission.MANAGE)
-        operations.register("delete_queue", self._delete_queue, Permission.MANAGE)
+        # These decide by the present definition, and may answer without proposing anything.
+        for name, handler in (
+            ("update_queue", self._update_queue),
+            ("update_labels", self._update_labels),
+            ("delete_queue", self._delete_queue),
+        ):
+            operations.register(name, partial(proposer.when_current, handler), Permission.MANAGE)
 
     def _list_queues(self, request: Request, _wanted: dict[str, Any]) -> None:
         queues = visible_queues(self._router.metadata(), request)
@@ -58,9 +62,6 @@ class QueueOperations:
 
     def _update_queue(self, request: Request, wanted: dict[str, Any]) -> None:
         name = control.check_queue_name(wanted["name"])
-        if self._router.leading(METADATA_GROUP) is None:
-            self._router.forward(request, METADATA_GROUP)
-            return
         present = self._context.metadata.queue(name)
         config = QueueConfig.from_map(present.config).updated(wanted["config"]).to_map()
         update = encode(UpdateQueue(name=name, config=config, expected_version=present.version))
@@ -74,9 +75,6 @@ class QueueOperations:
             self._growth.plan(request, present, config, propose)
 
     def _update_labels(self, request: Request, wanted: dict[str, Any]) -> None:
-        if self._router.leading(METADATA_GROUP) is None:
-            self._router.forward(request, METADATA_GROUP)
-            return
         labels = QueueConfig.from_map(self._context.metadata.queue(wanted["name"]).config).labels
         merged = labels | wanted["changes"]
         changed = {name: value for name, value in merged.items() if value is not None}
@@ -89,10 +87,6 @@ class QueueOperations:
 
     def _delete_queue(self, request: Request, wanted: dict[str, Any]) -> None:
         name = control.check_queue_name(wanted["name"])
-        if self._router.leading(METADATA_GROUP) is None:
-            # Whether it is protected is for the newest copy of the metadata to say.
-            self._router.forward(request, METADATA_GROUP)
-            return
         present, only = self._context.metadata.queue(name), wanted.get("id")
         if only not in (None, present.queue):
             request.answer_map({})  # Another one has its name by now.

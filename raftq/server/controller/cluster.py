@@ -153,15 +153,17 @@ class ClusterController:
             self._router.submit_internal(request)
 
     def _propose(self, leader: Group, command: Command) -> None:
-        """A refused command needs no handling: the next tick plans again."""
+        """A command that is refused or changes nothing is dropped: the next tick plans again."""
 
         def done(reply: object, _position: LogPosition | None) -> None:
             self._in_flight -= 1
             if not isinstance(reply, Exception):
                 _log.info("controller step", step=repr(command))
 
-        self._in_flight += 1
-        leader.propose(encode(command), b"", done, reserve=True)
+        header = encode(command)
+        if self._router.metadata().draft().attempt(header).is_change:
+            self._in_flight += 1
+            leader.propose(header, b"", done, reserve=True)
 
 
 def _startable(view: ClusterView, steps: list[Step]) -> list[Command]:

@@ -1,0 +1,22 @@
+"""Recognizes an operator's command that would leave a partition as it is."""
+
+from raftq.errors import RaftqError
+from raftq.queue.commands import NO_SESSION, Subscribe, Unsubscribe, layout
+from raftq.queue.commands.reader import decode
+from raftq.queue.machine import QueueMachine
+
+
+def is_repeat(machine: QueueMachine, header: bytes) -> bool:
+    """Whether it creates a subscription that exists, or deletes one that does not."""
+    if not header or header[0] not in {layout.SUBSCRIBE, layout.UNSUBSCRIBE}:
+        return False
+    try:
+        command = decode(header)
+    except RaftqError:
+        return False
+    assert isinstance(command, Subscribe | Unsubscribe)
+    return command.by.session == NO_SESSION and any(
+        (command.subscription in partition.subscriptions) == isinstance(command, Subscribe)
+        for partition in machine.partitions_of(command.queue)
+        if partition.number == command.partition
+    )
