@@ -49,3 +49,15 @@ METADATA_GROUP = GroupId(0)
 NOBODY = ReplicaId(0)
 NEVER = Micros(1 << 62)
 """A deadline that does not come."""
+
+RECOVERY_TERMS = 1 << 20
+"""A forced recovery raises its group's term by this much, and session ids follow the term."""
+
+GENERATION_TERMS = 1 << 26
+GENERATION_EPOCHS = 1 << 20
+GENERATION_OFFSETS = 10**12
+"""Abandoning a group starts its next generation. Clients still hold numbers from the lost log, so
+terms, producer epochs and offsets start at the generation times these."""
+
+MAX_GENERATION = 2_000
+"""Keeps epochs within 31 bits, and offsets exact as JSON numbers."""

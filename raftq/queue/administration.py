@@ -11,8 +11,8 @@ from raftq.errors import (
     QueueNotEmpty,
     QueueNotFound,
 )
+from raftq.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId, QueueId
 from raftq.ids import Partition as PartitionNumber
-from raftq.ids import ProducerId, QueueId
 from raftq.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.core import (
@@ -29,8 +29,10 @@ from raftq.queue.commands.core import (
 )
 from raftq.queue.commands.forward import Forward
 from raftq.queue.commands.offsets import Cancel, SetCursor
+from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.dead_letters import FORWARDED, QUEUE_DELETED, DeadSpan
 from raftq.queue.effects import Ended
+from raftq.queue.message_bytes import MessageBytes
 from raftq.queue.partition import Partition
 from raftq.queue.producers import table_full
 from raftq.queue.ranges import RangeSet
@@ -83,6 +85,24 @@ def configure(state: State, meta: Meta, command: Configure) -> Applied:
         state.touch(partition)
         partition.configure(version, config, sealed=sealed)
     return Applied(Configured(partition.version))
+
+
+def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Applied:
+    """Open an empty partition whose offsets and epochs are above those that it had before."""
+    queue, number, version, config, _, subscriptions = command.partition
+    if state.was_dropped(queue, number) or (queue, number) in state.partitions:
+        return Applied(InvalidArgument(f"queue {queue} has had partition {number} in this log"))
+    first = command.generation * GENERATION_OFFSETS
+    partition = Partition(queue, number, version, config)
+    partition.sizes = MessageBytes(end=(first, 0))
+    partition.traits.restore([column and (first, b"") for column in partition.traits.encoded()])
+    partition.needed_from = partition.released = first
+    partition.whole_from = first if config.is_log else None
+    partition.epoch = command.generation * GENERATION_EPOCHS
+    state.open_partition(partition)
+    for name, expires_us in subscriptions:
+        _begin(state, meta, partition, Subscription(queue, name, first), expires_us)
+    return Applied(Configured(version))
 
 
 def _messages_left(partition: Partition) -> int:

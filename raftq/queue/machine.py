@@ -51,6 +51,7 @@ _PLAIN: Final[dict[int, _Handler]] = {
     layout.TICK: passing_time.tick,
     layout.CONFIGURE: administration.configure,
     layout.ADD_PARTITION: administration.configure,
+    layout.RESTART_PARTITION: administration.restart_partition,
     layout.DROP: administration.drop,
     layout.OPEN_SESSION: session_commands.open_session,
     layout.ATTACH: session_commands.attach,

@@ -1,12 +1,13 @@
 """Sessions come and go: opened, attached after a reconnect, released when their socket is lost."""
 
 from raftq.errors import Busy
+from raftq.ids import SessionId
 from raftq.limits import MAX_SESSIONS
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.core import Attach, OpenSession, Release
 from raftq.queue.deliver import held_deliveries
 from raftq.queue.replies import Attached, Released, SessionOpened
-from raftq.queue.sessions import Session, session_id, taken_over, unknown_session
+from raftq.queue.sessions import Session, recovery_offset, session_id, taken_over, unknown_session
 from raftq.queue.settle import RELEASED, Held, Verdict, give_back, interrupt
 from raftq.queue.spans import cut
 from raftq.queue.state import State
@@ -20,6 +21,8 @@ def open_session(state: State, meta: Meta, _: OpenSession) -> Applied:
     if len(state.sessions) >= MAX_SESSIONS and not (state.evicts and _evict(state, meta)):
         return Applied(Busy(f"this group has {MAX_SESSIONS} sessions, its bound; retry later"))
     session = session_id(meta.index, meta.position)
+    if state.level >= 3:
+        session = SessionId(session + recovery_offset(meta.term))
     state.open_session(session, meta.log_time)
     return Applied(SessionOpened(session))
 

@@ -15,7 +15,7 @@ Rules:
 """
 
 from raftq.errors import Busy, InvalidArgument, RaftqError, SessionExpired
-from raftq.ids import Index, SessionId
+from raftq.ids import RECOVERY_TERMS, Index, SessionId, Term
 from raftq.limits import MAX_COMMANDS, SESSION_REPLIES
 from raftq.queue.commands import By
 from raftq.queue.replies import StoredReply
@@ -69,6 +69,11 @@ def session_id(index: Index, position: int) -> SessionId:
     """Ascends with the log, and differs for each command in it."""
     assert 0 <= position < MAX_COMMANDS, "an entry has fewer commands"
     return SessionId(index * MAX_COMMANDS + position)
+
+
+def recovery_offset(term: Term) -> int:
+    """Added to session ids from feature level 3, because a forced recovery uses indexes again."""
+    return (term // RECOVERY_TERMS << 44) % (1 << 62)
 
 
 def unknown_session(session: SessionId) -> SessionExpired:

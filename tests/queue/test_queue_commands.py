@@ -20,6 +20,7 @@ from raftq.queue.commands.commit import Commit, encode_commit
 from raftq.queue.commands.forward import Forward, encode_forward
 from raftq.queue.commands.offsets import Cancel, SetCursor, encode_cancel, encode_set_cursor
 from raftq.queue.commands.reader import check, decode
+from raftq.queue.commands.restart import RestartPartition, encode_restart_partition
 from raftq.queue.commands.retention import (
     Expire,
     Outcome,
@@ -73,6 +74,9 @@ HEADERS = {
     "tick": commands.encode_tick(),
     "configure": commands.encode_configure(7, 3, 2**33, LIMITED),
     "add_partition": commands.core.encode_add_partition(7, 3, 2, LIMITED, {"a": 0, "b": 9}),
+    "restart_partition": encode_restart_partition(
+        4, commands.core.encode_add_partition(7, 3, 2, LIMITED, {"a": 0})
+    ),
     "drop": commands.encode_drop(7, 3, force=True),
     "subscribe_earliest": commands.encode_subscribe(*BY, **WHERE),
     "subscribe_latest": commands.encode_subscribe(*BY, **WHERE, start="latest"),
@@ -114,6 +118,9 @@ MEANINGS = {
     "tick": commands.Tick(),
     "add_partition": commands.Configure(7, 3, 2, LIMITED, False, (("a", 0), ("b", 9))),
     "configure": commands.Configure(7, 3, 2**33, LIMITED),
+    "restart_partition": RestartPartition(
+        4, commands.Configure(7, 3, 2, LIMITED, False, (("a", 0),))
+    ),
     "drop": commands.Drop(7, 3, force=True),
     "subscribe_earliest": commands.Subscribe(By(*BY), 7, 3, "billing", "earliest"),
     "subscribe_latest": commands.Subscribe(By(*BY), 7, 3, "billing", "latest"),

@@ -33,6 +33,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     CONFIGURE      kind, version, sealed u8, zero | queue u32 | partition u32 | config version u64 | map
       the map is one flat JSON object: configurations are rare, and read by people
     ADD_PARTITION  as CONFIGURE, with the JSON array [map, {subscription: expires after}]
+    RESTART_PARTITION  kind, version, two zeros | generation u32 | an ADD_PARTITION
     DROP           kind, version, flags u8 (1 force, 2 forward), zero | queue u32 | partition u32
     ATTACH         kind, version, two zeros | attachment u32 | session u64 | last delivery seen u64
     RELEASE        kind, version, goodbye u8, zero | attachment u32 | session u64
@@ -91,6 +92,7 @@ LEASE: Final = 28
 SETTLE_LEASES: Final = 29
 ADD_PARTITION: Final = 40
 CLAIM: Final = 31
+RESTART_PARTITION: Final = 50
 
 REQUIRED_LEVEL: Final[dict[int, int]] = {
     CLAIM: 2,
@@ -99,6 +101,7 @@ REQUIRED_LEVEL: Final[dict[int, int]] = {
     LEASE: 2,
     SETTLE_LEASES: 2,
     ADD_PARTITION: 2,
+    RESTART_PARTITION: 3,
 }
 """The feature level that a kind of command needs, if above 1."""
 
@@ -116,6 +119,7 @@ RANGE_STRUCT: Final = Struct("<QQ")
 DELIVER_STRUCT: Final = Struct("<BBHI")
 TAKER_STRUCT: Final = Struct("<QIIQQIIQqHH")
 CONFIGURE_STRUCT: Final = Struct("<BBBxIIQ")
+RESTART_STRUCT: Final = Struct("<BB2xI")
 DROP_STRUCT: Final = Struct("<BBBxII")
 ATTACH_STRUCT: Final = Struct("<BB2xIQQ")
 RELEASE_STRUCT: Final = Struct("<BBBxIQ")

@@ -18,7 +18,7 @@ import msgspec
 
 from raftq.batch import STAMP_BYTES, read_stamp
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
-from raftq.ids import Partition, ProducerId, QueueId, SessionId
+from raftq.ids import MAX_GENERATION, Partition, ProducerId, QueueId, SessionId
 from raftq.limits import (
     DELAY_MICROS_MAX,
     FORMAT_VERSION,
@@ -46,11 +46,12 @@ from raftq.queue.commands.packing import (
     read_names,
     unpacked,
 )
+from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import read_expire, read_release_history
 from raftq.queue.config import QueueConfig, check_subscription_name
 from raftq.queue.dead_letters import Shipment
 
-Command = core.Command | Commit | leases.TakeLeases | leases.SettleLeases
+Command = core.Command | Commit | leases.TakeLeases | leases.SettleLeases | RestartPartition
 _ConfigMap = dict[str, int | bool | str]
 
 
@@ -296,6 +297,13 @@ def _read_add_partition(header: bytes) -> core.Configure:
     return command._replace(subscriptions=tuple(expiry.items()))
 
 
+def _read_restart_partition(header: bytes) -> RestartPartition:
+    _, _, generation = unpacked(layout.RESTART_STRUCT, header)
+    if not 1 <= generation <= MAX_GENERATION:
+        raise ProtocolError(f"a generation is 1 to {MAX_GENERATION}, not {generation}")
+    return RestartPartition(generation, _read_add_partition(header[layout.RESTART_STRUCT.size :]))
+
+
 def _read_drop(header: bytes) -> core.Drop:
     _, _, how, queue, partition = exactly(layout.DROP_STRUCT, header)
     return core.Drop(QueueId(queue), Partition(partition), bool(how & 1), bool(how & 2))
@@ -341,6 +349,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.TICK: _read_tick,
     layout.CONFIGURE: _read_configure,
     layout.ADD_PARTITION: _read_add_partition,
+    layout.RESTART_PARTITION: _read_restart_partition,
     layout.DROP: _read_drop,
     layout.SUBSCRIBE: _read_subscribe,
     layout.UNSUBSCRIBE: _on_one(core.Unsubscribe),

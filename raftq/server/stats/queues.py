@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from raftq.errors import Corrupted
 from raftq.host import Group
-from raftq.ids import Micros, Offset, Partition, QueueId
+from raftq.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
 from raftq.presence import Row
 from raftq.presence.facts import CONSUMERS
 from raftq.queue import backlog
@@ -74,7 +74,7 @@ def sample_queue(group: Group, queue: QueueId, rates: RateCounters | None = None
     for partition in group.machine.partitions_of(queue):
         total.partitions += 1
         total.backlog_bytes += partition.message_bytes
-        total.published += partition.next_offset
+        total.published += partition.next_offset % GENERATION_OFFSETS
         publish_rate = 0.0
         for name, subscription in partition.subscriptions.items():
             sample = SubscriptionSample(*backlog.counts(subscription))

@@ -4,10 +4,10 @@ Every batch begins where the one before it ended, on every replica by itself; on
 released counts by its stamp. A missing end leaves no gap, so the ends are compared with those of the
 ledger.
 
-A log from its beginning begins with offset 0. One that begins behind what a command released begins,
-in each partition, with the offset that the release names as the lowest one kept, or below it where the
-replica has not let go of all that may go. One that began with another replica's snapshot may begin
-anywhere.
+A log from its beginning begins with offset 0, or with the first offset of its generation if the group
+was abandoned. One that begins behind what a command released begins, in each partition, with the offset
+that the release names as the lowest one kept, or below it where the replica has not let go of all that
+may go. One that began with another replica's snapshot may begin anywhere.
 """
 
 from typing import Final
@@ -15,6 +15,7 @@ from typing import Final
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
+from raftq.ids import GENERATION_OFFSETS
 from raftq.spark.audits.answer import Answer, findings, joined, summary
 
 NAME: Final = "offsets"
@@ -65,13 +66,14 @@ def _with_first(batches: DataFrame, replicas: DataFrame, bounds: DataFrame | Non
     bases = F.broadcast(replicas.select("node", "group", "base_index"))
     based = batches.join(bases, ["node", "group"], "left")
     is_whole = F.col("base_index") == 0
+    start = F.col("base_offset") - F.col("base_offset") % GENERATION_OFFSETS
     if bounds is None:
-        first, exact = F.when(is_whole, F.lit(0)), is_whole
+        first, exact = F.when(is_whole, start), is_whole
     else:
         places = ("group", "queue", "partition", "released_index", "released")
         based = based.join(F.broadcast(bounds.select(*places)), list(_PARTITION[1:]), "left")
         is_released = F.col("base_index") <= F.col("released_index")
-        first = F.when(is_whole, F.lit(0)).when(is_released, F.col("released"))
+        first = F.when(is_whole, start).when(is_released, F.col("released"))
         exact = is_whole | (F.col("base_index") == F.col("released_index"))
     return based.withColumn("first", first).withColumn("exact", exact)
 

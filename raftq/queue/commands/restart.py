@@ -1,0 +1,21 @@
+"""RESTART_PARTITION: the command that opens a partition again after its group was abandoned."""
+
+from typing import NamedTuple
+
+from raftq.limits import FORMAT_VERSION
+from raftq.queue.commands import layout
+from raftq.queue.commands.core import Configure
+from raftq.queue.commands.packing import packed
+
+
+class RestartPartition(NamedTuple):
+    """`generation` counts how often the group was abandoned."""
+
+    generation: int
+    partition: Configure
+
+
+def encode_restart_partition(generation: int, add_partition: bytes) -> bytes:
+    """`add_partition` is the header of the ADD_PARTITION that would open it at offset 0."""
+    head = packed(layout.RESTART_STRUCT, layout.RESTART_PARTITION, FORMAT_VERSION, generation)
+    return head + add_partition
