@@ -12,7 +12,8 @@ from raftq.embedded.address import format_address, free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-RELEASE = "94e7496"
+FIRST, SECOND = RELEASES = ("94e7496", "8541a1b")
+"""The commits of release 0.1.0 (feature level 1) and release 0.2.0 (feature level 2)."""
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]
 WAIT_SECONDS = 90

@@ -1,47 +1,25 @@
-"""A data directory written by the release (`compat_features.py write`) opens whole."""
+"""A data directory written by release 0.1.0 (`compat_features.py write`) opens whole."""
 
 import asyncio
 import json
-import tarfile
 
 import compat_features
 import pytest
-from compat_processes import HERE, RELEASE
+from compat_archive import replayed, unpack
+from compat_processes import FIRST, HERE
 
 from raftq.embedded import Node
 from raftq.errors import UnsupportedVersion
-from raftq.host import identity as identities
-from raftq.metadata import MetadataMachine
-from raftq.past.replay import Replay
-from raftq.past.verify import entries_of, read_directory
-from raftq.queue.machine import QueueMachine
-from raftq.storage import small_file
 
 
 @pytest.fixture
 def data(tmp_path):
-    with tarfile.open(HERE / f"data-{RELEASE}.tar.xz") as archive:
-        for member in filter(tarfile.TarInfo.isfile, archive):
-            path = tmp_path / member.name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(archive.extractfile(member).read())
+    unpack(HERE / f"data-{FIRST}.tar.xz", tmp_path)
     return tmp_path / "n1"
 
 
 def node_on(data, **options):
     return Node("n1", data=data, listen="127.0.0.1:0", members={"n1": "127.0.0.1:0"}, **options)
-
-
-def replayed(data, group, index):
-    """The group's state machine after a replay from the first entry."""
-    identity = identities.decode(small_file.decode((data / "node").read_bytes(), "node"))
-    first = QueueMachine() if group else MetadataMachine(identity.cluster, identity.first_members())
-    replay = Replay(first, 0, 0)
-    for found in entries_of(read_directory(data / f"group-{group}")):
-        if replay.index < index:
-            replay.apply(found.entry)
-    assert replay.index == index
-    return replay.machine
 
 
 def test_released_entries_replay_to_the_released_digests(data):

@@ -1,13 +1,15 @@
-"""Public names, parameters and flags of the release are never removed, moved or made mandatory."""
+"""Public names, parameters, flags, routes and JSON keys of a release are never removed or made mandatory."""
 
 import json
 from importlib.util import find_spec
 
 import pytest
-from compat_processes import HERE, RELEASE, run_script
+from compat_outputs import observe
+from compat_processes import HERE, RELEASES, run_script
+from compat_reference import declared
 from compat_surface import parameters, surface
 
-RELEASED = json.loads((HERE / f"surface-{RELEASE}.json").read_text())
+FIRST, SECOND = (json.loads((HERE / f"surface-{each}.json").read_text()) for each in RELEASES)
 needs_spark = pytest.mark.skipif(find_spec("pyspark") is None, reason="needs the spark extra")
 
 
@@ -20,15 +22,30 @@ def breaks(before, after):
     return sorted(found)
 
 
+def part(released, kind):
+    """The names that start with `kind`; for "", those of no other kind."""
+    kinds = ("raftq.spark", "output", "")
+    return {k: v for k, v in released.items() if next(filter(k.startswith, kinds)) == kind}
+
+
 @pytest.mark.parametrize("spark", [False, pytest.param(True, marks=needs_spark)])
 def test_the_public_surface_only_grows(spark):
-    before = {k: facts for k, facts in RELEASED.items() if k.startswith("raftq.spark") == spark}
-    assert breaks(before, surface(spark=spark)) == []
+    kind = "raftq.spark" if spark else ""
+    assert breaks(part(FIRST, kind), surface(spark=spark)) == []
+    assert breaks(part(SECOND, kind), declared(spark=spark)) == []
+
+
+@pytest.mark.timeout(300)
+def test_json_keys_and_metrics_only_grow(tmp_path):
+    assert breaks(part(SECOND, "output"), observe(tmp_path)) == []
 
 
 @needs_spark
-def test_the_list_is_what_the_release_generates(release):
-    assert json.loads(run_script(release, "compat_surface.py")) == RELEASED
+@pytest.mark.soak
+@pytest.mark.timeout(300)
+def test_the_lists_are_what_the_releases_generate(release, second_release):
+    assert json.loads(run_script(release, "compat_surface.py")) == FIRST
+    assert json.loads(run_script(second_release, "compat_reference.py")) == SECOND
 
 
 @pytest.mark.parametrize(

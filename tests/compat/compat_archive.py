@@ -1,0 +1,169 @@
+"""The stored data of release 0.2.0: two clusters, a Spark checkpoint and an export.
+
+Everything exists twice, in a snapshot and only in the log. Under the release, with Java:
+
+    python compat_archive.py ARCHIVE
+"""
+
+import asyncio
+import json
+import sys
+import tarfile
+import tempfile
+import time
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+import compat_features
+import compat_services
+from compat_services import PASSWORD, SERVICES, Site, numbered
+
+import raftq
+from raftq.embedded import Node
+from raftq.host import identity as identities
+from raftq.metadata import MetadataMachine
+from raftq.past.replay import Replay
+from raftq.past.verify import entries_of, read_directory
+from raftq.queue.machine import QueueMachine
+from raftq.storage import small_file
+
+PHASES = ("snapshot", "log")
+
+
+def unpack(archive, root):
+    with tarfile.open(archive) as packed:
+        for member in filter(tarfile.TarInfo.isfile, packed):
+            path = root / member.name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(packed.extractfile(member).read())
+
+
+def replayed(data, group, index):
+    """The group's state machine after a replay from the first entry."""
+    identity = identities.decode(small_file.decode((data / "node").read_bytes(), "node"))
+    first = QueueMachine() if group else MetadataMachine(identity.cluster, identity.first_members())
+    replay = Replay(first, 0, 0)
+    for found in entries_of(read_directory(data / f"group-{group}")):
+        if replay.index < index:
+            replay.apply(found.entry)
+    assert replay.index == index
+    return replay.machine
+
+
+def clock_set_to(wall_ns):
+    """A context in which the nodes and clients of this process see another, running, wall clock."""
+    real, shift = time.time_ns, wall_ns - time.time_ns()
+
+    def shifted():
+        return real() + shift
+
+    return mock.patch("time.time_ns", shifted)
+
+
+@contextmanager
+def clusters(root, **options):
+    """The nodes of `east` and `west`, on the directories of those names."""
+    with (
+        Node(data=root / "east", groups=2, **options) as east,
+        Node(data=root / "west", admin_password=PASSWORD, **options) as west,
+    ):
+        east.ready()
+        west.ready()
+        yield east, west
+
+
+def queue_features(action, url, phase):
+    """Runs `fill` or `check` of `compat_features`."""
+
+    async def main():
+        async with compat_features.connect(url) as client:
+            await action(client, f"{phase}-")
+
+    asyncio.run(main())
+
+
+def stream(spark, url, root, phase):
+    """Copies `spark-in` to `spark-out` in micro-batches of ten messages."""
+    options = {"format": "raftq", "servers": url}
+    rows = spark.readStream.load(queue=f"spark-in-{phase}", maxOffsetsPerTrigger=10, **options)
+    writer = rows.select("key", "body").writeStream.trigger(availableNow=True)
+    checkpoint = str(root / f"checkpoint-{phase}")
+    query = writer.start(queue=f"spark-out-{phase}", checkpointLocation=checkpoint, **options)
+    query.awaitTermination()
+
+
+def _fill_spark(spark, site, root, phase):
+    """Leaves the second micro-batch published but not committed, as when a driver is killed."""
+    from raftq.spark.pipeline.export import export
+
+    for name in ("in", "out"):
+        site.east.create_queue(f"spark-{name}-{phase}", partitions=2, retain="log")
+    bodies = numbered(range(20))
+    site.east.send_many(f"spark-in-{phase}", bodies, keys=bodies, headers={"n": 1})
+    stream(spark, site.east_url, root, phase)
+    for name in ("1", ".1.crc"):
+        (root / f"checkpoint-{phase}" / "commits" / name).unlink()
+    export(site.east_url, root / f"export-{phase}", queues=[f"spark-in-{phase}"], spark=spark)
+
+
+def _fill_interrupted_mirror(site, name):
+    """Stops a mirror between copying and releasing, where it has two holds."""
+    site.east.create_queue(name)
+    site.east.send_many(name, numbered(range(4)), keys=b"k")
+    with mock.patch("raftq.AsyncClient.unsubscribe", side_effect=raftq.Busy("interrupted")):
+        assert site.mirror(name, "--once", statuses=(1,))["error"] == "Busy"
+    site.east.send_many(name, numbered(range(4, 8)), keys=b"k")
+    compat_services.drain(site.east, name, 8)
+
+
+def _fill(spark, site, root, phase):
+    _fill_spark(spark, site, root, phase)
+    _fill_interrupted_mirror(site, f"interrupted-{phase}")
+    kept = {name: fill(site, f"{name}-{phase}") for name, (fill, _) in SERVICES.items()}
+    queue_features(compat_features.fill, site.east_url, phase)
+    return kept
+
+
+def _write(spark, root):
+    with clusters(root) as (east, west):
+        groups = {node.data.name: node.server.host.groups for node in (east, west)}
+        with Site(east.url, west.url) as site:
+            kept = {"snapshot": _fill(spark, site, root, "snapshot")}
+            for group in (*groups["east"].values(), *groups["west"].values()):
+                group.snapshotter.take_soon()
+            for client in (site.east, site.west):  # A snapshot starts at the next entry.
+                client.create_queue("boundary", partitions=8)
+            site.east.update_queue("snapshot-alone", visibility_timeout=45)
+            kept["log"] = _fill(spark, site, root, "log")
+        east.kill()
+        west.kill()
+    digests = {
+        name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
+        for name, own in groups.items()
+    }
+    notes = {"stopped_at_ns": time.time_ns(), "digests": digests, "kept": kept}
+    (root / "notes.json").write_text(json.dumps(notes))
+
+
+def _anonymous(member):
+    member.uname = member.gname = ""
+    return member
+
+
+if __name__ == "__main__":
+    from raftq.spark.session import session
+    from raftq.spark.source import register
+
+    print(raftq.__file__)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        session(app_name="compat", master="local[1]", memory="1g", short_job=True) as running,
+    ):
+        register(running)
+        # Log time never runs backwards, so the data must be older than any clock that opens it.
+        with clock_set_to(time.time_ns() - 3 * 365 * 86_400 * 10**9):
+            _write(running, Path(directory))
+        with tarfile.open(sys.argv[1], "x:xz") as target:
+            for entry in sorted(Path(directory).iterdir()):
+                target.add(entry, entry.name, filter=_anonymous)

@@ -1,0 +1,60 @@
+"""Load for a rolling upgrade, and the state of its nodes."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+from compat_processes import WAIT_SECONDS, wait_for
+
+import raftq
+
+
+@contextmanager
+def under_load(url):
+    """Publishes and consumes meanwhile; yields a function that waits for more progress."""
+    sent, received, stop = [], set(), threading.Event()
+
+    def produce(client):
+        while not stop.wait(0.05):
+            bodies = [b"%d" % (len(sent) + number) for number in range(8)]
+            client.send_many("load", bodies, keys=bodies)
+            sent.extend(bodies)
+
+    def consume(client):
+        with client.consumer("load") as consumer:
+            for message in consumer:
+                message.ack()
+                if message.body == b"end":
+                    return
+                received.add(message.body)
+
+    def progress():
+        goal = len(received) + 40
+        wait_for("messages", lambda: len(received) >= goal or any(w.done() for w in workers))
+        assert not [worker.result() for worker in workers if worker.done()]
+
+    with ThreadPoolExecutor() as pool, raftq.Client(url, timeout=WAIT_SECONDS) as client:
+        client.create_queue("load", partitions=4, retain="log", visibility_timeout=5)
+        workers = [pool.submit(work, client) for work in (produce, consume)]
+        try:
+            yield progress
+        finally:
+            stop.set()
+        workers[0].result()
+        wait_for("every message to be delivered", lambda: received == set(sent))
+        client.send("load", b"end")
+        workers[1].result()
+        stored = []
+        for partition in range(4):
+            reader = client.reader("load", partition=partition, follow=False)
+            stored += [message.body for message in reader]
+        assert sorted(stored) == sorted([*sent, b"end"])
+
+
+def is_serving(nodes, name):
+    groups = nodes.status(name).get("groups", ())
+    return len(groups) == 3 and all(group["leader"] for group in groups)
+
+
+def levels(nodes, name):
+    return {group["feature_level"] for group in nodes.status(name).get("groups", ())}

@@ -1,0 +1,260 @@
+"""Records the JSON keys of control replies, commands and HTTP pages, and the names of metrics.
+
+`observe` runs a fixed scenario on a cluster of three nodes. Each name in its result starts with
+"output" and maps to paths such as `.nodes[].name`.
+"""
+
+import json
+import shlex
+import shutil
+from collections import defaultdict
+from contextlib import ExitStack
+
+from compat_processes import wait_for
+from compat_services import PASSWORD, command, fetch, gateway, sqs, take
+from prometheus_client.parser import text_string_to_metric_families
+
+from raftq.client.blocking.bridge import Bridge
+from raftq.embedded import Cluster, Node
+from raftq.federation.member import ClusterClient
+from raftq.security import scram
+from raftq.wire import leases
+
+OPAQUE = frozenset({"facts"})
+"""Keys whose content depends on the timing of the run."""
+
+_TOKEN, _KEY = "rqt_" + "0" * 16, "RQ" + "A" * 18
+
+READING_COMMANDS = """
+    queue list | queue describe jobs | queue why jobs | queue cursors jobs
+    queue at jobs --index {index}
+    queue history jobs --offset 0 | dead list jobs | dead peek jobs | top --once
+    tail jobs --start earliest --no-follow | cluster what-if n1 | cluster rebalance --dry-run
+    cluster configure --groups 3 --dry-run | cluster transfer 1 n1 --dry-run
+"""
+CHANGING_COMMANDS = """
+    queue create other --partitions 2 | queue update other --label team=a | send other a b
+    send other later --delay 1h | receive other | queue subscribe other second
+    queue unsubscribe other second | queue cancel other 0/9 | queue purge other
+    queue cursors jobs --drop mark | dead redrive jobs --dry-run | dead purge other
+    mirror other --to {url} --target-queue copy --once
+    mirror other --to {url} --target-queue copy --remove
+    queue delete copy --force
+    federation add east {url} | federation add west {west} | federation create spread --cluster east
+    federation move spread --to west | federation status | federation drain west
+    federation delete spread | federation remove west
+"""
+USER_COMMANDS = """
+    user create ada --no-password | user grant ada send receive | user revoke ada receive
+    user list | user whoami | user token create ada --expires-in 1h | user token list
+    user access-key create ada | user access-key list | quota set --user ada --connections 5
+    quota list | user passwd ada --password-file {password} | user delete ada
+"""
+
+
+def paths(value, prefix=""):
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield f"{prefix}.{key}"
+            if key not in OPAQUE:
+                yield from paths(item, f"{prefix}.{key}")
+    elif isinstance(value, list):
+        for item in value:
+            yield from paths(item, f"{prefix}[]")
+
+
+class Recorder(ExitStack):
+    def __init__(self):
+        super().__init__()
+        self.found = defaultdict(set)
+        self._thread = Bridge()
+        self.callback(self._thread.stop)
+
+    def note(self, name, value):
+        for path in paths(value):
+            # Whether a plan has steps depends on who leads, so all plans count together.
+            owner = f"any {name.split()[0]} plan" if path.startswith(".steps[]") else name
+            self.found[f"output of {owner}"].add(path)
+        return value
+
+    def operations(self, url):
+        """A function that sends one control request and records the reply."""
+        client = ClusterClient(url, timeout=60)
+        self._thread.run(client.connect())
+        self.callback(lambda: self._thread.run(client.close()))
+
+        def call(operation, **fields):
+            reply = self._thread.run(client.call(operation, **fields))
+            return self.note(f"operation {operation}", reply)
+
+        return call
+
+    def commands(self, cluster_url, lines, **values):
+        for line in filter(str.strip, lines.replace("\n", "|").split("|")):
+            arguments = [word.format(**values) for word in shlex.split(line)]
+            for printed in command(cluster_url, *arguments):
+                self.note(f"raftq {line.strip()}", printed)
+
+    def pages(self, name, endpoint):
+        for path in ("/health/live", "/health/ready"):
+            self.note(f"{name} {path}", json.loads(fetch(endpoint, path)))
+        for family in text_string_to_metric_families(fetch(endpoint, "/metrics")):
+            facts = self.found[f"output of {name} /metrics {family.name}"]
+            facts.add(f"is {family.type}")
+            facts.update(f"label {label}" for sample in family.samples for label in sample.labels)
+
+
+def _fill(client):
+    """Leaves a dead letter, a message in flight, a ready one, a delayed one and a cursor."""
+    client.create_queue("jobs", delivery_limit=1, retain="log")
+    client.send_many("jobs", [b"dead", b"held", b"ready", b"leased"], keys=b"k", headers={"n": 1})
+    client.send("jobs", b"later", delay=3_600)
+    client.nack(take(client, "jobs", 1), reason="broken")
+    take(client, "jobs", 1, visibility_timeout=3_600)
+    reader = client.reader("jobs", cursor="mark")
+    next(reader)
+    reader.commit()
+
+
+def _queue_operations(call):
+    """Returns the last index in the log of `jobs`."""
+    [queue] = call("metadata", queue="jobs")["queues"]
+    group, named = queue["partitions"][0]["group"], {"name": "jobs"}
+    default = {**named, "subscription": "default"}
+    for operation in ("list_queues", "queue_stats", "cluster_progress"):
+        call(operation)
+    for operation in ("describe_queue", "cursors"):
+        call(operation, **named)
+    call("why", **default)
+    call("dead_letters", limit=1, **default)
+    call("redrive", dry_run=True, **default)
+    call("cancel", offsets=[[0, 99]], **named)
+    call("offsets_at", time=1, **named)
+    call("unsettled", partition=0, start=0, **named)
+    leased = {"group": group, "queue": queue["id"], "subscription": "default"}
+    handle, _ = leases.ROW.unpack(call("lease", max_messages=1, request_id="r", **leased)["leases"])
+    call("settle_leases", leases=leases.ROW.pack(handle, leases.ACK), **leased)
+    call("purge_leases", **leased)
+    session = call("open_session", group=group)
+    call("attach", group=group, session=session["session"], attachment=9, last_seen=0)
+    call("open_producer", queue=queue["id"], partition=0, producer=7, epoch=0, opener=7)
+    for operation in ("digest", "log_files"):
+        call(operation, group=group)
+    call("log_entries", group=group, first=1)
+    call("log_read", file="node", position=0, length=1)
+    call("log_find", group=group, queue=queue["id"], partition=0, offset=0)
+    call("create_queue", name="spare", config={})
+    call("update_queue", name="spare", config={"delivery_limit": 3})
+    call("update_labels", name="spare", changes={"team": "a"}, expected={})
+    call("purge_queue", name="spare")
+    call("purge_dead", name="spare", subscription="default")
+    return call("log_extent", group=group)["last"]
+
+
+def _cluster_operations(call):
+    call("what_if", names="n1")
+    call("rebalance", dry_run=True)
+    call("configure_cluster", groups=3, dry_run=True)
+    call("transfer_leader", group=1, name="n1", dry_run=True)
+    call("put_federation_cluster", name="a", id="1" * 32, url="raftq://a.invalid:1", draining=False)
+    call("put_federation_queue", name="absent", revision=0)
+    call("federation", after=0)
+    call("remove_federation_cluster", name="a")
+
+
+def _user_operations(call):
+    verifier = scram.make_verifier("secret", bytes(scram.SALT_BYTES), scram.TOKEN_ITERATIONS)
+    call("create_user", user="bob")
+    call("create_token", id=_TOKEN, user="bob", verifier=verifier)
+    key = call("create_access_key", id=_KEY, user="bob")
+    call("signing_key", id=key["id"], date="20300101", region="us-east-1", service="sqs")
+    call("set_quota", user="bob", connections=5)
+    for operation in ("whoami", "list_users", "list_tokens", "list_access_keys", "list_quotas"):
+        call(operation)
+
+
+def _single_node(recorder, node):
+    """The metrics and status of a node that leads every group."""
+    with node.client(timeout=60) as client, gateway(node.url) as endpoint:
+        _fill(client)
+        client.ack(take(client, "jobs", 1))
+        url = sqs(endpoint, "GetQueueUrl", QueueName="jobs")["QueueUrl"]
+        sqs(endpoint, "SendMessage", QueueUrl=url, MessageBody="text")
+        recorder.pages("gateway", endpoint)
+        recorder.pages("node", f"http://{node.admin_address}")
+
+
+def _busy_status(recorder, cluster, client):
+    """Asks every node until the keys that only leaders and busy queues have were seen."""
+    calls = {node.url: recorder.operations(node.url) for node in cluster.nodes.values()}
+    wanted = {".busiest[].queue", ".groups[].replicas[].node", ".nodes[].load.leads"}
+
+    def is_complete():
+        client.send("jobs", b"load")
+        for url, call in calls.items():
+            call("status")
+            recorder.commands(url, "cluster status")
+        names = ("output of operation status", "output of raftq cluster status")
+        return all(wanted <= recorder.found[name] for name in names)
+
+    wait_for("a complete status", is_complete)
+
+
+def _add_a_node(recorder, node, data):
+    recorder.commands(node.url, "cluster configure --replication-factor 1 --no-auto-rebalance")
+    recorder.enter_context(Node("n2", data=data, join=node.url)).ready()
+    recorder.commands(node.url, "cluster drain n2 --dry-run | cluster remove n2 --dry-run")
+    call = recorder.operations(node.url)
+    for operation in ("drain_node", "remove_node"):
+        call(operation, name="n2", dry_run=True)
+
+
+def _secure(recorder, node, password):
+    password.write_text(PASSWORD)
+    recorder.commands(node.url, "user create admin --password-file {password}", password=password)
+    url = node.url.replace("://", f"://admin:{PASSWORD}@")
+    recorder.commands(url, USER_COMMANDS, password=password)
+    _user_operations(recorder.operations(url))
+    recorder.commands(url, f"user token revoke {_TOKEN} | user access-key delete {_KEY}")
+
+
+def _lose_a_node(recorder, cluster):
+    cluster.stop_node("n3")
+    offline = "log inspect {data} | log verify {data} --allow-partial"
+    offline += "| cluster recover --data {data} --all --dry-run | cluster recover --data {data} --all --yes"
+    recorder.commands(cluster.url, offline, data=cluster.data / "n3")
+    shutil.rmtree(cluster.data / "n3")
+    cluster.start_node("n3")
+    url = cluster.nodes["n1"].url
+
+    def is_replaced():
+        [printed] = command(url, "cluster", "replace", "n3", statuses=(0, 1))
+        return "error" not in printed and recorder.note("raftq cluster replace n3", printed)
+
+    wait_for("the replacement", is_replaced)
+
+
+def observe(root):
+    with (
+        Cluster(3, data=root / "cluster", groups=2) as cluster,
+        Node(data=root / "west", admin_listen="127.0.0.1:0") as west,
+        cluster.client(timeout=60) as client,
+        Recorder() as recorder,
+    ):
+        west.ready()
+        _single_node(recorder, west)
+        _fill(client)
+        call = recorder.operations(cluster.url)
+        _busy_status(recorder, cluster, client)
+        index = _queue_operations(call)
+        _cluster_operations(call)
+        recorder.commands(cluster.url, READING_COMMANDS, index=index)
+        recorder.commands(cluster.url, CHANGING_COMMANDS, url=cluster.url, west=west.url)
+        [error] = command(cluster.url, "queue", "describe", "absent", statuses=(1,))
+        recorder.note("a failed command", error)
+        _add_a_node(recorder, west, root / "joined")
+        _secure(recorder, west, root / "password")
+        tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"
+        recorder.commands(west.url, tls, tls=root / "tls")
+        _lose_a_node(recorder, cluster)
+    return dict(recorder.found)

@@ -1,0 +1,98 @@
+"""Prints the public surface of the importable raftq as JSON, in the form of `compat_surface.py`.
+
+It adds every name in the API reference, the routes and SQS operations of the gateway, the columns of
+Spark tables, and what `compat_outputs.py` sees on a running cluster. `surface-8541a1b.json` is this
+script's output under that release.
+"""
+
+import inspect
+import json
+import pkgutil
+import runpy
+import tempfile
+import typing
+from pathlib import Path
+
+import compat_outputs
+from compat_surface import describe, surface
+
+import raftq
+from raftq.gateway.app import create_app
+from raftq.gateway.settings import Settings
+from raftq.gateway.sqs.endpoint import OPERATIONS
+
+REPORTS = (
+    "raftq.spark.pipeline.export.ExportReport",
+    "raftq.spark.pipeline.export.QueueExport",
+    "raftq.spark.pipeline.measurements.ReplayReport",
+    "raftq.spark.pipeline.mirror_audit.MirrorReport",
+    "raftq.spark.report.AuditReport",
+)
+"""What the Spark jobs return, and their commands print with --json."""
+
+
+def _reference(*, spark):
+    """The objects that the API reference lists, with the members that it shows."""
+    hook = runpy.run_path(str(Path(raftq.__file__).parents[1] / "tools" / "api_reference.py"))
+    paths = [path for section in hook["sections"]().values() for path in section]
+    for path in (*paths, *REPORTS):
+        if path.startswith("raftq.spark") != spark:
+            continue
+        subject = pkgutil.resolve_name(path)
+        found = dict(describe(path, subject, constructed=bool(hook["called_function"](subject))))
+        if inspect.isclass(subject):
+            shown = {f"{path}.{name}" for name, _ in hook["members"](subject)}
+            found = {name: facts for name, facts in found.items() if name in {path, *shown}}
+            hidden = [
+                f".{name}"
+                for name, member in inspect.getmembers(subject)
+                if inspect.ismemberdescriptor(member)
+                or (isinstance(member, property) and f"{path}.{name}" not in shown)
+            ]
+            fields = [f".{name}" for name in getattr(subject, "__match_args__", ())]
+            found[path] = [*set(found[path]) - set(hidden), *fields]
+            if typing.is_typeddict(subject):
+                found[path] = [f"{name}=" for name in subject.__annotations__]
+        yield from found.items()
+
+
+def _gateway():
+    routes = create_app(Settings(url="raftq://unused.invalid:1")).routes
+    yield (
+        "gateway routes",
+        [f"{verb} {each.path}" for each in routes for verb in getattr(each, "methods", ["GET"])],
+    )
+    for name, handler in OPERATIONS.items():
+        request = typing.get_type_hints(handler)["request"]
+        yield f"SQS {name}", request.__struct_encode_fields__
+
+
+def _tables():
+    from raftq.spark import tables
+    from raftq.spark.pipeline import live
+
+    yield "raftq.spark source", [field.simpleString() for field in live.SCHEMA]
+    for table in tables.TABLES:
+        schema = tables.schema_of(table, tables.columns_of(table))
+        yield f"raftq.spark table {table}", [field.simpleString() for field in schema]
+
+
+def declared(*, spark):
+    """What can be read from the code; with `spark`, the part of it that needs pyspark."""
+    if spark:
+        return {**dict(_reference(spark=True)), **dict(_tables())}
+    earlier = surface(spark=False).items()
+    # Of `raftq.__all__`, the reference leaves out the errors and the blocking client's details.
+    kinds = ("raftq ", "operation ", "raftq:Client", "raftq:FederatedClient")
+    found = {
+        name: facts for name, facts in earlier if name.startswith(kinds) or "is Exception" in facts
+    }
+    return {**found, **dict(_reference(spark=False)), **dict(_gateway())}
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory:
+        observed = compat_outputs.observe(Path(directory))
+    everything = declared(spark=False) | declared(spark=True) | observed
+    rows = (f"{json.dumps(k)}: {json.dumps(sorted(set(v)))}" for k, v in sorted(everything.items()))
+    print("{\n" + ",\n".join(rows) + "\n}")

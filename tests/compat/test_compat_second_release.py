@@ -1,0 +1,129 @@
+"""Release 0.2.0, as real processes, together with the current code."""
+
+from contextlib import contextmanager, suppress
+
+import compat_services
+import pytest
+from compat_archive import clusters
+from compat_load import is_serving, levels, under_load
+from compat_processes import CURRENT, HERE, WAIT_SECONDS, Nodes, run_script, spawn, wait_for
+from compat_services import DAY, drain, numbered, take
+
+import raftq
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+
+HELD_BACK = ("--max-feature-level", 2)
+
+
+def test_the_released_client_works_against_current_nodes(second_release, tmp_path):
+    with clusters(tmp_path) as (east, west), east.client() as client:
+        wait_for("level 3", lambda: client.status()["feature_level"] == 3)
+        output = run_script(second_release, "compat_services.py", east.url, west.url)
+        assert str(second_release) in output
+
+
+def test_the_current_client_works_against_released_nodes(second_release, tmp_path):
+    password = tmp_path / "password"
+    password.write_text(compat_services.PASSWORD)
+    for name in ("east", "west"):
+        (tmp_path / name).mkdir()
+    with Nodes(tmp_path / "east", 1) as east:
+        east.start("n1", second_release)
+        wait_for("the first node", lambda: is_serving(east, "n1"))
+        with Nodes(tmp_path / "west", 1) as west:
+            west.start("n1", second_release, "--admin-password-file", password)
+            compat_services.use(east.url, west.url)
+        assert levels(east, "n1") == {2}
+
+
+@contextmanager
+def with_backlog(url):
+    """Messages in every state wait through the block, and are then all delivered once."""
+    with raftq.Client(url, timeout=WAIT_SECONDS) as client:
+        client.create_queue("backlog", partitions=2, delivery_limit=1, visibility_timeout=DAY)
+        client.send_many("backlog", numbered(range(200)), keys=numbered(range(200)))
+        later = client.send_many("backlog", numbered(range(200, 210)), delay=DAY)
+        dead = take(client, "backlog", 10)
+        client.nack(dead, reason="broken")
+        leases = client.lease("backlog", max_messages=10, wait=30)
+        client.create_queue("held", visibility_timeout=DAY)
+        client.send("held", b"in a session")
+        held = take(client, "held", 1)
+        yield
+        found = client.describe_queue("backlog")
+        counts = (found.ready, found.in_flight, found.delayed, found.dead)
+        assert counts == (190 - len(leases), len(leases), 10, 10)
+        assert set(client.ack_leases("backlog", [each.handle for each in leases])) == {"ok"}
+        assert {letter.error for letter in client.dead_letters("backlog")} == {"broken"}
+        client.redrive("backlog")
+        bodies = drain(client, "backlog", 200 - len(leases))
+        assert sorted(bodies + [each.message.body for each in leases]) == sorted(
+            numbered(range(200))
+        )
+        assert client.cancel("backlog", list(later)) == 10
+        with suppress(raftq.StaleReceipt):  # A lost connection may have requeued it.
+            client.ack(held)
+        client.ack(client.receive("held"))
+        assert client.describe_queue("held").settled == 1
+
+
+@contextmanager
+def with_released_consumer(url, release):
+    """Yields a function that sends the consumer ten of the sixty messages that it waits for."""
+    with raftq.Client(url, timeout=WAIT_SECONDS) as client:
+        client.create_queue("jobs", partitions=2)
+
+        def feed():
+            client.send_many("jobs", numbered(range(10)), keys=numbered(range(10)))
+
+        with spawn(release, HERE / "compat_consumer.py", url) as consumer:
+            try:
+                yield feed
+                assert consumer.wait(WAIT_SECONDS) == 0
+            finally:
+                consumer.kill()
+        # A redelivery counts among its sixty, and leaves one message behind.
+        drain(client, "jobs", 60 - client.describe_queue("jobs").settled)
+
+
+def test_a_rolling_upgrade_with_a_rollback_loses_nothing(second_release, tmp_path):
+    def restart(name, tree, *options):
+        nodes.stop(name)
+        nodes.start(name, tree, *options)
+        wait_for(f"{name} to rejoin", lambda: is_serving(nodes, name))
+        progress()
+
+    def step(name, tree, *options):
+        restart(name, tree, *options)
+        feed()
+        assert all(levels(nodes, each) <= {2} for each in nodes.names)
+
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, second_release)
+        wait_for("level 2", lambda: all(levels(nodes, name) == {2} for name in nodes.names))
+        with (
+            with_backlog(nodes.url),
+            under_load(nodes.url) as progress,
+            with_released_consumer(nodes.url, second_release) as feed,
+        ):
+            step("n1", CURRENT)
+            step("n2", CURRENT)
+            step("n3", CURRENT, *HELD_BACK)
+            step("n1", second_release)
+            step("n1", CURRENT)
+            restart("n3", CURRENT)
+            wait_for("level 3", lambda: all(levels(nodes, name) == {3} for name in nodes.names))
+            feed()
+            progress()
+        for name in nodes.names:
+            assert not any(group["quarantined"] for group in nodes.status(name)["groups"])
+            assert "quarantine" not in nodes.log(name)
+            assert "Traceback" not in nodes.log(name)
+
+        nodes.stop("n3")
+        before = nodes.files("n3")
+        assert nodes.start("n3", second_release).wait(WAIT_SECONDS) == 1
+        assert "needs feature level 3" in nodes.log("n3")
+        assert nodes.files("n3") == before
