@@ -90,6 +90,9 @@ def unavailable(found: dict[str, Any]) -> list[str]:
     for group in found.get("placement", ()) if (found.get("feature_level") or 1) > 1 else ():
         if group["group"] not in local and group["state"] == "active" and not group["leader"]:
             reasons.append(f"group {group['group']} has no leader known to {found['node']}")
+    for dead in found.get("dead_groups", ()):
+        queues = f" (queues: {', '.join(dead['queues'])})" if dead["queues"] else ""
+        reasons.append(dead["reason"] + queues)
     return reasons
 
 

@@ -127,7 +127,8 @@ def what_if(
 ) -> None:
     """Show which groups and queues would lose quorum if these nodes stopped now.
 
-    Nodes that are already down count too. Exit status: 0 if every group keeps its quorum, else 1.
+    Only replicas that can vote now count: not learners, nor those that are down, lost or damaged.
+    Exit status: 0 if every group keeps its quorum, else 1.
 
     ```
     raftq cluster what-if n2
@@ -145,6 +146,10 @@ def what_if(
         print_table(("group", "voters", "remaining", "quorum"), rows)
         if found["down"]:
             print_text(f"already down: {_names(found['down'])}")
+        for group in found["groups"]:
+            for node, why in group.get("cannot_vote", {}).items():
+                if why != "is down":
+                    print_text(f"group {group['group']}: {node} {why}")
         lost = [str(g["group"] or "0 (metadata)") for g in found["groups"] if not g["quorum"]]
         verdict = f"these groups would lose quorum: {', '.join(lost)}"
         print_text(

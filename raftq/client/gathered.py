@@ -8,7 +8,7 @@ Rules:
 3. The session makes a transaction safe to repeat: its batches have no producer.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any, NamedTuple
 
 from raftq.batch import Headers
@@ -83,21 +83,27 @@ class Gathered:
     def queues(self) -> list[str]:
         return list(dict.fromkeys(each.queue.name for each in self._sends))
 
-    def group(self) -> GroupId:
-        """The group of a transaction that acknowledges nothing.
+    def groups(self) -> list[GroupId]:
+        """The groups that a transaction which acknowledges nothing may use.
 
         Raises: CrossGroupTransaction.
         """
         for each in self._sends:
             if each.partition is not None:
-                return each.queue.groups[each.partition]
+                return [each.queue.groups[each.partition]]
         first, *others = [each.queue for each in self._sends]
         common = [
             group for group in first.by_group() if all(group in other.groups for other in others)
         ]
         if not common:
             raise apart(others[-1].name, first.groups[0])
-        return common[self._outside.entropy.below(len(common))]
+        return common
+
+    def group(self, dead: Container[GroupId]) -> GroupId:
+        """One of `groups`, not a dead one if there is a choice. Raises: CrossGroupTransaction."""
+        groups = self.groups()
+        groups = [group for group in groups if group not in dead] or groups
+        return groups[self._outside.entropy.below(len(groups))] if groups[1:] else groups[0]
 
     def batches(
         self, group: GroupId, beside: Partition | None

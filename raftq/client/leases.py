@@ -15,7 +15,7 @@ from raftq.client.receive import Receiver, check_receive
 from raftq.client.retry import Patience
 from raftq.client.routing import Router
 from raftq.client.session import By, Sessions
-from raftq.errors import QueueNotFound
+from raftq.errors import NoQuorum, QueueNotFound
 from raftq.ids import GroupId, SessionId
 from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration
@@ -59,7 +59,17 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         wanted = request(By(SessionId(0), 0, 0, 0))
         fields = _fields("lease", group, wanted.queue, wanted.subscription) | self._fields
         fields["max_messages"] = wanted.max_messages
-        reply = await self._router.call(fields, patience.left(), group=group)
+
+        async def attempt(own: Patience) -> dict[str, Any] | None:
+            dead = self._router.dead_groups
+            if group in dead and not dead.issuperset(self._groups):
+                return None
+            connection = await self._router.to_leader(group, own.attempt())
+            return await connection.control(fields, own.attempt())
+
+        reply = await self._router.until_answered(attempt, patience.left(), group=group)
+        if reply is None:
+            raise NoQuorum(f"group {group} has no quorum; see `raftq cluster status`")
         for handle, first in leases.ROW.iter_unpack(reply["leases"]):
             self._rows[group, leases.read(handle).delivery] = (handle, first)
         return wanted.session, requests.decode_delivered(memoryview(reply["delivered"]))

@@ -68,7 +68,7 @@ class Partitions(NamedTuple):
     """Where messages may go: with a key to all partitions, without one to those that are open."""
 
     existing: int
-    open: int
+    open: Sequence[Partition]
     sticky: int
     """Which of the open ones is next, modulo their number."""
 
@@ -77,7 +77,7 @@ def by_partition(
     keys: Sequence[bytes | None], partitions: Partitions
 ) -> Iterator[tuple[Partition, list[int]]]:
     """For each partition that gets any: the positions of its messages, ascending."""
-    sticky = partitions.sticky % partitions.open
+    sticky = partitions.open[partitions.sticky % len(partitions.open)]
     chosen: dict[bytes | None, list[int]] = {}
     lists: dict[Partition, list[int]] = {}
     for position, key in enumerate(keys):
@@ -110,7 +110,7 @@ def divide(
     if routes is None or partitions.existing == 1:
         for first, last in cut(messages.bodies, *full):
             sticky += 1
-            partition = Partition(sticky % partitions.open)
+            partition = partitions.open[sticky % len(partitions.open)]
             yield Lot(partition, messages.between(first, last), extras.shared, None)
         return
     for partition, positions in by_partition(routes, partitions):

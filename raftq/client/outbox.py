@@ -29,6 +29,9 @@ of a producer that was forgotten meanwhile, for being idle so long, nobody can t
 A batch that waits for less than a quorum is done when it is answered, and may be lost with its leader
 afterwards. That is a hole like any other: what follows it is put behind what is there.
 
+While the group is dead, the owner may take batches to another partition. It is offered only those of which
+every sending was refused: one whose outcome is unknown stays, or it could be stored twice.
+
 Invariant: numbers ascend in `_outstanding`.
 """
 
@@ -73,6 +76,10 @@ class Owner(Protocol):
 
     def batch_done(self, outbox: "Outbox", batch: OutgoingBatch) -> None: ...
 
+    def other_outbox(self, batch: OutgoingBatch, /) -> "Outbox | None":
+        """Where a batch can go instead of a partition whose group is dead."""
+        ...
+
     def ended(self, error: RaftqError) -> None:
         """Nothing can be published any more, for this reason."""
         ...
@@ -116,7 +123,8 @@ class Outbox:
         self._connection: Connection | None = None
         self._queued: deque[OutgoingBatch] = deque()
         self._outstanding: deque[OutgoingBatch] = deque()
-        self._generation = 0
+        self._generation = partition << 40
+        """Distinct from those of other partitions, because a batch may move between outboxes."""
         self._tries = 0
         self._error: WireError | None = None
         self._reason: WireError | None = None
@@ -133,6 +141,10 @@ class Outbox:
     def is_crowded(self) -> bool:
         """Whether enough is on its way that the next batch had better wait and grow."""
         return len(self._outstanding) > 1 or bool(self._queued)
+
+    @property
+    def is_dead(self) -> bool:
+        return self._group in self._router.dead_groups
 
     def batches(self) -> list[OutgoingBatch]:
         """All that is not done, in order, the open one last."""
@@ -345,6 +357,8 @@ class Outbox:
                 if self._error is not None:
                     await self._pause()
                 self._drop_expired()
+                if self.is_dead:
+                    self._divert()
                 if self.is_idle:
                     self._error, self._tries = None, 0
                     break
@@ -366,6 +380,16 @@ class Outbox:
             self._recovery = None
         if self._queued:
             self._pump()
+
+    def _divert(self) -> None:
+        """Move batches that were certainly not stored here. Their numbers leave a hole."""
+        for waiting in (self._outstanding, self._queued):
+            for batch in [each for each in waiting if not (each.is_done or each.may_be_applied)]:
+                if batch in waiting and (other := self._owner.other_outbox(batch)) is not None:
+                    waiting.remove(batch)
+                    batch.unsent()
+                    other.put(batch)
+        self._drop_expired()
 
     async def _pause(self) -> None:
         """Wait before trying again; nobody waits beyond his time."""

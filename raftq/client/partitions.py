@@ -244,5 +244,8 @@ class PartitionWriter:
         elif batch.on_ack is not None:
             batch.on_ack()
 
+    def other_outbox(self, _batch: OutgoingBatch) -> None:
+        """A writer has one partition."""
+
     def ended(self, error: RaftqError) -> None:
         self._error = self._error or error

@@ -6,7 +6,8 @@ Rules:
    soon as nothing is on its way (then in this very turn of the loop, with all that is submitted in
    it) or an answer has come. So one message alone never waits, and many share batches.
 2. A key decides the partition, or else a dedup id. Without either a batch goes round: the next one to
-   the next partition, of an elastic queue among those that its load needs.
+   the next partition, of an elastic queue among those that its load needs. It skips the partitions
+   of dead groups, and leaves such a partition for another only if it was certainly not stored there.
 3. What a broker would refuse in one message is refused before it is in a batch with others, or, where that is
    for the queue to say, in no batch with others that do not ask for it.
 4. A named producer opens every partition, goes on with its numbers, and fences an older producer of
@@ -50,7 +51,7 @@ from raftq.client.receipts import PendingReceipt, Receipt, Receipts, receipt_of
 from raftq.client.routing import Router
 from raftq.env.process import thread_id
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
-from raftq.ids import Partition, QueueId
+from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import PRODUCER_WINDOW
 from raftq.parsing import Duration, parse_duration
 from raftq.placement.partitioner import partition_for
@@ -116,7 +117,11 @@ class Producer:
         """Where the queue is encrypted."""
         self._full = USUAL
         self._sticky = 0
-        self._open_partitions = 1
+        self._keyless = [Partition(0)]
+        """The partitions that take messages without a key."""
+        self._info: QueueInfo
+        self._dead: frozenset[GroupId] | None = None
+        """With `_info`, what `_keyless` was computed from."""
         self._look_again_at = 0
         self._buffered = 0
         self._space: list[asyncio.Future[None]] = []
@@ -144,12 +149,13 @@ class Producer:
         self._seal_body = self._router.keyring.sealer(self.queue, is_encrypted=info.is_encrypted)
         self._full = full_at(info.config, len(info.groups))
         self._sticky = self._router.outside.entropy.below(len(info.groups))
-        self._open_partitions = info.open_partitions
+        self._info, self._dead = info, None
         self._look_again_at = self._clock.monotonic() + LOOK_AGAIN_US
         self._outboxes = [
             await self._open_outbox(info, Partition(partition))
             for partition in range(len(info.groups))
         ]
+        self._follow_metadata()
         self._is_closed = False
         return self
 
@@ -344,9 +350,9 @@ class Producer:
         self._seal_all()
         for outbox in self._outboxes:
             outbox.resume()
-        for outbox in self._outboxes:
-            for batch in outbox.batches():
-                await batch.wait(self._loop)
+        # Listed first, because a batch may move to another outbox meanwhile.
+        for batch in [batch for outbox in self._outboxes for batch in outbox.batches()]:
+            await batch.wait(self._loop)
         failures, self._failures = self._failures, []
         if failures:
             raise ExceptionGroup(f"{len(failures)} batches for {self.queue!r} failed", failures)
@@ -371,7 +377,7 @@ class Producer:
         if size > self._max_message_bytes:
             raise self._too_large(size)
         extras, shared = PLAIN, NOTHING
-        partition = self._sticky % self._open_partitions
+        partition = self._keyless[self._sticky % len(self._keyless)]
         is_plain = not (key or headers or options)
         if not is_plain:
             if key or headers:
@@ -409,8 +415,8 @@ class Producer:
         """Whole batches, without touching a message where there are neither keys nor extras."""
         batches: list[OutgoingBatch] = []
         places: list[list[int]] = []
-        self._follow_growth()
-        partitions = Partitions(len(self._outboxes), self._open_partitions, self._sticky)
+        self._follow_metadata()
+        partitions = Partitions(len(self._outboxes), self._keyless, self._sticky)
         for lot in divide(messages, extras, partitions, self._full):
             if lot.positions is not None:
                 places.append(lot.positions)
@@ -429,25 +435,28 @@ class Producer:
     def _batch(self, shared: Shared) -> OutgoingBatch:
         self._router.check_loop()
         now = self._clock.monotonic()
-        self._follow_growth()
+        self._follow_metadata()
         if now >= self._look_again_at:
             self._look_again(now)
         return OutgoingBatch(until=now + self._seconds_us, shared=shared, full=self._full)
 
-    def _follow_growth(self) -> None:
-        """Use partitions that were added or opened.
+    def _follow_metadata(self) -> None:
+        """Use partitions that were added or opened, and skip those of dead groups.
 
         A named producer keeps those it has: by opening another, it could fence its own successor.
         """
-        known = self._router.known(self.queue)
-        if known is None or known.id != self.queue_id:
+        known, dead = self._router.known(self.queue), self._router.dead_groups
+        if known is None or known.id != self.queue_id or len(known.groups) < len(self._outboxes):
+            known = self._info
+        if known is self._info and dead is self._dead:
             return
+        self._info, self._dead = known, dead
         while self.name is None and len(self._outboxes) < len(known.groups):
             partition = Partition(len(self._outboxes))
             identity = Identity(self._router, known, partition, None)
             self._outboxes.append(self._outbox(known, partition, identity))
             self._full = full_at(known.config, len(known.groups))
-        self._open_partitions = min(known.open_partitions, len(self._outboxes))
+        self._keyless = known.keyless_partitions(dead, len(self._outboxes))
 
     def _look_again(self, now: int) -> None:
         """Take over what was found out since the last look, and ask for the next one."""
@@ -482,6 +491,18 @@ class Producer:
     def _seal_all(self) -> None:
         for outbox in self._outboxes:
             self._seal(outbox)
+
+    def other_outbox(self, batch: OutgoingBatch) -> Outbox | None:
+        """Internal: where a batch can go instead of a partition whose group is dead."""
+        if any(batch.keys or ()) or any(batch.dedup or ()):
+            return None
+        self._follow_metadata()
+        self._sticky += 1
+        other = self._outboxes[self._keyless[self._sticky % len(self._keyless)]]
+        if other.is_dead:
+            return None
+        batch.time = self._times.now()
+        return other
 
     def ended(self, error: RaftqError) -> None:
         """Internal: the producer was fenced or its queue deleted, so later sends fail at once."""

@@ -1,5 +1,6 @@
 """What a client knows of a queue."""
 
+from collections.abc import Container
 from typing import Any, NamedTuple
 
 from raftq.ids import GroupId, Partition, QueueId
@@ -39,6 +40,15 @@ class QueueInfo(NamedTuple):
     @property
     def max_handling_us(self) -> int:
         return int(self.config.get("max_handling_time_us") or 0)
+
+    def keyless_partitions(self, dead: Container[GroupId], known: int) -> list[Partition]:
+        """Where messages without a key go, among the first `known` partitions.
+
+        Partitions in `dead` groups are skipped, unless there are no others.
+        """
+        partitions = [Partition(number) for number in range(known)]
+        available = [each for each in partitions if self.groups[each] not in dead]
+        return (available or partitions)[: self.open_partitions]
 
     def by_group(self) -> dict[GroupId, tuple[Partition, ...]]:
         """The partitions that each group hosts, groups in the order of their first partition."""

@@ -10,7 +10,7 @@ Rules:
 1. Never more than `max_messages` are on their way: only one group at a time is asked for messages,
    for what is still wanted, and watches take nothing.
 2. A group that cannot be asked now, for want of a leader perhaps, is left out for a while: the others are
-   served. Only if none can be asked for all of the time that there is, the call fails.
+   served. A dead group is not asked while there are others. Only if none can be asked for all of the time that there is, the call fails.
 3. What was delivered and cannot be handed out here, because its batch did not fit the answer or no
    library unpacks it, goes back uncounted. What nobody can unpack is rejected.
 4. A subscription is made where it is missing. But if somebody ends it, who has received from it hears so.
@@ -214,6 +214,8 @@ class Receiver(Generic[AnyMessage]):
     def _to_ask(self) -> list[GroupId]:
         """The groups, beginning with the one whose turn it is, without those left out unless all are."""
         order = self._groups[self._turn :] + self._groups[: self._turn]
+        if dead := self._router.dead_groups:
+            order = [group for group in order if group not in dead] or order
         if self._left_out:
             now = self._router.outside.clock.monotonic()
             self._left_out = {group: end for group, end in self._left_out.items() if end > now}
@@ -294,7 +296,8 @@ class Receiver(Generic[AnyMessage]):
         connections = {}
         groups = self._to_ask()
         if len(groups) < len(self._groups):
-            left_out = min(self._left_out.values()) - self._router.outside.clock.monotonic()
+            now = self._router.outside.clock.monotonic()
+            left_out = min(self._left_out.values(), default=now + LEFT_OUT_US) - now
             seconds = min(seconds, left_out / SECOND_US)
         for group in groups:
             try:

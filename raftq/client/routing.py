@@ -159,6 +159,8 @@ class Router:
         """Whom a request for any node went to last."""
         self._addresses: dict[str, Address] = {}
         self._leaders = Leaders()
+        self.dead_groups: frozenset[GroupId] = frozenset()
+        """Groups that cannot elect a leader, according to the latest metadata."""
         self._queues: dict[str, QueueInfo] = {}
         self._refreshing: asyncio.Task[None] | None = None
         self._refreshed_at: int | None = None
@@ -600,6 +602,9 @@ class Router:
                     self._addresses[node["name"]] = address
             for group in reply["groups"]:
                 self._leaders.told(group["group"], group["leader"], group["term"])
+            self.dead_groups = frozenset(
+                each["group"] for each in reply["groups"] if each.get("dead")
+            )
             for queue in reply["queues"]:
                 info = queue_info(queue)
                 self._queues[info.name] = info

@@ -14,7 +14,9 @@ Rules:
 3. When nobody can say what became of a commit, nothing goes back but by the visibility timeout.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Final, Generic, Self, Unpack, cast
 
@@ -25,6 +27,7 @@ from raftq.client.hybrid_clock import HybridClock
 from raftq.client.many import as_bytes
 from raftq.client.message import AnyMessage, BaseMessage, DeliveryReceipt
 from raftq.client.options import MessageOptions, visibility_us
+from raftq.client.ports import Outside
 from raftq.client.receipts import Receipts
 from raftq.client.receive import FindReceiver, Receiver, Receivers, check_receive
 from raftq.client.retry import Patience
@@ -53,9 +56,30 @@ from raftq.errors import (
 from raftq.ids import GroupId
 from raftq.parsing import Duration
 from raftq.wire import requests, transactions
+from raftq.wire.errors import WireError
 from raftq.wire.frames import Frame, FrameKind
 
 DEFAULT_SUBSCRIPTION: Final = "default"
+
+
+class _GroupDiedError(Exception):
+    """No attempt was applied, and another group can take the transaction."""
+
+
+class _CommitPatience(Patience):
+    """Stops retrying when `can_move` says so, unless an attempt may have been applied."""
+
+    __slots__ = ("can_move",)
+
+    def __init__(self, outside: Outside, seconds: float) -> None:
+        super().__init__(outside, seconds)
+        self.can_move: Callable[[], bool] = lambda: False
+
+    def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
+        pause = super().pause_us(error, repeatable=repeatable)
+        if not self.unknown and self.can_move():
+            raise _GroupDiedError
+        return pause
 
 
 class Transaction(AtOnce, Generic[AnyMessage]):
@@ -238,9 +262,9 @@ class Transaction(AtOnce, Generic[AnyMessage]):
     async def _commit(self) -> None:
         left = [message for message in self._received if message not in self._acked]
         if self._acked or self._gathered:
-            patience = Patience(self._router.outside, self._seconds)
+            patience = _CommitPatience(self._router.outside, self._seconds)
             try:
-                await self._commit_in(self._group or self._gathered.group(), patience)
+                await self._commit_somewhere(patience)
             except RaftqError as error:
                 if patience.unknown and not isinstance(error.__cause__, TransactionAborted):
                     # An attempt before may have been applied, unless the group says that none was.
@@ -255,6 +279,18 @@ class Transaction(AtOnce, Generic[AnyMessage]):
             acked = list(self._acked)
             tell_settled(acked, stretches_of(acked))
         await self._give_back(left, "", count=False)
+
+    async def _commit_somewhere(self, patience: _CommitPatience) -> None:
+        """A transaction that only sends messages without a key can leave a dead group."""
+        while True:
+            group = self._group or self._gathered.group(self._router.dead_groups)
+            patience.can_move = partial(self._can_leave, group)
+            with suppress(_GroupDiedError):
+                return await self._commit_in(group, patience)
+
+    def _can_leave(self, group: GroupId) -> bool:
+        dead = self._router.dead_groups
+        return self._group is None and group in dead and not dead >= set(self._gathered.groups())
 
     async def _commit_in(self, group: GroupId, patience: Patience) -> None:
         runs = runs_of(self._acked)

@@ -1,4 +1,4 @@
-"""A node's readiness and its metrics page, read from its state on request."""
+"""A node's metrics page, read from its state on request."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -9,6 +9,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from raftq.embedded.readiness import not_ready
 from raftq.limits import SECOND
 from raftq.observability.admin_port import METRICS_TYPE, Answer, Page
 from raftq.observability.histogram import BOUNDS_MICROS, Histogram
@@ -17,6 +18,8 @@ from raftq.server.replicas.manifest import moved_aside
 from raftq.server.stats.queue_metrics import QueueMetrics
 from raftq.server.stats.replication import is_under_replicated
 from raftq.version import VERSION
+
+__all__ = ["NodeCollector", "metrics_page", "not_ready"]
 
 _GROUP_GAUGES = {
     "raftq_group_term": "Raft term of the replica.",
@@ -37,52 +40,6 @@ _GROUP_COUNTERS = {
     "raftq_group_failed_snapshots": "Failed snapshots since the node started.",
     "raftq_group_log_time_alarms": "Entries appended here whose log time disagreed with the clocks.",
 }
-
-
-def not_ready(node: Node) -> list[str]:
-    """Why a load balancer should send clients elsewhere; empty when there is no reason."""
-    if node.failure is not None:
-        return [f"the disk failed: {node.failure}"]
-    if node.stopped:
-        return ["the node is stopping"]
-    state = node.host.identity.state
-    if state != "active":
-        linked = {node.config.name, *node.host.links.up()}
-        missing = [each.name for each in node.host.identity.members if each.name not in linked]
-        why = node.host.bootstrap_state.problem or (
-            f"this node is {state}, waiting for its members"
-            + (f" (not connected: {', '.join(missing)})" if missing else "")
-        )
-        return [f"the cluster has not formed yet: {why}"]
-    reasons = node.access.not_ready()
-    machine = node.metadata.machine
-    if machine is None or len(machine.groups()) < 2:
-        reasons.append("the cluster has no groups for queues yet")
-    for group in node.host.groups.values():
-        if group.quarantined is not None:
-            reasons.append(f"group {group.group} is quarantined here: {group.quarantined}")
-        elif group.leader_node is None:
-            reasons.append(f"group {group.group} has no leader that this node knows")
-        elif group.leader_node == node.config.name and not group.leading:
-            reasons.append(f"group {group.group} has just transferred its leadership to this node")
-        elif (progress := group.lag.progress(group)) is not None:
-            reasons.append(f"group {group.group} is catching up: {progress}")
-        if group.log.shortage is not None:
-            reasons.append(f"group {group.group} cannot write its log: {group.log.shortage}")
-    if machine is not None:
-        wanted = machine.work_for_node(node.host.identity.name, node.host.identity.incarnation)
-        reasons += [
-            f"group {work.group} has no running replica here yet"
-            for work in (*wanted.create, *wanted.run)
-            if work.group not in node.host.groups
-        ]
-    reasons += [f"this node lost its replica of group {group}" for group in node.replicas.lost]
-    reasons += [
-        f"group {group} continued with replicas {list(others)}: its recovery here is void; "
-        "empty the data directory and replace this node"
-        for group, others in node.replicas.void.items()
-    ]
-    return reasons
 
 
 class NodeCollector(Collector):
@@ -137,7 +94,22 @@ class NodeCollector(Collector):
             value=any(group.log.is_full for group in node.host.groups.values()),
         )
         yield from self._groups()
+        yield self._dead_groups()
         yield from self._latencies()
+
+    def _dead_groups(self) -> Metric:
+        """Covers groups without a replica here, so that one whose nodes are all down is reported."""
+        family = GaugeMetricFamily(
+            "raftq_group_is_dead",
+            "1 if the queue group has no leader and cannot elect one.",
+            labels=["group"],
+        )
+        machine = self._node.metadata.machine
+        for group in machine.groups() if machine is not None else ():
+            if group.group:
+                is_dead = self._node.health.dead(group.group) is not None
+                family.add_metric([str(group.group)], is_dead)
+        return family
 
     def _latencies(self) -> Iterator[Metric]:
         for group in self._node.host.groups.values():

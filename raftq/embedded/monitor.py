@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from raftq.embedded.metrics import not_ready
+from raftq.embedded.readiness import not_ready
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.server import Node

@@ -193,6 +193,15 @@ class ConfigureCluster(_ClusterCommand, frozen=True, tag="configure_cluster", om
     rebalancing: bool | None = None
 
 
+class Avoid(Struct, frozen=True, forbid_unknown_fields=True):
+    """What was unusable when the command was proposed, so that every replica places alike."""
+
+    groups: tuple[AnyGroup, ...] = ()
+    """Dead groups, which get no new partition."""
+    nodes: tuple[NodeName, ...] = ()
+    """Nodes that are down, which get no replica of a new dedicated group."""
+
+
 class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True):
     """A queue of this name and configuration."""
 
@@ -200,8 +209,11 @@ class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True)
     config: dict[str, Any]
     even: bool = False
     """Where its partitions go: as the ring proposes now, or as it did when that was not said."""
+    avoid: Avoid | msgspec.UnsetType = msgspec.UNSET
 
     def required_level(self) -> int:
+        if isinstance(self.avoid, Avoid):
+            return 3
         return 2 if "partition_size" in self.config else 1
 
 
@@ -224,9 +236,10 @@ class GrowQueue(_Command, frozen=True, tag="grow_queue"):
     expected_version: Version
     same_groups: bool = False
     """Use only the groups that already host the queue."""
+    avoid: Avoid | msgspec.UnsetType = msgspec.UNSET
 
     def required_level(self) -> int:
-        return 2
+        return 3 if isinstance(self.avoid, Avoid) else 2
 
 
 class PartitionsAdded(_Command, frozen=True, tag="partitions_added"):
@@ -276,7 +289,7 @@ class CreateSystemQueue(CreateQueue, frozen=True, tag="create_system_queue"):
     """One of the queues that only nodes write."""
 
     def required_level(self) -> int:
-        return 2
+        return max(super().required_level(), 2)
 
 
 class _UserCommand(_Command, frozen=True):

@@ -28,6 +28,7 @@ from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId, NodeIncarnation, ReplicaId
 from raftq.metadata.commands import (
     MAX_GROUPS,
+    Avoid,
     CreateGroup,
     EnsureGroups,
     ReplicaCreated,
@@ -70,7 +71,7 @@ def ensure(tables: Tables, command: EnsureGroups) -> GroupsReply:
     return GroupsReply(groups, tables.version)
 
 
-def dedicated(tables: Tables, count: int) -> tuple[GroupId, ...]:
+def dedicated(tables: Tables, count: int, avoid: Avoid) -> tuple[GroupId, ...]:
     """So many groups that host nothing, and of which the ring knows nothing: free ones, then new ones.
 
     Raises: Busy; then nothing has changed.
@@ -79,17 +80,25 @@ def dedicated(tables: Tables, count: int) -> tuple[GroupId, ...]:
         number
         for number in sorted(tables.groups)
         if tables.groups[number].is_dedicated and not tables.load.get(number)
+        if number not in avoid.groups
     ][:count]
     _check_room(tables, count - len(free))
     factor = tables.settings.replication_factor
-    return (*free, *_spread(tables, count - len(free), factor, is_dedicated=True))
+    return (*free, *_spread(tables, count - len(free), factor, is_dedicated=True, down=avoid.nodes))
 
 
 def _spread(
-    tables: Tables, count: int, replicas: int, *, is_dedicated: bool = False
+    tables: Tables,
+    count: int,
+    replicas: int,
+    *,
+    is_dedicated: bool = False,
+    down: Sequence[str] = (),
 ) -> list[GroupId]:
     """New groups on members, those first that host the fewest replicas."""
     members = [node for node in tables.nodes.values() if node.is_staying]
+    if len(up := [node for node in members if node.name not in down]) >= replicas:
+        members = up
     hosted = dict.fromkeys(tables.nodes, 0)
     for group in tables.groups.values():
         for replica in group.replicas:

@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from collections.abc import Iterable
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from raftq.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_N
 from raftq.metadata import plain
 from raftq.metadata.commands import (
     MAX_ID,
+    Avoid,
     CreateQueue,
     CreateSystemQueue,
     DeleteQueue,
@@ -26,6 +28,7 @@ from raftq.metadata.groups import dedicated
 from raftq.metadata.records import Queue, Refusal
 from raftq.metadata.replies import QueueReply
 from raftq.metadata.tables import Tables
+from raftq.placement import Ring
 from raftq.security.permissions import SYSTEM_QUEUES
 
 MAX_QUEUES: Final = 10_000
@@ -112,7 +115,7 @@ def update(tables: Tables, command: UpdateQueue | GrowQueue) -> QueueReply:
         _check_dead_letter_queue(tables, queue.name, command.config)
     if isinstance(command, GrowQueue):
         _check_can_grow(tables, queue, more)
-        adding = _more_groups(tables, queue, more, same_groups=command.same_groups)
+        adding = _more_groups(tables, queue, more, _avoid(command), same_groups=command.same_groups)
         queue = replace(queue, adding=adding, has_grown=True)
     state = _FOLLOWING[queue.state]
     queue = replace(queue, config=command.config, version=queue.version + 1, state=state)
@@ -160,7 +163,7 @@ def _check_can_grow(tables: Tables, queue: Queue, more: int) -> None:
 
 
 def _more_groups(
-    tables: Tables, queue: Queue, more: int, *, same_groups: bool
+    tables: Tables, queue: Queue, more: int, avoid: Avoid, *, same_groups: bool
 ) -> tuple[GroupId, ...]:
     """Groups for new partitions: first those with the fewest of this queue, then of all queues."""
     if _place(queue.config)[1]:
@@ -169,9 +172,9 @@ def _more_groups(
                 "partitions cannot be raised: 0.1.0 clients are connected and would not notice new "
                 f"dedicated groups of queue {queue.name!r}; upgrade or stop them first"
             )
-        return dedicated(tables, more)
+        return dedicated(tables, more, avoid)
     ring, own, load = tables.ring(), Counter(queue.groups), Counter(tables.load)
-    candidates = sorted(own if same_groups or ring is None else ring.groups)
+    candidates = _usable(own if same_groups or ring is None else ring.groups, avoid)
     groups = []
     for _ in range(more):
         group = min(candidates, key=lambda each: (own[each], load[each]))
@@ -179,6 +182,21 @@ def _more_groups(
         load[group] += 1
         groups.append(group)
     return tuple(groups)
+
+
+def _avoid(command: CreateQueue | GrowQueue) -> Avoid:
+    return command.avoid if isinstance(command.avoid, Avoid) else Avoid()
+
+
+def _usable(groups: Iterable[GroupId], avoid: Avoid) -> list[GroupId]:
+    """Those that are not dead, sorted. Raises: Busy if all are."""
+    usable = sorted(group for group in groups if group not in avoid.groups)
+    if not usable:
+        raise Busy(
+            "no group that could host the new partitions has a quorum; see `raftq cluster status`",
+            retry_after=RETRY_AFTER_SECONDS,
+        )
+    return usable
 
 
 def delete(tables: Tables, command: DeleteQueue) -> QueueReply:
@@ -340,7 +358,7 @@ def _place(config: dict[str, Any]) -> tuple[object, object]:
     return config.get("colocate_with") or "", config.get("dedicated", False)
 
 
-def _beside(tables: Tables, name: object, partitions: int) -> tuple[GroupId, ...]:
+def _beside(tables: Tables, name: object, partitions: int, avoid: Avoid) -> tuple[GroupId, ...]:
     """Where the partitions of a queue are: those of another one go there as well."""
     other = tables.queue_named(name) if isinstance(name, str) else None
     if other is None:
@@ -353,6 +371,11 @@ def _beside(tables: Tables, name: object, partitions: int) -> tuple[GroupId, ...
         raise InvalidArgument(
             f"queue {other.name!r} has {len(other.groups)} partitions, so a queue beside it "
             f"(colocate_with) has as many, not {partitions}"
+        )
+    if dead := [group for group in other.groups if group in avoid.groups]:
+        raise InvalidArgument(
+            f"colocate_with={other.name!r}: that queue has a partition in group {dead[0]}, which has "
+            "no quorum; restore the group first (see `raftq cluster status`)"
         )
     return other.groups
 
@@ -410,15 +433,17 @@ def _largest_message(config: dict[str, Any]) -> int:
 
 
 def _placed(tables: Tables, command: CreateQueue, partitions: int) -> tuple[GroupId, ...]:
-    queue, even = tables.next_queue, command.even
+    queue, even, avoid = tables.next_queue, command.even, _avoid(command)
     other, is_dedicated = _place(command.config)
     if other:
-        return _beside(tables, other, partitions)
+        return _beside(tables, other, partitions, avoid)
     if is_dedicated:
-        return dedicated(tables, partitions)
+        return dedicated(tables, partitions, avoid)
     ring = tables.ring()
     if ring is None:
         raise Busy("no group is ready to host a queue; retry", retry_after=RETRY_AFTER_SECONDS)
+    if avoid.groups:
+        ring = Ring(_usable(ring.groups, avoid))
     load = dict(tables.load)
     groups: list[GroupId] = []
     for partition in range(partitions):

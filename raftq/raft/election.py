@@ -64,7 +64,7 @@ def pre_campaign(voter: Replica) -> None:
     voter.draw_election_timeout()
     if voter.role is Role.CANDIDATE and not _is_durable(voter):
         return
-    voter.leader = NOBODY
+    voter.leader = voter.heir = NOBODY
     if voter.may_campaign:
         _begin_pre_vote(voter)
 

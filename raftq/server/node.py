@@ -64,6 +64,7 @@ from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.router import Router
 from raftq.server.shutdown import GracefulShutdown
+from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
 from raftq.wire.frames import FrameKind
 
@@ -132,6 +133,7 @@ class Node:
         operations.register("leaders", router.leaders.handle, Permission.NODE)
         self.replicas = ReplicaStore(context, observer=self)
         stats = self.stats = NodeStats(context, router.leaders.announced)
+        health = self.health = GroupHealth(context, router)
 
         self.coalescer = PublishCoalescer(context, router, stats)
         self.publish_handler = PublishHandler(context, router, stats, self.coalescer)
@@ -141,7 +143,7 @@ class Node:
         self.read_handler = ReadHandler(context, router)
         self.disconnect_handler = DisconnectHandler(context, router, operations)
         LeaseOperations(context, router, operations, stats)
-        self.dead_letter_forwarder = DeadLetterForwarder(context, router)
+        self.dead_letter_forwarder = DeadLetterForwarder(context, router, health)
 
         self.disk_pressure = DiskPressure(context, operations, stats.rows)
         self.leader_balancer = LeaderBalancer(context, operations, stats, self.disk_pressure)
@@ -155,19 +157,21 @@ class Node:
         self.metadata_proposer = MetadataProposer(context, router, operations)
         self.log_export = LogExport(context, router, operations)
         self.growth = QueueGrowth(context, router, operations, stats.old_clients)
-        QueueOperations(context, router, operations, self.metadata_proposer, self.growth)
+        QueueOperations(context, router, operations, self.metadata_proposer, self.growth, health)
         ClusterOperations(context, router, operations, self.metadata_proposer)
         FederationOperations(context, router, operations, self.metadata_proposer)
-        ScalingOperations(context, router, operations, self.metadata_proposer, self.controller)
+        ScalingOperations(
+            context, router, operations, self.metadata_proposer, self.controller, health
+        )
         self.join = JoinOperation(
             context, router, operations, self.metadata_proposer, self.membership
         )
-        StatusOperations(context, router, operations, stats, self.replicas)
+        StatusOperations(context, router, operations, stats, self.replicas, health)
         SessionOperations(context, router, operations)
         MessageOperations(context, operations, fan_out, stats)
         OffsetOperations(context, operations, fan_out)
         QueueStatsOperation(context, router, operations, stats)
-        WhyOperation(context, router, operations, stats)
+        WhyOperation(context, router, operations, stats, health)
         GroupOperations(
             context, router, operations, stats, self.receive_handler, self.dead_letter_forwarder
         )
@@ -217,6 +221,7 @@ class Node:
 
     def _tick(self, now: Micros) -> None:
         self.router.leaders.announce()
+        self.health.tick(now)
         self.controller.tick(now)
         self.leader_balancer.look(now)
         self.disk_pressure.check(now)

@@ -104,7 +104,9 @@ OPERATIONS: Final[dict[str, Operation]] = {
         "name or null, term, voters: [node name]}] (term 0: this node has no replica of the "
         "group, and names one that has), nodes: [{name, host, port, incarnation}]}. queues is "
         "empty unless one is named. Keyless messages go to the first open_partitions partitions, "
-        "which varies for an elastic queue, so poll it. The response can be stale; with fresh it "
+        "which varies for an elastic queue, so poll it. A group that cannot elect a leader also has "
+        "dead: true; skip its partitions for keyless sends and for receives. "
+        "The response can be stale; with fresh it "
         "is a linearizable read from the metadata leader",
     ),
     "create_queue": Operation(
@@ -422,7 +424,8 @@ OPERATIONS: Final[dict[str, Operation]] = {
         "metadata leader",
         True,
         {"names": Field("text", low=1, high=65_535)},
-        "{nodes, down, safe, groups: [{group, voters, left, quorum}], queues}: names are comma-separated",
+        "{nodes, down, safe, groups: [{group, voters, left, quorum, cannot_vote: {node: reason}}], "
+        "queues}: names are comma-separated",
     ),
     "transfer_leader": Operation(
         "group leader",
@@ -439,6 +442,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
         "leads, free_bytes, is_full, late_us, published, delivered, settled}}], groups: [{group, "
         "leader, term, commit_index, applied_index, replicas: [{node, voter, match_index}]}], "
         "changing: [{group, node, joining: replica, created, leaving: [replica]}], queues, "
+        "dead_groups: [{group, reason, cannot_vote: {node: reason}, queues: [name]}], "
         "warnings: [text], busiest: [{queue, partition, published, delivered, settled}]}: rates "
         "are messages per second, and age_us is the age of the load report",
     ),

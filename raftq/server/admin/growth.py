@@ -9,11 +9,13 @@
 
 from collections.abc import Callable
 
+from msgspec import UnsetType
+
 from raftq.errors import Busy, RaftqError
 from raftq.ids import METADATA_GROUP, Partition, QueueId
 from raftq.machine import Buffer
 from raftq.metadata import Queue, encode
-from raftq.metadata.commands import GrowQueue, PartitionsAdded
+from raftq.metadata.commands import Avoid, GrowQueue, PartitionsAdded
 from raftq.observability.logs import logger
 from raftq.queue.commands.core import encode_add_partition
 from raftq.queue.config import QueueConfig
@@ -49,7 +51,12 @@ class QueueGrowth:
         operations.register("old_consumers", self._old_consumers, Permission.NODE)
 
     def plan(
-        self, request: Request, queue: Queue, config: Map, propose: Callable[[bytes], None]
+        self,
+        request: Request,
+        queue: Queue,
+        config: Map,
+        propose: Callable[[bytes], None],
+        avoid: Avoid | UnsetType,
     ) -> None:
         """Ask every node for clients that would never visit another group, then propose.
 
@@ -65,7 +72,8 @@ class QueueGrowth:
                 return
             if any(counts):
                 _log.warning("old clients keep a growing queue in its groups", queue=queue.name)
-            propose(encode(GrowQueue(queue.name, config, queue.version, same_groups=any(counts))))
+            command = GrowQueue(queue.name, config, queue.version, any(counts), avoid)
+            propose(encode(command))
 
         def received(kind: int, body: Buffer | RaftqError) -> None:
             if kind == FrameKind.CONTROLLED and not isinstance(body, RaftqError):

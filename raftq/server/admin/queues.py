@@ -4,7 +4,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raftq.errors import Busy, InvalidArgument, QueueNotEmpty
+from msgspec import UNSET, UnsetType
+
+from raftq.errors import Busy, InvalidArgument, QueueNotEmpty, RaftqError
+from raftq.ids import METADATA_GROUP
 from raftq.metadata import (
     CreateQueue,
     DeleteQueue,
@@ -14,6 +17,7 @@ from raftq.metadata import (
     UpdateQueue,
     encode,
 )
+from raftq.metadata.commands import Avoid
 from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin.growth import QueueGrowth
@@ -22,6 +26,8 @@ from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.group_health import GroupHealth
+from raftq.server.stats.quorums import Quorum
 from raftq.wire import control
 
 
@@ -35,7 +41,9 @@ class QueueOperations:
         operations: Operations,
         proposer: MetadataProposer,
         growth: QueueGrowth,
+        health: GroupHealth,
     ) -> None:
+        self._health = health
         self._growth = growth
         self._context = context
         self._router = router
@@ -57,8 +65,32 @@ class QueueOperations:
     def _create_queue(self, request: Request, wanted: dict[str, Any]) -> None:
         config = QueueConfig.from_user(wanted["config"]).to_map()
         name = control.check_queue_name(wanted["name"])
-        command = CreateQueue(name=name, config=config, even=True)
-        self._proposer.propose_queue(request, encode(command), self._once_active(request, name))
+        if self._router.leading(METADATA_GROUP) is None:
+            self._router.forward(request, METADATA_GROUP)
+            return
+
+        def propose(avoid: Avoid | UnsetType) -> None:
+            command = CreateQueue(name=name, config=config, even=True, avoid=avoid)
+            self._proposer.propose_queue(request, encode(command), self._once_active(request, name))
+
+        self._place(request, propose)
+
+    def _place(self, request: Request, propose: Callable[[Avoid | UnsetType], None]) -> None:
+        """Find out what new partitions must avoid, then call `propose`."""
+        machine, host = self._router.metadata(), self._context.host
+        if machine.level < 3:
+            propose(UNSET)
+            return
+
+        def found(dead: list[Quorum]) -> None:
+            up = {host.identity.name, *host.links.up()}
+            down = tuple(each.name for each in host.identity.members if each.name not in up)
+            try:
+                propose(Avoid(tuple(each.group for each in dead), down) if dead or down else UNSET)
+            except RaftqError as error:
+                request.fail(error)
+
+        self._health.unusable(found)
 
     def _update_queue(self, request: Request, wanted: dict[str, Any]) -> None:
         name = control.check_queue_name(wanted["name"])
@@ -72,7 +104,7 @@ class QueueOperations:
         if config.get("partitions") == present.config.get("partitions"):
             propose(update)
         else:
-            self._growth.plan(request, present, config, propose)
+            self._place(request, partial(self._growth.plan, request, present, config, propose))
 
     def _update_labels(self, request: Request, wanted: dict[str, Any]) -> None:
         labels = QueueConfig.from_map(self._context.metadata.queue(wanted["name"]).config).labels

@@ -48,6 +48,8 @@ class Leaderless(NamedTuple):
     nodes: tuple[str, ...]
     missing: tuple[str, ...]
     """Those that cannot be reached from there."""
+    cannot_vote: Mapping[str, str]
+    """If the group has no quorum: what keeps each voter from voting, by node."""
 
 
 class Damage(NamedTuple):
@@ -186,7 +188,13 @@ def _deleted(known: Situation, other: str) -> Reason:
 
 def _no_leader(group: Leaderless) -> Reason:
     names = ", ".join(map(str, group.partitions))
-    if group.missing:
+    if group.cannot_vote.keys() - set(group.missing):
+        causes = ", ".join(f"{node} {why}" for node, why in group.cannot_vote.items())
+        advice = (
+            f"it has no quorum, because {causes}. Start the nodes that are down; if a majority "
+            "is lost for good, see `raftq cluster recover --help`"
+        )
+    elif group.missing:
         advice = (
             f"{_all(group.missing)} cannot be reached. Start the nodes that are down: more "
             f"than half of {_all(group.nodes)} must be up and connected"

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Command, ConfigureCluster, DrainNode, MetadataMachine, Node, encode
 from raftq.metadata.records import Departure, Settings
@@ -19,6 +19,8 @@ from raftq.server.routing.leaders import voter_nodes
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.group_health import GroupHealth
+from raftq.server.stats.quorums import Survey
 
 Map = dict[str, Any]
 Decision = tuple[Command | None, Map]
@@ -48,7 +50,9 @@ class ScalingOperations:
         operations: Operations,
         proposer: MetadataProposer,
         controller: ClusterController,
+        health: GroupHealth,
     ) -> None:
+        self._health = health
         self._context = context
         self._router = router
         self._proposer = proposer
@@ -58,11 +62,11 @@ class ScalingOperations:
             "drain_node": _drain,
             "remove_node": _remove,
             "configure_cluster": _configure,
-            "what_if": _what_if,
             "cluster_progress": self._progress,
         }
         for name, decide in served.items():
             operations.register(name, partial(self._serve, decide), Permission.ADMIN)
+        operations.register("what_if", self._what_if, Permission.ADMIN)
         operations.register("transfer_leader", self._transfer, Permission.ADMIN)
 
     def _serve(self, decide: Decide, request: Request, fields: Map) -> None:
@@ -78,6 +82,21 @@ class ScalingOperations:
             leader.read(done)
         else:
             self._proposer.propose(request, encode(command), done)
+
+    def _what_if(self, request: Request, fields: Map) -> None:
+        """Asks the nodes themselves: a replica may have lost its vote a moment ago."""
+
+        def surveyed(survey: Survey) -> None:
+            try:
+                self._serve(partial(_what_if, survey), request, fields)
+            except RaftqError as error:
+                request.fail(error)
+
+        check_level(self._context)
+        if self._router.leading(METADATA_GROUP) is None:
+            self._router.forward(request, METADATA_GROUP)
+        else:
+            self._health.survey(surveyed)
 
     def _progress(self, machine: MetadataMachine, view: ClusterView, _fields: Map) -> Decision:
         leader = self._context.host.groups[METADATA_GROUP]
@@ -207,9 +226,21 @@ def _configure(_machine: MetadataMachine, view: ClusterView, fields: Map) -> Dec
     }
 
 
-def _what_if(machine: MetadataMachine, view: ClusterView, fields: Map) -> Decision:
+def _what_if(survey: Survey, machine: MetadataMachine, view: ClusterView, fields: Map) -> Decision:
     names = [_member(machine, name).name for name in fields["names"].split(",")]
-    groups = impact(view, names)
+    groups: list[Map] = []
+    for quorum in (survey.quorum(each) for each in machine.groups() if each.state == "active"):
+        left = quorum.able(without=names)
+        if len(left) < len(quorum.nodes):
+            groups.append(
+                {
+                    "group": quorum.group,
+                    "voters": sorted(set(quorum.nodes.values())),
+                    "left": sorted(quorum.nodes[replica] for replica in left),
+                    "quorum": quorum.is_majority(left),
+                    "cannot_vote": quorum.cannot_vote(),
+                }
+            )
     lost = {each["group"] for each in groups if not each["quorum"]}
     return None, {
         "nodes": names,

@@ -20,6 +20,7 @@ from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
 from raftq.version import VERSION
 
@@ -34,7 +35,9 @@ class StatusOperations:
         operations: Operations,
         stats: NodeStats,
         replicas: ReplicaStore,
+        health: GroupHealth,
     ) -> None:
+        self._health = health
         self._context = context
         self._router = router
         self._stats = stats
@@ -86,7 +89,22 @@ class StatusOperations:
                 replica.raft.term if replica and knows else 0, announced.term if announced else 0
             ),
             "voters": self._context.metadata.nodes_of(group),
+            **({"dead": True} if self._health.dead(group) else {}),
         }
+
+    def _dead_groups(self, request: Request) -> list[dict[str, Any]]:
+        machine = self._context.metadata.machine
+        dead = self._health.dead_groups()
+        queues = visible_queues(machine, request) if dead and machine is not None else []
+        return [
+            {
+                "group": each.group,
+                "reason": each.explain(),
+                "cannot_vote": each.cannot_vote(),
+                "queues": [queue.name for queue in queues if each.group in queue.groups],
+            }
+            for each in dead
+        ]
 
     def _placement(self, group: GroupRecord) -> dict[str, Any]:
         """Of any group, with or without a replica on this node."""
@@ -138,6 +156,7 @@ class StatusOperations:
                 else [],
                 "replication_factor": machine.settings.replication_factor if machine else None,
                 "changing": changing(machine) if machine is not None else [],
+                "dead_groups": self._dead_groups(request),
                 "lost": sorted(self._replicas.lost),
                 "void": sorted(self._replicas.void),
                 "moved_aside": moved_aside(context.environment.disk),
@@ -208,6 +227,12 @@ def group_status(group: Group) -> dict[str, Any]:
         "applied_index": group.applied_index,
         "feature_level": active_level(group),
         "quarantined": group.quarantined,
+        "replica": group.replica,
+        "may_vote": status.may_vote,
+        "is_writable": group.log.shortage is None,
+        "majorities": [
+            each for each in (status.membership.voters, status.membership.outgoing) if each
+        ],
         "log_time_alarms": group.log_time_alarm.count,
         "health": group.repair.health,
         "holes": [tuple(hole) for hole in group.log.holes],

@@ -18,6 +18,7 @@ from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import FRESH_MICROS, NodeStats
 from raftq.wire import errors
 
@@ -29,8 +30,14 @@ class WhyOperation:
     """Handles `why`."""
 
     def __init__(
-        self, context: NodeContext, router: Router, operations: Operations, stats: NodeStats
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        stats: NodeStats,
+        health: GroupHealth,
     ) -> None:
+        self._health = health
         self._context = context
         self._router = router
         self._stats = stats
@@ -38,7 +45,7 @@ class WhyOperation:
 
     def answer(self, request: Request, wanted: Map) -> None:
         question = _Question(
-            self._context, self._stats, self._context.metadata.queue(wanted["name"])
+            self._context, self._stats, self._health, self._context.metadata.queue(wanted["name"])
         )
         parts = describing(question.queue)
         replies: dict[int, Reply] = {}
@@ -62,7 +69,10 @@ class WhyOperation:
 class _Question:
     """One question, and what this node and the board know about it."""
 
-    def __init__(self, context: NodeContext, stats: NodeStats, queue: Queue) -> None:
+    def __init__(
+        self, context: NodeContext, stats: NodeStats, health: GroupHealth, queue: Queue
+    ) -> None:
+        self._health = health
         self.queue = queue
         self._context = context
         self._stats = stats
@@ -114,6 +124,7 @@ class _Question:
     def _leaderless(self, group: GroupId, partitions: list[int]) -> Leaderless:
         since = self._stats.leaderless_since(group)
         nodes = tuple(sorted(self._context.metadata.nodes_of(group)))
+        dead = self._health.dead(group)
         return Leaderless(
             group,
             tuple(partitions),
@@ -121,6 +132,7 @@ class _Question:
             self._context.config.name,
             nodes,
             tuple(name for name in nodes if name not in self._reachable),
+            dead.cannot_vote() if dead is not None and dead.is_lost else {},
         )
 
     def _damages(self, groups: list[GroupId], leaders: dict[int, str]) -> Iterator[Damage]:

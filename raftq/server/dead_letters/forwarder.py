@@ -15,11 +15,12 @@ Rules:
 
 1. A batch is published once for each FORWARD, and under an epoch that was opened before it. So whoever opens
    the producer next learns the whole truth about it.
-2. If the answer to a publish is no receipt, the producer is opened again, and tells.
+2. If the answer to a publish is neither a receipt nor a redirect, the producer is opened again, and tells.
 3. What cannot leave stays a dead letter, free to be redriven, and is tried again: at once, and by itself, for
    there may be room for one; then later each time. The description of its queue says why.
 4. Letters go from partition p to partition p modulo the other queue's number of partitions: those of one key
-   stay in their order.
+   stay in their order. While that partition's group is dead, letters without a key go to the next partition
+   that is available, and the others wait.
 
 Only if such a letter was under way when its group stood still, and did so for longer than the other queue
 remembers a producer, does nobody know any more: it goes again, rather than not at all.
@@ -37,7 +38,7 @@ from raftq.host import Group
 from raftq.ids import GroupId, Partition, ProducerId, QueueId
 from raftq.limits import KIB, MAX_HEADERS_BYTES
 from raftq.machine import Buffer
-from raftq.metadata import MetadataMachine
+from raftq.metadata import MetadataMachine, Queue
 from raftq.observability.logs import logger
 from raftq.queue.commands.forward import encode_forward
 from raftq.queue.dead_letters import Shipment
@@ -49,6 +50,7 @@ from raftq.server.context import NodeContext
 from raftq.server.dead_letters.read import read_letters
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.group_health import GroupHealth
 from raftq.wire import cbor, errors, requests
 from raftq.wire.frames import FrameKind
 
@@ -73,6 +75,9 @@ _LETTERS_MAX: Final = 250
 _BYTES_MAX: Final = 256 * KIB
 """Of one batch, unless its first letter alone has more: it is made in a few milliseconds."""
 
+_SKIPPED_BYTES_MAX: Final = 16 * _BYTES_MAX
+"""Bounds the search for letters without a key, which blocks the event loop."""
+
 _BATCHES_MAX: Final = 4
 """Under way at a time, from this node: bounds memory."""
 
@@ -83,7 +88,8 @@ _PAUSE_SECONDS_MAX: Final = 30.0
 class DeadLetterForwarder:
     """One node's: knows who is at work."""
 
-    def __init__(self, context: NodeContext, router: Router) -> None:
+    def __init__(self, context: NodeContext, router: Router, health: GroupHealth) -> None:
+        self._health = health
         self._context = context
         self._router = router
         self._carriers: dict[GroupId, dict[Source, _SubscriptionForwarder]] = {}
@@ -105,7 +111,7 @@ class DeadLetterForwarder:
             return
         if group.machine.outgoing(*source, limit=1) is not None:
             carrier = carriers[source] = carrier or _SubscriptionForwarder(
-                self._context, self._router, group, source
+                self._context, self._router, self._health, group, source
             )
             carrier.task = self._context.loop.create_task(carrier.work(self._turns))
 
@@ -140,8 +146,16 @@ class _SubscriptionForwarder:
 
     task: asyncio.Task[None]
 
-    def __init__(self, context: NodeContext, router: Router, group: Group, source: Source) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        health: GroupHealth,
+        group: Group,
+        source: Source,
+    ) -> None:
         assert isinstance(group.machine, QueueMachine)
+        self._health = health
         self.problem: str | None = None
         self._source = source
         self._context = context
@@ -184,19 +198,33 @@ class _SubscriptionForwarder:
             await self._arrive(found.shipment)
             return
         target = self._context.metadata.queue(found.to)
-        partition = Partition(self._source[1] % len(target.groups))
+        usual = Partition(self._source[1] % len(target.groups))
+        dead = self._health.dead(target.groups[usual])
+        partition = usual if dead is None else self._available(target, usual)
         producer = await self._opened(target.queue, partition)
         # From here to the proposal nobody else has a turn: so they set out as they are read.
-        letters = self._next_letters()
+        letters = self._next_letters(keyless_only=partition != usual)
         if not letters:
+            if dead is not None:
+                raise Busy(f"letters with a key wait for partition {usual}: {dead.explain()}")
             return
         data = self._encode(letters, producer)
         shipment = Shipment(target.queue, partition, producer.next_sequence)
         refusal = None
         if await self._set_out(shipment, letters):
             refusal = await self._publish(data, len(letters))
+        if refusal is not None and isinstance(refusal.__cause__, errors.NotLeader):
+            # No leader saw the batch, so its letters need not wait for that group to return.
+            await self._forward(shipment, ())
+            raise refusal
         if not await self._arrive(shipment) and refusal is not None:
             raise refusal
+
+    def _available(self, target: Queue, usual: Partition) -> Partition:
+        """The next partition whose group is not dead, or `usual` if all are."""
+        count = len(target.groups)
+        others = (Partition((usual + step) % count) for step in range(1, count))
+        return next((each for each in others if not self._health.dead(target.groups[each])), usual)
 
     @property
     def _metadata(self) -> MetadataMachine:
@@ -284,11 +312,11 @@ class _SubscriptionForwarder:
         error = errors.decode_error(body)
         if isinstance(error, RaftqError):
             raise error
-        raise Busy("its group has no leader at the moment")
+        raise Busy("its group has no leader at the moment") from error
 
     # --- Letters ------------------------------------------------------------------------------
 
-    def _next_letters(self) -> list[Letter]:
+    def _next_letters(self, *, keyless_only: bool) -> list[Letter]:
         """As many as go into one batch, with headers that say where they come from.
 
         Raises: RaftqError, OSError.
@@ -297,13 +325,20 @@ class _SubscriptionForwarder:
         own = self._metadata.queue_by_id(queue)
         if own is None:
             raise QueueNotFound(f"this node does not know queue {queue} yet, or any more")
-        found = self._machine.outgoing(*self._source, limit=self._most)
+        found = self._machine.outgoing(
+            *self._source, limit=_LETTERS_MAX if keyless_only else self._most
+        )
         chosen: list[Letter] = []
-        size = 0
+        size = skipped = 0
         for letter in read_letters(self._group, queue, partition, found.letters if found else ()):
+            if keyless_only and letter["key"]:
+                skipped += len(letter["body"])
+                if skipped > _SKIPPED_BYTES_MAX:
+                    break
+                continue
             origin = {"queue": own.name, "subscription": subscription}
             size += len(letter["body"]) + _add_origin(letter, origin)
-            if chosen and size > _BYTES_MAX:
+            if chosen and (size > _BYTES_MAX or len(chosen) >= self._most):
                 break
             chosen.append(letter)
         return chosen

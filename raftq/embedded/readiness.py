@@ -1,0 +1,97 @@
+"""Whether a node is ready: it serves clients, and each of its replicas can vote.
+
+The second part makes a rolling restart safe. A dead group has no quorum to protect, so it counts only
+against the nodes whose replicas of it cannot vote, and never against all nodes.
+"""
+
+from collections.abc import Iterator
+
+from raftq.host import Group
+from raftq.host.moves import committed_membership
+from raftq.ids import METADATA_GROUP, GroupId
+from raftq.server import Node
+
+
+def not_ready(node: Node) -> list[str]:
+    """Why a load balancer should send clients elsewhere; empty when there is no reason."""
+    if node.failure is not None:
+        return [f"the disk failed: {node.failure}"]
+    if node.stopped:
+        return ["the node is stopping"]
+    state = node.host.identity.state
+    if state != "active":
+        linked = {node.config.name, *node.host.links.up()}
+        missing = [each.name for each in node.host.identity.members if each.name not in linked]
+        why = node.host.bootstrap_state.problem or (
+            f"this node is {state}, waiting for its members"
+            + (f" (not connected: {', '.join(missing)})" if missing else "")
+        )
+        return [f"the cluster has not formed yet: {why}"]
+    reasons = node.access.not_ready()
+    machine = node.metadata.machine
+    if machine is None or len(machine.groups()) < 2:
+        reasons.append("the cluster has no groups for queues yet")
+    reasons += [reason for group, reason in _replica_problems(node) if _counts(node, group)]
+    reasons += [
+        f"group {group.group} cannot write its log: {group.log.shortage}"
+        for group in node.host.groups.values()
+        if group.log.shortage is not None
+    ]
+    reasons += [
+        f"group {group} continued with replicas {list(others)}: its recovery here is void; "
+        "empty the data directory and replace this node"
+        for group, others in node.replicas.void.items()
+    ]
+    return reasons
+
+
+def _counts(node: Node, group: GroupId) -> bool:
+    dead = node.health.dead(group)
+    if dead is None:
+        return True
+    return node.config.name in dead.cannot_vote() and node.health.has_unaffected_node()
+
+
+def _replica_problems(node: Node) -> Iterator[tuple[GroupId, str]]:
+    for group in node.host.groups.values():
+        if (problem := _problem(node, group)) is not None:
+            yield group.group, f"group {group.group} {problem}"
+    machine, identity = node.metadata.machine, node.host.identity
+    if machine is not None:
+        wanted = machine.work_for_node(identity.name, identity.incarnation)
+        for work in (*wanted.create, *wanted.run):
+            if work.group not in node.host.groups:
+                yield work.group, f"group {work.group} has no running replica here yet"
+    for number in node.replicas.lost:
+        yield number, f"this node lost its replica of group {number}"
+
+
+def _problem(node: Node, group: Group) -> str | None:
+    if group.quarantined is not None:
+        return f"is quarantined here: {group.quarantined}"
+    if not group.raft.may_vote:
+        return "cannot vote here: the replica lost durable state and has not been replaced yet"
+    if group.leader_node is None:
+        return "has no leader that this node knows"
+    if group.leader_node == node.config.name and not group.leading:
+        return "has just transferred its leadership to this node"
+    if (progress := group.lag.progress(group)) is not None:
+        return f"is catching up: {progress}"
+    if _awaits_promotion(node, group):
+        return "cannot vote here yet: the replica is a learner"
+    return None
+
+
+def _awaits_promotion(node: Node, group: Group) -> bool:
+    """Whether the replica is meant to vote, and no committed configuration counts it yet."""
+    machine, name = node.metadata.machine, node.config.name
+    record = machine.group(group.group) if machine is not None else None
+    if record is None or name not in record.planned_nodes:
+        return False
+    is_replacing = any(each.node == name and each.state == "lost" for each in record.leaving)
+    if group.group == METADATA_GROUP:
+        return is_replacing  # Nodes beyond its three or five voters stay learners.
+    if is_replacing or name in record.joining:
+        committed = committed_membership(group)
+        return committed is None or group.replica not in committed.voters
+    return not group.raft.membership.is_voter(group.replica)

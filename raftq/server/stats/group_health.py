@@ -1,0 +1,147 @@
+"""Finds the dead groups: queue groups that have no leader and will not elect one by waiting.
+
+One node cannot tell a dead group from one that it cannot reach. So while a group has no leader here,
+the node asks every linked node for its status. The group is dead if its voters lack a majority, or
+if no node has known a leader for a long time. A healthy cluster is never surveyed.
+
+The result is advisory. It steers new work and readiness, and no guarantee depends on it.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftq.errors import RaftqError
+from raftq.ids import METADATA_GROUP, GroupId, Micros
+from raftq.limits import MAX_ANSWER_BYTES, SECOND
+from raftq.machine import Buffer
+from raftq.metadata import Group
+from raftq.observability.logs import logger
+from raftq.server.context import NodeContext
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.server.stats.quorums import Map, Quorum, Survey
+from raftq.wire import cbor
+from raftq.wire.frames import FrameKind
+
+_log = logger("raftq.server")
+
+SURVEY_MICROS: Final = SECOND
+"""Between surveys, unless a link changes."""
+
+STALLED_ELECTIONS: Final = 10
+"""A group with a majority is dead after this many of the longest election timeouts."""
+
+
+class GroupHealth:
+    """One node's view of which groups are dead."""
+
+    def __init__(self, context: NodeContext, router: Router) -> None:
+        self._context = context
+        self._router = router
+        self._leaderless: dict[GroupId, Micros] = {}
+        self._dead: dict[GroupId, Quorum] = {}
+        self._responding: frozenset[str] = frozenset()
+        self._is_surveying = False
+        self._survey_at = Micros(0)
+        self._surveyed: tuple[list[GroupId], list[str]] = ([], [])
+
+    def dead(self, group: GroupId) -> Quorum | None:
+        """The voters of the group, if it is dead."""
+        found = self._dead.get(group)
+        return found if found is not None and self._router.leaders.of(group) is None else None
+
+    def dead_groups(self) -> list[Quorum]:
+        return [found for group in self._dead if (found := self.dead(group))]
+
+    def has_unaffected_node(self) -> bool:
+        """Whether some reachable node has no unusable replica of a dead group."""
+        affected = {node for each in self.dead_groups() for node in each.cannot_vote()}
+        return bool(self._responding - affected)
+
+    def tick(self, now: Micros) -> None:
+        """Called a few times a second."""
+        self._leaderless = {
+            group.group: self._leaderless.get(group.group, now) for group in self._without_leader()
+        }
+        timeout = self._context.config.tuning.timing.election_min
+        overdue = [group for group, since in self._leaderless.items() if now - since >= timeout]
+        # A node that reaches no metadata leader may be the one that is cut off.
+        if not overdue or self._router.leaders.of(METADATA_GROUP) is None:
+            self._dead = {}
+            return
+        self._dead = {group: found for group, found in self._dead.items() if group in overdue}
+        situation = (overdue, self._context.host.links.up())
+        if not self._is_surveying and (now >= self._survey_at or situation != self._surveyed):
+            self._is_surveying = True
+            self._survey_at, self._surveyed = Micros(now + SURVEY_MICROS), situation
+            self.survey(partial(self._conclude, overdue))
+
+    def _queue_groups(self) -> list[Group]:
+        machine = self._context.metadata.machine
+        groups = machine.groups() if machine is not None else ()
+        return [each for each in groups if each.group and each.state == "active"]
+
+    def _without_leader(self) -> list[Group]:
+        identity = self._context.host.identity
+        return [
+            group
+            for group in self._queue_groups()
+            if self._router.leaders.of(group.group) is None
+            # At feature level 1, leaders do not announce themselves to nodes without a replica.
+            and (identity.level > 1 or group.replica_on(identity.name) is not None)
+        ]
+
+    def _conclude(self, overdue: list[GroupId], survey: Survey) -> None:
+        self._is_surveying = False
+        now, timing = self._context.now(), self._context.config.tuning.timing
+        dead = {}
+        for group in self._without_leader():
+            if group.group not in overdue:
+                continue
+            found = survey.quorum(group)
+            waited = now - self._leaderless.get(group.group, now)
+            is_stalled = waited >= STALLED_ELECTIONS * timing.election_max
+            if not found.has_leader and (found.is_lost or is_stalled):
+                dead[group.group] = found
+                if group.group not in self._dead:
+                    _log.warning("group is dead", group=group.group, reason=found.explain())
+        self._dead, self._responding = dead, survey.nodes
+
+    def unusable(self, done: Callable[[list[Quorum]], None]) -> None:
+        """Report the groups that could not open a partition now, even if they died a moment ago."""
+        host = self._context.host
+        is_all_linked = len(host.links.up()) + 1 >= len(host.identity.members)
+        if is_all_linked and not self._without_leader():
+            done([])
+            return
+
+        def surveyed(survey: Survey) -> None:
+            quorums = map(survey.quorum, self._queue_groups())
+            done([each for each in quorums if each.is_lost or self.dead(each.group)])
+
+        self.survey(surveyed)
+
+    def survey(self, done: Callable[[Survey], None]) -> None:
+        """Get the status of this node and all linked ones. A link that falls silent is closed."""
+        host = self._context.host
+        peers = host.links.up()
+        waiting = {host.identity.name, *peers}
+        statuses: dict[str, Map] = {}
+
+        def received(node: str, kind: int, body: Buffer | RaftqError) -> None:
+            if kind == FrameKind.CONTROLLED and not isinstance(body, RaftqError):
+                statuses[node] = cbor.decode(body, max_bytes=MAX_ANSWER_BYTES)
+            waiting.discard(node)
+            if not waiting and not self._context.stopped:
+                done(Survey(statuses))
+
+        def received_here(kind: int, parts: tuple[Buffer, ...]) -> None:
+            received(host.identity.name, kind, b"".join(parts))
+
+        question = cbor.encode({"do": "status"})
+        for peer in peers:
+            host.links.link(peer).request(FrameKind.CONTROL, 1, question, partial(received, peer))
+        self._router.submit_internal(
+            Request(FrameKind.CONTROL, memoryview(question), received_here)
+        )
