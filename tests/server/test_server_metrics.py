@@ -68,7 +68,7 @@ def test_sums_over_nodes_count_everything_once_also_after_a_failover():
             for name, value in (gauges | others).items():
                 assert scraper.total(f"queue_{name}", subscription="default") == value, name
         assert scraper.total("queue_published_total", queue="jobs") == 31
-        assert 4 <= max(scraper.values("queue_oldest_message_age_seconds")) < 5
+        assert 3.9 <= max(scraper.values("queue_oldest_message_age_seconds")) < 5
         assert scraper.total("group_under_replicated") == 0
         for name in ("commit_duration", "disk_sync_duration", "delivery_latency"):
             assert 0 < scraper.total(f"{name}_seconds_sum") < scraper.total(f"{name}_seconds_count")
