@@ -20,10 +20,11 @@ applied machine that includes the proposals in flight; what it has admitted, app
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, Term
+from raftq.limits import LOG_TIME_SLEW
 
 Buffer = bytes | bytearray | memoryview
 
@@ -168,6 +169,37 @@ class Costed(Protocol):
 
     def snapshot_cost(self) -> int:
         """The work that a snapshot would take now."""
+        ...
+
+
+class Lead(NamedTuple):
+    """A log time that was ahead of the wall clock, and what the wall clock showed then."""
+
+    log_time: int
+    wall: int
+
+    def log_time_of(self, wall: int) -> int:
+        """The log time at which the wall clock shows `wall`, allowing for how the lead shrinks."""
+        if not self.log_time:
+            return wall
+        elapsed = wall - self.wall
+        return max(wall, self.log_time + elapsed - elapsed // LOG_TIME_SLEW)
+
+
+NO_LEAD: Final = Lead(0, 0)
+
+
+@runtime_checkable
+class ConvertsTime(Protocol):
+    """A state machine whose commands carry wall-clock times, which it converts to log time."""
+
+    @property
+    def lead(self) -> Lead | None:
+        """The lead that was last recorded; None while the feature level allows no record."""
+        ...
+
+    def lead_command(self, lead: Lead) -> bytes:
+        """Header of the command that records a lead."""
         ...
 
 

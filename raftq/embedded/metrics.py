@@ -28,6 +28,7 @@ _GROUP_GAUGES = {
     "raftq_group_last_index": "Highest index in the log.",
     "raftq_group_is_leader": "1 where this replica leads its group.",
     "raftq_group_has_leader": "1 where this replica knows a leader of its group.",
+    "raftq_group_log_time_lead_seconds": "On the leader, how far log time is ahead of the clocks.",
     "raftq_group_lost_entries": "Corrupt or missing entries that await repair.",
     "raftq_group_is_quarantined": "1 if the replica is quarantined because of corruption.",
     "raftq_group_under_replicated": "1 on the leader of a group with a voter down, behind or missing.",
@@ -145,6 +146,9 @@ class NodeCollector(Collector):
                 "raftq_group_last_index": group.raft.last_index,
                 "raftq_group_is_leader": group.leading,
                 "raftq_group_has_leader": group.leader_node is not None,
+                "raftq_group_log_time_lead_seconds": (
+                    group.raft.lead_micros() / SECOND if group.leading else 0
+                ),
                 "raftq_group_lost_entries": sum(
                     hole.last - hole.first + 1 for hole in group.log.holes
                 ),

@@ -51,11 +51,9 @@ LOG_TIME_QUIET_MICROS: Final = 60 * SECOND
 class LogTimeAlarm:
     """Notices when a group's log time does not go as time does.
 
-    Log time is what a quorum of the voters' clocks has passed, so one wrong clock moves nothing; several
-    wrong ones, or a leader whose own clock is wrong, do. Nothing is refused for that, but deadlines and
-    delays come early or late, so somebody should know: when log time has gone more than
-    `LOG_TIME_ALARM_MICROS` farther or less far than the leader's monotonic clock since the last entry,
-    or is that far from the leader's wall clock.
+    It counts an entry whose log time moved over `LOG_TIME_ALARM_MICROS` more or less than the leader's
+    monotonic clock, or is that far from the leader's wall clock. A lead that the log has recorded is
+    included in `wall`: it does no harm, and no operator could end the alarm.
     """
 
     def __init__(self, group: GroupId) -> None:

@@ -20,6 +20,7 @@ from raftq.errors import Busy, RaftqError, StorageFull
 from raftq.host.alarms import DiskAlarm, LogTimeAlarm, full_text
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.host.lag import FollowerLag
+from raftq.host.leader.lead import LeadRecorder
 from raftq.host.leader.ticks import Ticks
 from raftq.host.leader.transfer import LeadershipTransfer
 from raftq.host.proposals.acks import APPLIED, Done, LogPosition
@@ -206,6 +207,7 @@ class Group:
         """Every write up to this one is synced."""
         self._admission: Admission | None = None
         self._ticks = Ticks(self, self._propose_internal)
+        self._lead = LeadRecorder(self, self._propose_internal)
         self._reads = Reads()
         self._effects: list[object] = []
         self._amnesia_noted = not may_vote
@@ -448,6 +450,7 @@ class Group:
         if self.leading:
             if is_due:
                 self.leadership_transfer.check_disk(now)
+                self._lead.check()
             if is_due or now >= self._ticks.deadline:
                 self._ticks.look(now)
             self._append(now)
@@ -487,7 +490,7 @@ class Group:
             index, log_time = Index(raft.last_index + 1), raft.log_time()
             batch = proposals.take(admission, index=index, log_time=log_time, place=self._place)
             if batch:
-                self.log_time_alarm.entry(log_time, now=now, wall=raft.wall)
+                self.log_time_alarm.entry(log_time, now=now, wall=self._lead.log_time_of(raft.wall))
                 raft.propose(batch, log_time)
                 self._proposed_at[index] = now
                 proposals.proposed(LogPosition(index, raft.term, raft.log.last_chain, log_time))
@@ -604,6 +607,7 @@ class Group:
             self.leading = True
             self._admission = self.machine.admission()
             self._ticks.begin()
+            self._lead.check()
             self.log_time_alarm.leadership_begins()
             _log.info("leading", group=self.group, term=self.raft.term)
             self._observer.led(self)

@@ -60,11 +60,6 @@ class SteadyClock:
         """None until `start`."""
         self._load()
 
-    @property
-    def unconfirmed_micros(self) -> int:
-        """The size of the jump that is being held back; 0 if there is none."""
-        return 0 if self._jump is None else self._jump.size
-
     def start(self) -> None:
         """Keep the offset in the data directory from now on."""
         self._saved_offset = self._offset

@@ -6,6 +6,7 @@ subscription gets to know the messages, as ranges.
 
 from collections.abc import Iterable
 from itertools import chain, repeat
+from typing import NamedTuple
 
 from raftq.batch import (
     ALWAYS_REPEATED,
@@ -19,6 +20,8 @@ from raftq.batch import (
     moment,
 )
 from raftq.errors import InvalidArgument
+from raftq.limits import DELAY_MICROS_MAX
+from raftq.machine import NO_LEAD, Lead
 from raftq.queue.config import BY_TIME, QueueConfig
 from raftq.queue.dead_letters import LATE
 from raftq.queue.partition import Partition
@@ -60,13 +63,13 @@ def introduce(
     """Tells the subscriptions of new messages. Gives (position, first offset) of repeated ones, and the
     effects.
     """
-    end = base + header.count
-    late = _note_traits(partition, header, body, base, now)
+    end, clock = base + header.count, _Clock(now, state.shared.lead, header.base_time)
+    late = _note_traits(partition, header, body, base, clock)
     partition.lifetimes.forget(partition.is_gone)
     partition.scheduled.forget(partition.is_gone, partition.awaits_all_scheduled)
-    expiries = _expiries(partition.config, header, body, base, now)
+    expiries = _expiries(partition.config, header, body, base, clock)
     partition.lifetimes.add(expiries)
-    dues = _dues(partition, header, body, base, now)
+    dues = _dues(partition, header, body, base, clock)
     partition.scheduled.add([run for run in dues if run[0] > now])
     state.apply_cost += (len(expiries) + len(dues)) // 2
     state.watch_schedules(partition)
@@ -97,6 +100,26 @@ def introduce(
     return repeated, effects
 
 
+class _Clock(NamedTuple):
+    """Converts the times in a batch to log time."""
+
+    now: int
+    lead: Lead
+    producer_time: int
+
+    def moments(self, values: Iterable[int]) -> list[int]:
+        """Of a column in which small values are durations, and the others wall-clock times."""
+        now, lead, producer_time = self
+        if lead != NO_LEAD:
+            # If it is the nodes' clocks that are behind, the producer's is nearer to log time.
+            shift_max = max(now - producer_time, 0)
+            values = [
+                min(lead.log_time_of(each), each + shift_max) if each > DELAY_MICROS_MAX else each
+                for each in values
+            ]
+        return [moment(value, now) for value in values]
+
+
 _Run = tuple[int, int, int]
 """(time, start, stop)"""
 
@@ -113,33 +136,37 @@ def _runs(values: Iterable[int], start: int) -> list[_Run]:
     return runs
 
 
-def _dues(partition: Partition, header: Header, body: Buffer, base: int, now: int) -> list[_Run]:
+def _dues(
+    partition: Partition, header: Header, body: Buffer, base: int, clock: _Clock
+) -> list[_Run]:
     """When messages are ready."""
     config, end = partition.config, base + header.count
     if partition.traits.times is not None:
         window = config.reorder_window_us
         return [(t + window, low, high) for low, high, t in partition.traits.times.runs(base, end)]
     delay = header.delay or config.delay_us
-    usual = now + delay if delay else 0
+    usual = clock.now + delay if delay else 0
     dues = column(body, header, "due")
     if dues is None:
         return [(usual, base, end)] if usual else []
-    return _runs([moment(due, now) or usual for due in dues], base)
+    return _runs([due or usual for due in clock.moments(dues)], base)
 
 
-def _expiries(config: QueueConfig, header: Header, body: Buffer, base: int, now: int) -> list[_Run]:
+def _expiries(
+    config: QueueConfig, header: Header, body: Buffer, base: int, clock: _Clock
+) -> list[_Run]:
     """When messages are not worth anything any more: the first of what is said of them."""
     lifetimes = [ttl for ttl in (header.ttl, config.message_ttl_us) if ttl]
-    usual = now + min(lifetimes) if lifetimes else 0
+    usual = clock.now + min(lifetimes) if lifetimes else 0
     ends = column(body, header, "expire")
     if ends is None:
         return [(usual, base, base + header.count)] if usual else []
-    moments = [moment(end, now) for end in ends]
+    moments = clock.moments(ends)
     return _runs([min(end, usual) if end and usual else end or usual for end in moments], base)
 
 
 def _note_traits(
-    partition: Partition, header: Header, body: Buffer, base: int, now: int
+    partition: Partition, header: Header, body: Buffer, base: int, clock: _Clock
 ) -> list[tuple[int, int]]:
     """Keeps what the order goes by. Gives the ranges that come too late for it."""
     traits, count = partition.traits, header.count
@@ -152,9 +179,11 @@ def _note_traits(
         traits.levels.append(bytes(priorities).translate(capped))
     if traits.times is None:
         return []
-    window = partition.config.reorder_window_us
+    now, window = clock.now, partition.config.reorder_window_us
     # Who is ahead of everybody must not make the others late, nor wait for long.
-    times = column(body, header, "time") or repeat(header.base_time, count)
+    times: Iterable[int] = column(body, header, "time") or repeat(header.base_time, count)
+    if clock.lead != NO_LEAD:
+        times = map(clock.lead.log_time_of, times)
     traits.times.append([min(time, now + window) for time in times])
     return [
         (start, stop)

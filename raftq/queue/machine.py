@@ -13,7 +13,7 @@ from xxhash import xxh3_128
 from raftq.batch import PUBLISH, Buffer
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
-from raftq.machine import Applied, Bound, Commands, Kept, Meta
+from raftq.machine import Applied, Bound, Commands, Kept, Lead, Meta
 from raftq.queue import (
     administration,
     commands,
@@ -29,6 +29,7 @@ from raftq.queue import (
 from raftq.queue import snapshot as encoding
 from raftq.queue.admit import QueueAdmission
 from raftq.queue.commands import layout
+from raftq.queue.commands.lead import encode_set_lead
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.retention import encode_expire, encode_release_history
@@ -49,6 +50,7 @@ _Handler = Callable[[State, Meta, Any], Applied]
 
 _PLAIN: Final[dict[int, _Handler]] = {
     layout.TICK: passing_time.tick,
+    layout.SET_LEAD: passing_time.set_lead,
     layout.CONFIGURE: administration.configure,
     layout.ADD_PARTITION: administration.configure,
     layout.RESTART_PARTITION: administration.restart_partition,
@@ -176,6 +178,14 @@ class QueueMachine:
 
     def tick_command(self) -> bytes:
         return commands.encode_tick()
+
+    @property
+    def lead(self) -> Lead | None:
+        is_active = self._state.level >= layout.REQUIRED_LEVEL[layout.SET_LEAD]
+        return self._state.shared.lead if is_active else None
+
+    def lead_command(self, lead: Lead) -> bytes:
+        return encode_set_lead(lead)
 
     def leader_changed(self, meta: Meta, gap: Micros) -> None:
         passing_time.leader_changed(self._state, meta, gap)

@@ -17,6 +17,7 @@ from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS
 from raftq.machine import Applied, Meta
 from raftq.queue.administration import end_subscription
 from raftq.queue.commands.core import Tick
+from raftq.queue.commands.lead import SetLead
 from raftq.queue.deadlines import (
     DELAYED,
     DELIVERY,
@@ -54,6 +55,13 @@ def tick(state: State, meta: Meta, _: Tick) -> Applied:
     state.apply_cost += TICK_WORK - left
     # Many spans of one subscription wake its watches once.
     return Applied(Ticked(), tuple(dict.fromkeys(effects)))
+
+
+def set_lead(state: State, _: Meta, command: SetLead) -> Applied:
+    """Timers that are already running keep their log times."""
+    state.touch(state.shared)
+    state.shared.lead = command.lead
+    return Applied()
 
 
 def _expire_delivery(state: State, meta: Meta, due: Deadline) -> list[object]:

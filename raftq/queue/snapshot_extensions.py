@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import UnsupportedVersion
+from raftq.machine import NO_LEAD, Lead
 
 
 class Field(NamedTuple):
@@ -34,6 +35,10 @@ def _restore_owners(partition: Any, owners: list[list[int]]) -> None:
 
 
 SHARED: Final[dict[str, Field]] = {
+    "lead": Field(
+        lambda shared: None if shared.lead == NO_LEAD else list(shared.lead),
+        lambda shared, lead: setattr(shared, "lead", Lead(*lead)),
+    ),
     "lease_key": attribute("lease_key", default=b""),
     "level": attribute("level", default=1),
 }

@@ -16,6 +16,7 @@ from weakref import ref
 from raftq.ids import Index, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_MICROS
+from raftq.machine import NO_LEAD
 from raftq.queue.deadlines import (
     DELAYED,
     DELIVERY,
@@ -43,10 +44,20 @@ _number = attrgetter("number")
 class Shared:
     """The few numbers of the whole group."""
 
-    __slots__ = ("digest", "dropped", "lease_key", "level", "next_delivery", "released", "turns")
+    __slots__ = (
+        "digest",
+        "dropped",
+        "lead",
+        "lease_key",
+        "level",
+        "next_delivery",
+        "released",
+        "turns",
+    )
 
     def __init__(self) -> None:
         self.level = 1
+        self.lead = NO_LEAD
         self.lease_key = b""
         self.next_delivery = 1
         self.turns: dict[tuple[QueueId, str], int] = {}

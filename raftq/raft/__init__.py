@@ -22,6 +22,7 @@ its peers and the recent part of the log; it owns no socket, file, clock, thread
     snapshot_gone(to, index)     the snapshot that it asked for is not held
     snapshot_received(i, valid)  all of `Ready.snapshot_receive` was kept and checked
     log_time()                   the stamp for the next entry (the leader's part of `clock.py`)
+    lead_micros()                how far that is ahead of the clocks
     membership, membership_at(i) the configuration in force, and as of an index
     removed                      this replica knows that it is a member no more
     status()                     all of it for people; of each follower, whether it has caught up

@@ -213,6 +213,11 @@ class Raft(Replica):
         """The stamp for the next entry."""
         return commit.log_time(self)
 
+    def lead_micros(self) -> int:
+        """How far log time is ahead of both the quorum time and this replica's wall clock."""
+        wall = max(self.clocks.passed(self.electorate, self.now), self.wall)
+        return max(self.log_time() - wall, 0)
+
     def propose(self, commands: Sequence[Command], log_time: Micros) -> Index:
         """Append one entry. Its index says nothing yet: it may still be truncated.
 

@@ -23,10 +23,11 @@ from typing import Any, NamedTuple
 from raftq.batch import PUBLISH, Buffer, read_header, read_stamp
 from raftq.errors import RaftqError
 from raftq.ids import Partition, QueueId
-from raftq.machine import Meta
+from raftq.machine import NO_LEAD, Meta
 from raftq.queue import commands
 from raftq.queue.commands import leases
 from raftq.queue.commands.commit import Commit
+from raftq.queue.commands.lead import SetLead
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.reader import decode
 from raftq.queue.config import REJECT
@@ -61,6 +62,7 @@ class Judge:
         """Log time of the last tick."""
         self._executed: dict[tuple[int, int], bool] = {}
         """Numbers of sessions: to repeat one changes nothing."""
+        self._lead = NO_LEAD
         self._lateness = Lateness()
         self._limited: list[Where] = []
         self._moved: dict[Where, bool] = {}
@@ -83,6 +85,7 @@ class Judge:
             leases.SettleLeases: self._settle_leases,
             Cancel: self._cancel,
             SetCursor: self._set_cursor,
+            SetLead: self._set_lead,
         }
 
     def command(self, meta: Meta, header: bytes, body: Buffer, reply: object) -> None:
@@ -133,7 +136,7 @@ class Judge:
         where = read_stamp(stamp_header)[:2]
         partition = self.partitions[where]
         base = partition.next_offset
-        repeated = partition.publish(read_header(body), body, meta.log_time)
+        repeated = partition.publish(read_header(body), body, meta.log_time, self._lead)
         if (reply.base_offset, reply.repeated) != (base, tuple(repeated)):
             raise ViolationError(
                 f"{where}: messages at offset {base}, of which {repeated} repeat ids, were answered {reply}"
@@ -378,6 +381,9 @@ class Judge:
         self._moved[command.queue, command.partition] = True
 
     # --- Time, and how it all stands ----------------------------------------------------------
+
+    def _set_lead(self, _meta: Meta, command: SetLead, _reply: object) -> None:
+        self._lead = command.lead
 
     def _tick(self, meta: Meta, _command: commands.Tick, _reply: object) -> None:
         self._ticked = meta.log_time

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 
 from raftq.batch import NO_DEDUP, Buffer, Header, column, moment
 from raftq.ids import Partition, QueueId
+from raftq.limits import DELAY_MICROS_MAX
+from raftq.machine import Lead
 from raftq.queue.config import BY_KEY, BY_TIME, REJECT, QueueConfig
 from raftq.sim.key_order import KeyOrder
 
@@ -60,6 +62,13 @@ class Subscription:
         self.copies: dict[int, Copy] = {}
 
 
+def _moment(value: int, batch: Header, now: int, lead: Lead) -> int:
+    if value <= DELAY_MICROS_MAX:
+        return moment(value, now)
+    by_producer = now + value - batch.base_time
+    return min(lead.log_time_of(value), max(by_producer, value))
+
+
 class PartitionFacts:
     """By offset, and only where there is something to say."""
 
@@ -85,7 +94,7 @@ class PartitionFacts:
         order = KeyOrder(self._is_live) if self.config.ordering == BY_KEY else None
         self.subscriptions[name] = Subscription(start, order, now=now, expires=expires)
 
-    def publish(self, batch: Header, body: Buffer, now: int) -> list[tuple[int, int]]:
+    def publish(self, batch: Header, body: Buffer, now: int, lead: Lead) -> list[tuple[int, int]]:
         """New messages; the positions of those whose ids were known, with the offsets of the first ones."""
         base = self.next_offset
         self.next_offset = base + batch.count
@@ -94,24 +103,25 @@ class PartitionFacts:
         repeated = list(self._repeated(batch, body, base, now))
         for position, _ in repeated:
             self.over[base + position] = "repeated"
-        for position, due in enumerate(self._dues(batch, body, now)):
+        for position, due in enumerate(self._dues(batch, body, now, lead)):
             if due > now:
                 self.dues[base + position] = due
         lives = [life for life in (batch.ttl, self.config.message_ttl_us) if life]
         usual = now + min(lives) if lives else NEVER
         for position, end in enumerate(column(body, batch, "expire") or [0] * batch.count):
             if end or lives:
-                self.ends[base + position] = min(moment(end, now) or NEVER, usual)
+                self.ends[base + position] = min(_moment(end, batch, now, lead) or NEVER, usual)
         return repeated
 
-    def _dues(self, batch: Header, body: Buffer, now: int) -> list[int]:
+    def _dues(self, batch: Header, body: Buffer, now: int, lead: Lead) -> list[int]:
         if self.config.ordering != BY_TIME:
             delay = batch.delay or self.config.delay_us
             usual = now + delay if delay else 0
             dues = column(body, batch, "due") or [0] * batch.count
-            return [moment(due, now) or usual for due in dues]
+            return [_moment(due, batch, now, lead) or usual for due in dues]
         window, base = self.config.reorder_window_us, self.next_offset - batch.count
-        times = column(body, batch, "time") or [batch.base_time] * batch.count
+        walls = column(body, batch, "time") or [batch.base_time] * batch.count
+        times = [lead.log_time_of(wall) for wall in walls]
         for position, time in enumerate(times):
             for subscription in self.subscriptions.values() if time < now - window else ():
                 subscription.copies[base + position] = late = Copy(0)

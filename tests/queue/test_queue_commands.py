@@ -11,13 +11,14 @@ from queue_world import NOON, Client, World
 from raftq.batch import STAMP_BYTES, Stamp, encode_stamp
 from raftq.errors import InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
-from raftq.machine import Admitted, Bound, Meta
+from raftq.machine import Admitted, Bound, Lead, Meta
 from raftq.queue import commands
 from raftq.queue.commands import By, layout, leases
 from raftq.queue.commands.activate import ActivateLevel, encode_activate_level
 from raftq.queue.commands.claim import Claim, encode_claim
 from raftq.queue.commands.commit import Commit, encode_commit
 from raftq.queue.commands.forward import Forward, encode_forward
+from raftq.queue.commands.lead import SetLead, encode_set_lead
 from raftq.queue.commands.offsets import Cancel, SetCursor, encode_cancel, encode_set_cursor
 from raftq.queue.commands.reader import check, decode
 from raftq.queue.commands.restart import RestartPartition, encode_restart_partition
@@ -107,6 +108,7 @@ HEADERS = {
     "release_history": encode_release_history(RELEASE),
     "lease": leases.encode_take(LEASE),
     "settle_leases": leases.encode_settle(SETTLE_LEASES),
+    "set_lead": encode_set_lead(Lead(2**51, 2**50)),
     "claim": encode_claim(5, 9, 7, 1),
     "activate_level": encode_activate_level(2),
     "start": commands.encode_start(*BY, ITEMS),
@@ -149,6 +151,7 @@ MEANINGS = {
     "release_history": RELEASE,
     "lease": LEASE,
     "settle_leases": SETTLE_LEASES,
+    "set_lead": SetLead(Lead(2**51, 2**50)),
     "claim": Claim(5, 7, 1, 9),
     "activate_level": ActivateLevel(2),
     "start": commands.Start(By(*BY), ITEMS),

@@ -9,9 +9,15 @@ from typing import Final
 from raftq.host.proposals.acks import LogPosition, Propose
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Micros
+from raftq.limits import SECOND
+from raftq.raft.clock import SMALL_LEAD_MICROS
 
 TICK_SPACING_MICROS: Final = 10_000
 """Deadlines that follow a tick this closely share the next one, instead of costing an entry each."""
+
+AHEAD_TICK_MICROS: Final = 10 * SECOND
+"""A log that is ahead of the clocks resumes from its last entry after a restart. While a timer runs,
+it gets an entry this often, so that a restart sets the timer back by no more."""
 
 
 class Ticks:
@@ -48,7 +54,10 @@ class Ticks:
             return
         # What the last tick left undone does not wait.
         earliest = self._ticked_at + TICK_SPACING_MICROS if self._due > self._ticked_at else 0
-        left = max(self._due, earliest) - self._group.raft.log_time()
+        raft = self._group.raft
+        due, log_time = max(self._due, earliest), raft.log_time()
+        is_idle = log_time - raft.log.last_log_time >= AHEAD_TICK_MICROS
+        left = 0 if is_idle and raft.lead_micros() > SMALL_LEAD_MICROS else due - log_time
         if left > 0:
             self.deadline = Micros(now + left + 1_000)
             return

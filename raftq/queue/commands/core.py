@@ -17,6 +17,7 @@ from raftq.queue.commands import layout
 from raftq.queue.commands.activate import ActivateLevel
 from raftq.queue.commands.claim import Claim
 from raftq.queue.commands.forward import Forward
+from raftq.queue.commands.lead import SetLead
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
 from raftq.queue.commands.packing import Names, packed
@@ -228,6 +229,7 @@ Command = (
     | Forward
     | ActivateLevel
     | Claim
+    | SetLead
 )
 
 

@@ -40,6 +40,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     OPEN_PRODUCER  kind, version, two zeros | queue u32 | partition u32 | epoch u32 | producer u64 | opener u64
     OPEN_PRODUCER_AT  the same | min sequence u64
     ACTIVATE_LEVEL kind, version, two zeros | feature level u32
+    SET_LEAD       kind, version, six zeros | log time i64 | wall time i64
     CLAIM          kind, version, two zeros | owner u32 | queue u32 | partition u32 | producer u64
       with queue 0, the last field is a session
     LEASE          kind, version, two zeros | queue u32 | messages u32 | visibility i64 (-1 the queue's)
@@ -92,6 +93,7 @@ LEASE: Final = 28
 SETTLE_LEASES: Final = 29
 ADD_PARTITION: Final = 40
 CLAIM: Final = 31
+SET_LEAD: Final = 45
 RESTART_PARTITION: Final = 50
 
 REQUIRED_LEVEL: Final[dict[int, int]] = {
@@ -101,12 +103,14 @@ REQUIRED_LEVEL: Final[dict[int, int]] = {
     LEASE: 2,
     SETTLE_LEASES: 2,
     ADD_PARTITION: 2,
+    SET_LEAD: 3,
     RESTART_PARTITION: 3,
 }
 """The feature level that a kind of command needs, if above 1."""
 
 SHORT_STRUCT: Final = Struct("<BB6x")
 ACTIVATE_LEVEL_STRUCT: Final = Struct("<BB2xI")
+SET_LEAD_STRUCT: Final = Struct("<BB6xqq")
 BY_STRUCT: Final = Struct("<BBHIQI4xQQ")
 ITEM_STRUCT: Final = Struct("<IIIQQQ")
 NACK_STRUCT: Final = Struct("<qBxH")

@@ -37,6 +37,7 @@ from raftq.queue.commands.claim import read_claim
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.core import Item, Taker
 from raftq.queue.commands.forward import Forward
+from raftq.queue.commands.lead import read_set_lead
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
 from raftq.queue.commands.packing import (
@@ -375,6 +376,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.COMMIT: _read_commit,
     layout.FORWARD: _read_forward,
     layout.CLAIM: read_claim,
+    layout.SET_LEAD: read_set_lead,
     layout.ACTIVATE_LEVEL: read_activate_level,
 }
 

@@ -134,7 +134,7 @@ def first_held(group: Group, queue: QueueId, partition: Partition, end: Offset) 
 def offset_at(
     group: Group, queue: QueueId, partition: Partition, time: Micros
 ) -> tuple[Offset, bool]:
-    """The first message that came at `time` or later, by log time, or the end; and whether all that came
+    """The first message that came at `time` or later, or the end; and whether all that came
     since then is held.
 
     Raises: QueueNotFound, ReplicaDamaged.
@@ -143,7 +143,10 @@ def offset_at(
     end = group.machine.next_offset(queue, partition)
     if end is None:
         raise QueueNotFound(f"partition {partition} is not open in its group yet")
-    extent = group.log.extent
+    extent, lead = group.log.extent, group.machine.lead
+    # The lead at an earlier time is not known. Without it the answer is too early, never too late.
+    if lead is not None and time >= lead.wall:
+        time = Micros(lead.log_time_of(time))
     index = extent.first_index_since(time)
     if index is None:
         raise ReplicaDamaged("the leader is repairing lost entries; retry shortly")

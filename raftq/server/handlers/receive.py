@@ -352,7 +352,9 @@ class ReceiveHandler:
                 return
             watch.request.answer(FrameKind.DELIVERED, *requests.encode_delivered(reply))
             if reply.batches:
-                self.delivery_ages.observe(max(group.raft.wall - reply.batches[0].log_time, 0))
+                self.delivery_ages.observe(
+                    max(group.raft.log_time() - reply.batches[0].log_time, 0)
+                )
             for _, queue, partition, subscription, _, ranges, _ in deliveries:
                 messages = sum([stop - start for start, stop, _ in ranges])
                 self._stats.counts.delivered(queue, partition, subscription, messages)

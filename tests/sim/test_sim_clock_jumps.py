@@ -1,0 +1,44 @@
+"""Clusters of every size survive jumps of all clocks, and the checks notice when one does not."""
+
+from random import Random
+
+import pytest
+
+from raftq.host.tuning import Tuning
+from raftq.raft.clock import LogClock
+from raftq.sim.clock_jumps import CONFIRM_MICROS, jump_all_clocks
+from raftq.sim.run import Plan, carry_out, simulate
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
+
+
+def run_with(jump, confirm_micros):
+    async def scenario(stage):
+        jump_all_clocks(stage.cluster.loop, stage.cluster, Random(5), jump)
+        await stage.pause(10, 10)
+
+    tuning = Tuning(clock_confirm_micros=confirm_micros)
+    return carry_out(1, Plan(nodes=1, seconds=10, operations=200, scenario=scenario, tuning=tuning))
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))]
+)
+def test_jumps_of_all_clocks_are_survived(seed):
+    nodes = seed % 5 + 1
+    result = simulate(seed, nodes=nodes, kinds=["jump_all"], faults=3, seconds=20, operations=300)
+    assert result.violations == ()
+    assert result.counters["fault jump_all"] == 3
+
+
+def test_a_node_that_follows_a_brief_jump_is_caught():
+    assert run_with("forward_briefly", CONFIRM_MICROS).violations == ()
+    (violation,) = run_with("forward_briefly", 0).violations
+    assert "ahead after a brief clock jump" in violation
+
+
+def test_log_time_that_waits_for_the_clocks_is_caught(monkeypatch):
+    assert run_with("backward", 0).violations == ()
+    monkeypatch.setattr(LogClock, "read", lambda *_, quorum_time, last: max(quorum_time, last))
+    (violation,) = run_with("backward", 0).violations
+    assert "log time has stalled" in violation
