@@ -70,6 +70,7 @@ nav:
       - Run gateways: operating/gateway.md
       - Secure a running cluster: operating/secure-a-cluster.md
       - Addresses, NAT and DNS: operating/addresses.md
+      - Wrong clocks: operating/clocks.md
       - Handle failures: operating/losses.md
       - Upgrade a cluster: operating/upgrade.md
       - Grow and shrink a cluster: operating/scaling.md
@@ -106,4 +107,5 @@ nav:
       - 0010 Coalesce small publishes: decisions/0010-coalesced-publishes.md
       - 0011 Replicate before writing the leader's log: decisions/0011-followers-hear-first.md
       - 0012 Defer followers that the quorum does not need: decisions/0012-two-of-three-first.md
+      - 0013 Confirm clock jumps on each node: decisions/0013-wrong-clocks.md
       - Differences from the Raft paper: decisions/raft-divergence.md

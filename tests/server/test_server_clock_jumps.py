@@ -206,3 +206,13 @@ def test_deliver_at_is_on_time_when_only_the_nodes_clocks_are_behind():
         assert_timers_are_on_time(world, "unconfirmed")
         world.run(CONFIRM)
         assert_timers_are_on_time(world, "confirmed")
+
+
+def test_a_log_that_is_ahead_reports_wall_times(ahead):
+    async def scenario(client):
+        await client.create_queue("waits")
+        await client.send("waits", b"x", delay=100)
+        (reason,) = [each for each in await client.why("waits") if each.code == "delayed"]
+        assert reason.facts["until"] / SECOND == pytest.approx(now(ahead) + 100, abs=1)
+
+    ahead.carry_out(scenario)

@@ -29,7 +29,13 @@ def subscription_statuses(
 ) -> dict[str, Map]:
     """Of every subscription, over those partitions of a queue that the group hosts."""
     found: dict[str, list[Map]] = {}
-    now = group.raft.log_time()
+    # Groups may be ahead of the clocks by different amounts, and their times are compared.
+    lead = group.raft.lead_micros()
+    now = group.raft.log_time() - lead
+
+    def wall(log_time: int | None) -> int | None:
+        return None if log_time is None else log_time - lead
+
     for stats in partitions:
         for counts, prospect in zip(stats.subscriptions, stats.prospects, strict=True):
             rates = counters.rates(stats.queue, stats.partition, counts.name)
@@ -37,13 +43,16 @@ def subscription_statuses(
                 {
                     "now": now,
                     "waiting": waiting(group.group, stats.queue, counts.name),
-                    "oldest_ready_at": published_at(
-                        group, stats.queue, stats.partition, prospect.first_ready
+                    "oldest_ready_at": wall(
+                        published_at(group, stats.queue, stats.partition, prospect.first_ready)
                     ),
-                    "next_due": prospect.next_due,
-                    "next_expiry": prospect.next_expiry,
+                    "next_due": wall(prospect.next_due),
+                    "next_expiry": wall(prospect.next_expiry),
                     "blocked": [[stats.partition, *prospect.blocked]] if prospect.blocked else [],
-                    "holders": [[group.group, *holder] for holder in prospect.holders],
+                    "holders": [
+                        [group.group, session, messages, wall(deadline)]
+                        for session, messages, deadline in prospect.holders
+                    ],
                     "rates": rates._asdict(),
                 }
             )
