@@ -203,6 +203,16 @@ class ConvertsTime(Protocol):
         ...
 
 
+@runtime_checkable
+class SelfContained(Protocol):
+    """A state machine that never reads its log again, because a snapshot holds everything."""
+
+    @property
+    def is_self_contained(self) -> bool:
+        """Whether entries that a snapshot covers may be removed. Once true, it stays true."""
+        ...
+
+
 class Kept(NamedTuple):
     """What the log must keep of one partition's batches, as far as the machine can say.
 

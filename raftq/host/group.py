@@ -277,6 +277,7 @@ class Group:
         core.applied_index = max(core.applied_index, self.applied_index)
         core.apply_next = Index(core.applied_index + 1)
         self.raft = core
+        self._observer.applied(self)  # The repair may have loaded a snapshot.
 
     def restore(self) -> None:
         """The machine begins anew from the newest snapshot, or empty where there is none."""
@@ -520,6 +521,7 @@ class Group:
                 self.restore()
                 self.retention.reach_back()
                 self.repair.look()
+                self._observer.applied(self)
             if ready.send_after:
                 if ready.after_seq <= self.persisted:
                     self._send(self, ready.send_after)

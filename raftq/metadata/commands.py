@@ -14,11 +14,11 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.errors import InvalidArgument
-from raftq.ids import GroupId, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.ids import GroupId, Index, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REASON_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import plain
-from raftq.metadata.records import Departure
+from raftq.metadata.records import Departure, QueueHistory
 from raftq.placement.federation import ClusterName, Layout, PublicUrl
 
 KIND: Final = b"\x01"
@@ -33,6 +33,8 @@ DEFAULT_REPLICAS: Final = 3
 MAX_LEAVING: Final = 1_000
 """Replicas named in one report; who leaves more reports again."""
 MAX_LABELS: Final = 64
+MAX_HISTORY_ROWS: Final = 500
+"""Queues named in one command about their history."""
 MAX_VERSION: Final = 1 << 62
 """Far above what can be counted; leaves the arithmetic within 64 bits."""
 
@@ -278,11 +280,36 @@ class PartitionRefused(_Command, frozen=True, tag="partition_refused"):
     reason: Annotated[str, Meta(max_length=MAX_REASON_BYTES)]
 
 
-class PartitionDropped(_Command, frozen=True, tag="partition_dropped"):
-    """The group has dropped the partition."""
+class PartitionDropped(_Command, frozen=True, tag="partition_dropped", omit_defaults=True):
+    """The group has dropped the partition, at `index` of its log; 0 is unknown."""
 
     queue: AnyQueue
     partition: AnyPartition
+    index: Annotated[Index, Meta(ge=0, le=MAX_VERSION)] = Index(0)
+
+    def required_level(self) -> int:
+        return 3 if self.index else 1
+
+
+class _HistoryCommand(_Command, frozen=True):
+    """Base of the commands that maintain the history of queues."""
+
+    def required_level(self) -> int:
+        return 3
+
+
+class RecordQueues(_HistoryCommand, frozen=True, tag="record_queues"):
+    """Add to the history what was not recorded when it happened."""
+
+    rows: Annotated[tuple[QueueHistory, ...], Meta(max_length=MAX_HISTORY_ROWS)]
+    completes_backfill: bool = False
+    """All queues from before feature level 3 are recorded now."""
+
+
+class ForgetQueues(_HistoryCommand, frozen=True, tag="forget_queues"):
+    """No log refers to these deleted queues any more."""
+
+    queues: Annotated[tuple[AnyQueue, ...], Meta(max_length=MAX_HISTORY_ROWS)]
 
 
 class CreateSystemQueue(CreateQueue, frozen=True, tag="create_system_queue"):
@@ -426,6 +453,8 @@ Command = (
     | PartitionReady
     | PartitionRefused
     | PartitionDropped
+    | RecordQueues
+    | ForgetQueues
     | ActivateLevel
     | CreateSystemQueue
     | CreateUser

@@ -26,6 +26,7 @@ from raftq.metadata import (
     feature_level,
     federation,
     groups,
+    history,
     membership,
     moves,
     nodes,
@@ -42,7 +43,6 @@ from raftq.placement.federation import ClusterRecord, QueueRecord
 from raftq.security.records import Directory
 
 _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
-    commands.ActivateLevel: feature_level.activate,
     commands.RegisterNode: nodes.register,
     commands.CreateGroup: groups.create,
     commands.EnsureGroups: groups.ensure,
@@ -64,10 +64,10 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.DeleteQueue: queues.delete,
     commands.PartitionReady: queues.ready,
     commands.PartitionRefused: queues.refused,
-    commands.PartitionDropped: queues.dropped,
     commands.CreateSystemQueue: queues.create,
     **users.HANDLERS,
     **federation.HANDLERS,
+    **history.HANDLERS,
 }
 
 
@@ -117,13 +117,14 @@ class MetadataMachine:
     def __init__(self, cluster: ClusterId, founders: Sequence[tuple[str, NodeIncarnation]]) -> None:
         self._tables = Tables(cluster, founders)
         self._digest: bytes | None = None
+        self._collected: history.Rows | None = None
 
     # --- The contract of machines ---------------------------------------------------------------
 
     def apply_all(self, meta: Meta, commands: Commands) -> tuple[list[object], list[object]]:
         return one_by_one(self.apply, meta, commands)
 
-    def apply(self, meta: Meta, header: bytes, body: Buffer) -> Applied:  # noqa: ARG002 (the contract of machines)
+    def apply(self, meta: Meta, header: bytes, body: Buffer) -> Applied:
         tables = self._tables
         before = tables.version
         try:
@@ -135,7 +136,22 @@ class MetadataMachine:
         if tables.version == before:
             return Applied(reply)
         self._digest = None
+        self._note_history(meta.log_time)
         return Applied(reply, (Changed(tables.version),))
+
+    def _note_history(self, log_time: Micros) -> None:
+        tables = self._tables
+        for change in tables.queue_changes:
+            if tables.level >= history.LEVEL:
+                history.note(tables.queue_history, change, log_time)
+            if self._collected is not None:
+                history.note(self._collected, change, log_time)
+        tables.queue_changes.clear()
+
+    def collect_history(self) -> history.Rows:
+        """For replays: a copy of the history that is kept up at any feature level, and loses no row."""
+        self._collected = dict(self._tables.queue_history)
+        return self._collected
 
     def admission(self) -> MetadataAdmission:
         return MetadataAdmission(self._tables)
@@ -180,6 +196,16 @@ class MetadataMachine:
     def level(self) -> int:
         """The cluster's active feature level."""
         return self._tables.level
+
+    @property
+    def is_self_contained(self) -> bool:
+        """Whether a snapshot holds all that readers need, so that the log may be truncated."""
+        return self._tables.level >= history.LEVEL and not self._tables.history_backfill
+
+    @property
+    def queue_history(self) -> history.Rows:
+        """By queue id, including deleted queues that a log may still refer to; read only."""
+        return self._tables.queue_history
 
     @property
     def directory(self) -> Directory:

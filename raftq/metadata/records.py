@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from raftq.ids import GroupId, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.ids import GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
 
 ReplicaState = Literal["pending", "created", "lost"]
 Departure = Literal["", "drain", "remove"]
@@ -148,3 +148,23 @@ class Queue(Struct, frozen=True, array_like=True):
     adding: tuple[GroupId, ...] = ()
     """While it grows: the groups of the new partitions, which clients do not see yet."""
     has_grown: bool = False
+
+
+class QueueHistory(Struct, frozen=True, array_like=True):
+    """What offline readers need to know of a queue's past. Times are log times; 0 is unknown."""
+
+    queue: QueueId
+    created_at: Micros = Micros(0)
+    grown: tuple[tuple[Micros, int], ...] = ()
+    """When partitions were added, and how many the queue had before."""
+    deleted_at: Micros = Micros(0)
+    definition: bytes = b""
+    """Its last `Queue` row, once it is deleted. Kept encoded, so that snapshots stay cheap."""
+    ends: tuple[tuple[GroupId, Index], ...] = ()
+    """By group: an index of that group's log at or after the queue's drop; 0 is unknown."""
+
+
+class Backfill(Struct, frozen=True, array_like=True):
+    """A table of one row, present while earlier queues are missing from the history."""
+
+    key: int = 0

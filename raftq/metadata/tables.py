@@ -21,7 +21,16 @@ from raftq.errors import ClusterMismatch, Corrupted, InvalidArgument, Unsupporte
 from raftq.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation, QueueId, ReplicaId
 from raftq.limits import FEATURE_LEVEL, MAX_CBOR_DEPTH
 from raftq.metadata import plain
-from raftq.metadata.records import Group, Node, Queue, RemovedNode, Replica, Settings
+from raftq.metadata.records import (
+    Backfill,
+    Group,
+    Node,
+    Queue,
+    QueueHistory,
+    RemovedNode,
+    Replica,
+    Settings,
+)
 from raftq.placement import Ring
 from raftq.placement.federation import ClusterRecord, QueueRecord
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, SecurityState, TokenRow
@@ -45,9 +54,15 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "quotas": QuotaRow,
     "federation_clusters": ClusterRecord,
     "federation_queues": QueueRecord,
+    "queue_history": QueueHistory,
+    "history_backfill": Backfill,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
+
+
+QueueChange = tuple[Queue | None, Queue | None]
+"""A queue's row before and after; None where it did not exist."""
 
 
 class Tables:
@@ -81,6 +96,10 @@ class Tables:
         self.quotas: dict[str, QuotaRow] = {}
         self.federation_clusters: dict[str, ClusterRecord] = {}
         self.federation_queues: dict[str, QueueRecord] = {}
+        self.queue_history: dict[QueueId, QueueHistory] = {}
+        self.history_backfill: dict[int, Backfill] = {}
+        self.queue_changes: list[QueueChange] = []
+        """By the command being applied. The state machine empties it."""
         self._derive()
 
     def _derive(self) -> None:
@@ -140,6 +159,7 @@ class Tables:
                 self._count(before, -1)
                 self._count(queue, 1)
         self.queues[queue.queue] = queue
+        self.queue_changes.append((before, queue))
         if queue.state == "active":
             self.unfinished.pop(queue.queue, None)
         else:
@@ -148,6 +168,7 @@ class Tables:
 
     def remove_queue(self, queue: Queue) -> None:
         del self.queues[queue.queue]
+        self.queue_changes.append((queue, None))
         del self.names[queue.name]
         self.unfinished.pop(queue.queue, None)
         self._count(queue, -1)

@@ -1,25 +1,23 @@
 """The logs in data directories of nodes, stopped or running: nobody is asked, nothing is changed.
 
 Of each group the replica is read whose log is known to be committed the furthest. What names mean is
-told by the log of the metadata group, also of queues that are deleted by now.
+told by the metadata group, also of deleted queues while a queue log refers to them.
 """
 
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing
 from pathlib import Path
 from typing import NamedTuple
 
 from raftq.client.queue_info import QueueInfo
 from raftq.env.clock import RealClock
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
-from raftq.host import identity as identities
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
-from raftq.metadata import MetadataMachine, Queue
 from raftq.parsing import parse_path
 from raftq.past import directory as directories
-from raftq.past.record import Extent, Record, Start, begin, replay_to
+from raftq.past.catalog import read_metadata
+from raftq.past.inventory import scan_directory
+from raftq.past.record import Extent, Start
 from raftq.raft.entry import Entry, commands, replaced
-from raftq.storage import small_file
 from raftq.storage.batch_index import stamped
 from raftq.storage.offline import GROUP_PREFIX, find_replicas, open_directory
 from raftq.storage.reader import Replica, read_replica
@@ -58,29 +56,28 @@ class Files:
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
         """Internal: the queue that had this name at the given time."""
         record = self.record(METADATA_GROUP)
-        path = record.directory.parent / identities.PATH
-        identity = identities.decode(small_file.decode(path.read_bytes(), str(path)))
-        machine = MetadataMachine(identity.first_cluster, identity.first_members())
-        if moment is None:
-            known = await _last_known(record, machine, name)
-        else:
-            known = (await replay_to(record, machine, moment=moment)).machine.queue_by_name(name)
-        if known is None:
-            when = "at that time" if moment is not None else "as far as these logs reach back"
-            raise QueueNotFound(f"no queue was called {name!r} {when}")
-        return QueueInfo(known.name, known.queue, known.groups, known.config, len(known.groups))
-
-
-async def _last_known(record: Record, machine: MetadataMachine, name: str) -> Queue | None:
-    """What the name meant last: its queue may be deleted by now."""
-    extent = await record.extent()
-    replay = await begin(record, machine, extent.starts[0])
-    known = machine.queue_by_name(name)
-    async with aclosing(record.entries(extent.starts[0], extent.last)) as entries:
-        async for entry in entries:
-            replay.apply(entry)
-            known = machine.queue_by_name(name) or known
-    return known
+        if moment is not None:
+            extent = await record.extent()
+            # Before a truncated log begins, the history in its snapshot answers.
+            if moment > extent.until or not extent.starts[0].index:
+                extent.before_time(moment)
+        groups, queues = read_metadata(map(scan_directory, self._directories[METADATA_GROUP]))
+        if not groups:
+            raise Corrupted(
+                f"cannot look up queue {name!r}: that needs the file 'node' and a readable group-0 "
+                "of exactly one cluster; give the directory of another node"
+            )
+        named = [each for _, each in sorted(queues.items()) if each.queue.name == name]
+        if moment is not None:
+            named = [each for each in named if each.existed_at(moment)]
+        if not named:
+            when = "" if moment is None else "at that time, "
+            raise QueueNotFound(
+                f"no queue was called {name!r} {when}as far as these logs reach back"
+            )
+        known = named[-1].queue
+        count = len(known.groups) if moment is None else named[-1].partitions_at(moment)
+        return QueueInfo(known.name, known.queue, known.groups[:count], known.config, count)
 
 
 class _Replica(NamedTuple):

@@ -25,6 +25,7 @@ from raftq.host.transport.links import Link
 from raftq.ids import METADATA_GROUP, Micros
 from raftq.observability.logs import logger
 from raftq.queue.effects import Available, DeadLettered, Ended
+from raftq.server.access.calls import Calls
 from raftq.server.access.control import AccessControl
 from raftq.server.admin.cluster import ClusterOperations
 from raftq.server.admin.fan_out import FanOut
@@ -47,6 +48,7 @@ from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.disk_pressure import DiskPressure
 from raftq.server.controller.leader_balance import LeaderBalancer
 from raftq.server.controller.members import MembershipController
+from raftq.server.controller.queue_history import QueueHistoryController
 from raftq.server.controller.reconcile import Reconciler
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.server.handlers.coalesce import PublishCoalescer
@@ -152,6 +154,9 @@ class Node:
         self.reconciler = Reconciler(
             context, router, self.replicas, self.membership, self.controller
         )
+        self.queue_history = QueueHistoryController(
+            context, router, operations, Calls(context, router)
+        )
 
         fan_out = FanOut(router)
         self.metadata_proposer = MetadataProposer(context, router, operations)
@@ -226,6 +231,7 @@ class Node:
         self.leader_balancer.look(now)
         self.disk_pressure.check(now)
         self.growth.resume()
+        self.queue_history.tick(now)
 
     def _activating(self, identity: Identity) -> None:
         self.replicas.make_metadata(identity)
@@ -233,6 +239,7 @@ class Node:
     def _activated(self, identity: Identity) -> None:
         self.identity = identity
         self.replicas.open_metadata(identity)
+        self.applied(self.host.groups[METADATA_GROUP])  # It may have loaded a snapshot.
         self.host.links.members_changed()
 
     def _removed(self) -> None:
@@ -274,6 +281,7 @@ class Node:
         self.context.stopped = True
         self.access.stop()
         self.reconciler.stop()
+        self.queue_history.stop()
         self.stats.stop()
         self.dead_letter_forwarder.stop()
         self.host.stop()

@@ -148,11 +148,14 @@ def _limit(audit: str, begun: list[Beginning]) -> Finding:
 def read_history(
     planned: Sequence[Planned], partitions: Partitions = (), tasks: Tasks = IN_PROCESS
 ) -> History:
-    """Examine each compacted group in a task. `partitions` are those that a ledger names."""
+    """Examine each compacted queue group in a task. `partitions` are those that a ledger names.
+
+    A truncated metadata log limits no audit: its snapshot has all that they need.
+    """
     compacted = [
         members
-        for members in by_group(planned).values()
-        if any(one.replica.replayed_from for one in members)
+        for group, members in by_group(planned).items()
+        if group != METADATA_GROUP and any(one.replica.replayed_from for one in members)
     ]
     found = tasks.run([partial(_examine, members, partitions) for members in compacted])
     beginnings = tuple(each for shorter, _ in found for each in shorter)
@@ -166,8 +169,7 @@ def _examine(
     gone = {one.node: list(_stamps_without_body(one)) for one in members}
     begun = [_beginning(one, gone[one.node]) for one in members]
     shorter = [found for found in begun if found.first_index > 1 or found.bodies_released]
-    is_queue_group = members[0].group != METADATA_GROUP
-    return shorter, _judged(members, gone, partitions) if shorter and is_queue_group else None
+    return shorter, _judged(members, gone, partitions) if shorter else None
 
 
 def _stamps_without_body(one: Planned) -> Iterator[tuple[int, Stamp]]:

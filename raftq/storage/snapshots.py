@@ -393,7 +393,7 @@ class SnapshotStore:
         """Read all that are good, a slice at a time; those that fail are given out no more."""
         for meta in list(self.good):
             try:
-                for piece in self._slices(meta.index):
+                for piece in self.slices(meta.index):
                     yield len(piece)
             except (Corrupted, OSError) as error:
                 if meta in self.good:
@@ -406,9 +406,10 @@ class SnapshotStore:
     def read(self) -> tuple[SnapshotMeta, Iterator[bytes]] | None:
         """The newest and its slices, verified as they are drawn."""
         meta = self.newest
-        return None if meta is None else (meta, self._slices(meta.index))
+        return None if meta is None else (meta, self.slices(meta.index))
 
-    def _slices(self, index: Index) -> Iterator[bytes]:
+    def slices(self, index: Index) -> Iterator[bytes]:
+        """Of the snapshot at `index`. Raises: Corrupted, OSError."""
         file = self._disk.open(self._path(snapshot_name(index)))
         try:
             _, position = read_header(file, self.incarnation)

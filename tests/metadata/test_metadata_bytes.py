@@ -48,6 +48,12 @@ COMMANDS = {
     "create_group": CreateGroup(nodes=("n1", "n3"), group=4),
     "ensure_groups": EnsureGroups(count=3),
     "activate_level": commands.ActivateLevel(level=2),
+    "partition_dropped_at": PartitionDropped(queue=7, partition=2, index=90),
+    "record_queues": commands.RecordQueues(
+        rows=(commands.QueueHistory(7, 10, ((20, 1),), 30, b"row", ((1, 90),)),),
+        completes_backfill=True,
+    ),
+    "forget_queues": commands.ForgetQueues(queues=(7, 9)),
     "created": ReplicaCreated(group=1, replica=4, incarnation=2**64 - 1),
     "lost": ReplicaLost(group=1, replica=4, incarnation=101),
     "replace_node": ReplaceNode(name="n3", incarnation=103, successor=2**64 - 2),

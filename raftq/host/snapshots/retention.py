@@ -27,11 +27,12 @@ from typing import Final
 from raftq.env import Clock
 from raftq.host.proposals.acks import Propose
 from raftq.host.snapshots.reclaim import SpaceReclaimer
+from raftq.host.snapshots.truncation import truncate
 from raftq.host.tuning import Tuning
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Index, Micros, Offset, Partition, QueueId, Term
 from raftq.limits import COMPACTION_BYTES_PER_SECOND, SECOND
-from raftq.machine import Bound, Kept, Retaining
+from raftq.machine import Bound, Kept, Retaining, SelfContained
 from raftq.observability.logs import logger
 from raftq.raft import SnapshotMeta
 from raftq.storage.compaction import Judge
@@ -58,6 +59,7 @@ class Retention:
         self._group = group
         self._tuning = tuning
         self._machine = group.machine if isinstance(group.machine, Retaining) else None
+        self._self_contained = group.machine if isinstance(group.machine, SelfContained) else None
         now = clock.monotonic()
         self.deadline = Micros(now) if self._machine is not None else NEVER
         self._next_pass = Micros(now + tuning.retention_micros)
@@ -71,6 +73,8 @@ class Retention:
     def tick(self, now: Micros) -> None:
         """Once a turn."""
         group, compaction = self._group, self._group.log.compaction
+        if self._self_contained is not None:
+            truncate(group, self._self_contained, self._tuning.snapshot_entries)
         if self._machine is None:
             return
         released, chain = self._machine.released

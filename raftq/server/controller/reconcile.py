@@ -38,6 +38,7 @@ from raftq.metadata import (
     ReplicaWork,
     Seal,
     encode,
+    history,
 )
 from raftq.observability.logs import logger
 from raftq.queue import commands
@@ -307,9 +308,16 @@ class Reconciler:
             elif isinstance(reply, RaftqError | DropWaits):
                 self._arm(_AGAIN_SECONDS)
             else:
-                self._report(("done", work.queue, work.partition, work.version), report)
+                key = ("done", work.queue, work.partition, work.version)
+                self._report(key, self._with_index(report, group))
 
         self._propose(group, ("work", work.queue, work.partition, work.version), header, done)
+
+    def _with_index(self, report: Command, group: Group) -> Command:
+        """The queue's name is kept until the group's log is truncated past its drop."""
+        if isinstance(report, PartitionDropped) and self._router.metadata().level >= history.LEVEL:
+            return PartitionDropped(report.queue, report.partition, group.applied_index)
+        return report
 
 
 def _has_other(machine: MetadataMachine, queue: QueueId) -> bool:

@@ -20,6 +20,8 @@ Checksums are seeded with an incarnation. The first directory of a group has the
 made in the place of another gets its own, so that no block which the disk gives back ever verifies.
 """
 
+from dataclasses import replace
+
 from raftq.errors import ClusterMismatch
 from raftq.host import Identity, Observer
 from raftq.host.identity import group_directory
@@ -34,7 +36,7 @@ from raftq.server.replicas import manifest
 from raftq.server.replicas.manifest import NOTHING, ManifestEntry
 from raftq.server.replicas.progress import recovery_progress
 from raftq.storage import small_file
-from raftq.storage.group_log import GroupLog
+from raftq.storage.group_log import GroupLog, Sizes
 
 _log = logger("raftq.server")
 
@@ -71,9 +73,16 @@ class ReplicaStore:
             incarnation=own or identity.incarnation,
             boot=identity.boot,
             membership=membership,
-            sizes=self._context.config.tuning.sizes,
+            sizes=self._sizes(group),
         )
         log.close()
+
+    def _sizes(self, group: GroupId) -> Sizes:
+        """Truncation frees whole segments, so those of the short metadata log stay small."""
+        sizes = self._context.config.tuning.sizes
+        if group == METADATA_GROUP:
+            return replace(sizes, segment_bytes_max=sizes.segment_bytes_first)
+        return sizes
 
     def _open(self, group: GroupId) -> GroupLog:
         environment, identity = self._context.environment, self._context.host.identity
@@ -84,7 +93,7 @@ class ReplicaStore:
             group_directory(group),
             incarnation=own or identity.incarnation,
             boot=identity.boot,
-            sizes=self._context.config.tuning.sizes,
+            sizes=self._sizes(group),
             progress=recovery_progress(environment.clock, group),
         )
 

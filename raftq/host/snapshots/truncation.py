@@ -1,0 +1,24 @@
+"""Truncates a log whose entries are not needed once a snapshot covers them: the metadata group's.
+
+Each replica decides by itself, so truncation adds nothing to the log. It stops at the second newest
+multiple of `snapshot_entries`. Every replica takes those two snapshots, so one that has lost an
+entry can either still fetch it from a peer or truncate past it too.
+"""
+
+from raftq.host.view import ReplicaView
+from raftq.ids import Index
+from raftq.machine import SelfContained
+
+
+def truncate(group: ReplicaView, machine: SelfContained, snapshot_entries: int) -> None:
+    """Remove the entries, segments and snapshots that this replica no longer needs."""
+    log = group.log
+    if not machine.is_self_contained or log.needs_snapshot:
+        return
+    base = log.compaction.base.index
+    limit = min(
+        log.snapshots.bound, (group.applied_index // snapshot_entries - 1) * snapshot_entries
+    )
+    if covering := [meta for meta in log.snapshots.good if base < meta.index <= limit]:
+        log.compaction.release(covering[-1].index, covering[-1].chain)
+    log.snapshots.forget_before(Index(base))

@@ -1,0 +1,133 @@
+"""What audits and message history need to know about queues after the metadata log is compacted.
+
+From feature level 3, each queue has a `QueueHistory` row: when it was created, grown and deleted.
+The row of a deleted queue holds its last definition, and the index of its drop in each group's log.
+The controller removes the row once those logs have been truncated past these indexes.
+
+A cluster that had queues before level 3 has their history only in its metadata log. Until the
+controller has copied it into the table (`RecordQueues`), that log must not be truncated.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raftq.errors import Corrupted, InvalidArgument
+from raftq.ids import Index, Micros, QueueId
+from raftq.limits import MAX_CBOR_DEPTH
+from raftq.metadata import commands, feature_level, plain, queues
+from raftq.metadata.records import Backfill, Queue, QueueHistory
+from raftq.metadata.replies import LevelReply, QueueReply
+from raftq.metadata.tables import QueueChange, Tables
+
+LEVEL: Final = 3
+
+Rows = dict[QueueId, QueueHistory]
+
+
+class KnownQueue(NamedTuple):
+    """A queue, deleted or not, with its latest definition."""
+
+    queue: Queue
+    history: QueueHistory
+
+    def existed_at(self, moment: Micros) -> bool:
+        """Whether the name meant this queue at that log time."""
+        is_deleted = bool(self.history.definition) and self.history.deleted_at <= moment
+        return self.history.created_at <= moment and not is_deleted
+
+    def partitions_at(self, moment: Micros) -> int:
+        """How many partitions it had at that log time."""
+        earlier = (count for grown_at, count in self.history.grown if moment < grown_at)
+        return min(earlier, default=len(self.queue.groups))
+
+
+def known_queues(live: Iterable[Queue], rows: Rows) -> dict[QueueId, KnownQueue]:
+    """The live and the deleted queues, by ascending id.
+
+    Raises: Corrupted.
+    """
+    found = {each.queue: each for each in live}
+    found |= {row.queue: _decoded(row) for row in rows.values() if row.definition}
+    return {key: KnownQueue(found[key], rows.get(key, QueueHistory(key))) for key in sorted(found)}
+
+
+def _decoded(row: QueueHistory) -> Queue:
+    try:
+        return msgspec.convert(plain.decode(row.definition, MAX_CBOR_DEPTH), Queue)
+    except (InvalidArgument, msgspec.ValidationError) as error:
+        raise Corrupted(f"the record of deleted queue {row.queue} is invalid: {error}") from error
+
+
+def note(rows: Rows, change: QueueChange, log_time: Micros) -> None:
+    """Record that a queue was created, grown or deleted."""
+    before, after = change
+    if before is None:
+        assert after is not None
+        merge(rows, QueueHistory(after.queue, created_at=log_time))
+    elif after is None:
+        definition = plain.encode(msgspec.to_builtins(before, builtin_types=(bytes,)))
+        ends = tuple((group, Index(0)) for group in dict.fromkeys(before.groups))
+        merge(rows, QueueHistory(before.queue, Micros(0), (), log_time, definition, ends))
+    elif len(after.groups) > len(before.groups):
+        merge(rows, QueueHistory(after.queue, grown=((log_time, len(before.groups)),)))
+
+
+def merge(rows: Rows, row: QueueHistory) -> None:
+    """Add what `row` knows about a queue. Merging it again changes nothing."""
+    known = rows.get(row.queue, QueueHistory(row.queue))
+    rows[row.queue] = QueueHistory(
+        row.queue,
+        max(known.created_at, row.created_at),
+        tuple(sorted({*known.grown, *row.grown})),
+        max(known.deleted_at, row.deleted_at),
+        known.definition or row.definition,
+        # Of two indexes for one group, the higher one is sorted last and stays.
+        tuple(dict(sorted((*known.ends, *row.ends))).items()),
+    )
+
+
+def _activate(tables: Tables, command: commands.ActivateLevel) -> LevelReply:
+    if tables.level < LEVEL <= command.level and tables.next_queue > 1:
+        tables.history_backfill[0] = Backfill()
+    return feature_level.activate(tables, command)
+
+
+def _dropped(tables: Tables, command: commands.PartitionDropped) -> QueueReply:
+    """Raises: QueueNotFound, InvalidArgument."""
+    queue, version = tables.queues.get(command.queue), tables.version
+    reply = queues.dropped(tables, command)
+    if queue is not None and command.index and tables.version != version:
+        end = (queue.groups[command.partition], command.index)
+        merge(tables.queue_history, QueueHistory(queue.queue, ends=(end,)))
+    return reply
+
+
+def _record(tables: Tables, command: commands.RecordQueues) -> None:
+    rows, has_changed = tables.queue_history, False
+    for row in command.rows:
+        known = rows.get(row.queue)
+        is_live = row.queue in tables.queues
+        is_deleted = not is_live and 0 < row.queue < tables.next_queue
+        if (is_deleted and (known or row.definition)) or (is_live and not row.definition):
+            merge(rows, row)
+            has_changed |= rows[row.queue] != known
+    if command.completes_backfill and tables.history_backfill:
+        tables.history_backfill.clear()
+        has_changed = True
+    tables.version += has_changed
+
+
+def _forget(tables: Tables, command: commands.ForgetQueues) -> None:
+    deleted = [queue for queue in command.queues if queue not in tables.queues]
+    removed = [tables.queue_history.pop(queue, None) for queue in deleted]
+    tables.version += any(row is not None for row in removed)
+
+
+HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
+    commands.ActivateLevel: _activate,
+    commands.PartitionDropped: _dropped,
+    commands.RecordQueues: _record,
+    commands.ForgetQueues: _forget,
+}
