@@ -26,6 +26,15 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} has no leader. Run raftq cluster status."
 
+      # Every node reports this, so it also fires for a group whose replicas are all down or lost.
+      - alert: RaftqGroupDead
+        expr: max by (job, group) (raftq_group_is_dead) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Group {{ $labels.group }} cannot elect a leader. raftq cluster status names the cause and the queues."
+
       - alert: RaftqGroupUnderReplicated
         expr: max by (job, group) (raftq_group_under_replicated) == 1
         for: 5m
@@ -121,3 +130,16 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.queue }}/{{ $labels.subscription }} has dead letters. Run raftq dead list."
+
+      # The counter moves with the group's leadership and first appears above 0, so increase() would
+      # miscount. This compares it with its value 15 minutes ago, on whichever node reported it then.
+      - alert: RaftqMessagesDiscarded
+        expr: |
+          max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total{queue!~"__audit|__usage", reason!~"cancelled|repeated"})
+          unless
+          max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total)
+            == max by (job, queue, subscription, group, reason) (max_over_time(raftq_queue_discarded_total[1h] offset 15m))
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ or $labels.queue \"A deleted queue\" }} dropped unacknowledged messages ({{ $labels.reason }}). Check its consumers and limits."

@@ -50,7 +50,7 @@ from raftq.queue.replies import (
 )
 from raftq.queue.settle import GIVEN_UP, bury, give_back
 from raftq.queue.spans import Span
-from raftq.queue.state import State
+from raftq.queue.state import DELETED_QUEUES, State
 from raftq.queue.subscription import Subscription
 
 MAX_SUBSCRIPTIONS: Final = 256
@@ -59,6 +59,8 @@ MAX_SUBSCRIPTIONS: Final = 256
 PURGED: Final = "purged"
 PURGED_DEAD: Final = "purged_dead"
 CANCELLED: Final = "cancelled"
+UNSUBSCRIBED: Final = "unsubscribed"
+SUBSCRIPTION_EXPIRED: Final = "subscription_expired"
 
 
 def not_here(queue: QueueId, partition: PartitionNumber) -> QueueNotFound:
@@ -138,6 +140,7 @@ def drop(state: State, meta: Meta, command: Drop) -> Applied:
             return Applied(DropWaits(left), tuple(dict.fromkeys(effects)))
     for subscription in partition.subscriptions.values():
         state.forget_deliveries(subscription)
+    state.count_deleted(DELETED_QUEUES, QUEUE_DELETED, left)
     state.close_partition(partition)
     return Applied(Dropped())
 
@@ -213,12 +216,19 @@ def unsubscribe(state: State, _: Meta, command: Unsubscribe) -> Applied:
                 "one its messages would be nobody's; make another first, or delete the queue"
             )
         )
-    end_subscription(state, partition, subscription)
+    end_subscription(state, partition, subscription, UNSUBSCRIBED)
     return Applied(Unsubscribed(), (Ended(command.queue, command.subscription),))
 
 
-def end_subscription(state: State, partition: Partition, subscription: Subscription) -> None:
+def end_subscription(
+    state: State,
+    partition: Partition,
+    subscription: Subscription,
+    reason: str = SUBSCRIPTION_EXPIRED,
+) -> None:
     """What it held is nobody's any more."""
+    left = subscription.unfinished + subscription.dead.messages
+    state.count_deleted(partition.queue, reason, left)
     state.touch(partition)
     state.forget_deliveries(subscription)
     partition.remove(subscription)

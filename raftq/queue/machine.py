@@ -4,7 +4,7 @@ This file joins the parts: which command is applied where, how commands of a ses
 repeat, and the contract of `raftq.machine`. The rules stand in the package's docstring.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 from weakref import ref
 
@@ -262,6 +262,10 @@ class QueueMachine:
 
     def has_ready(self, queue: QueueId, subscription: str) -> bool:
         return queries.has_ready(self._state, queue, subscription)
+
+    def deleted_with(self, queue: QueueId) -> Mapping[str, int]:
+        """Unacknowledged messages that were deleted with subscriptions of the queue, by reason."""
+        return self._state.shared.deleted.get(queue, {})
 
     def partitions_of(self, queue: QueueId) -> Sequence[PartitionState]:
         """The queue's partitions in this group, for reading only."""

@@ -35,6 +35,10 @@ def _restore_owners(partition: Any, owners: list[list[int]]) -> None:
 
 
 SHARED: Final[dict[str, Field]] = {
+    "deleted": Field(
+        lambda shared: [[queue, list(counts.items())] for queue, counts in shared.deleted.items()],
+        lambda shared, rows: shared.deleted.update({queue: dict(counts) for queue, counts in rows}),
+    ),
     "lead": Field(
         lambda shared: None if shared.lead == NO_LEAD else list(shared.lead),
         lambda shared, lead: setattr(shared, "lead", Lead(*lead)),

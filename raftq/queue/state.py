@@ -11,6 +11,7 @@ Rules:
 from bisect import insort
 from collections.abc import Iterator
 from operator import attrgetter
+from typing import Final
 from weakref import ref
 
 from raftq.ids import Index, QueueId, SessionId
@@ -40,11 +41,15 @@ from raftq.queue.subscription import Subscription
 
 _number = attrgetter("number")
 
+DELETED_QUEUES: Final = QueueId(0)
+"""In `Shared.deleted`, stands for all queues that are gone."""
+
 
 class Shared:
     """The few numbers of the whole group."""
 
     __slots__ = (
+        "deleted",
         "digest",
         "dropped",
         "lead",
@@ -59,6 +64,8 @@ class Shared:
         self.level = 1
         self.lead = NO_LEAD
         self.lease_key = b""
+        self.deleted: dict[QueueId, dict[str, int]] = {}
+        """Unacknowledged messages deleted with their subscription or queue, by queue and reason."""
         self.next_delivery = 1
         self.turns: dict[tuple[QueueId, str], int] = {}
         """Where the next receive of a subscription begins, so that partitions get fair turns."""
@@ -151,8 +158,15 @@ class State:
         siblings.remove(partition)
         if not siblings:
             del self.queues[partition.queue]
+            self.shared.deleted.pop(partition.queue, None)
             for key in [key for key in self.shared.turns if key[0] == partition.queue]:
                 del self.shared.turns[key]
+
+    def count_deleted(self, queue: QueueId, reason: str, messages: int) -> None:
+        if messages and self.level >= 3:
+            self.touch(self.shared)
+            counts = self.shared.deleted.setdefault(queue, {})
+            counts[reason] = counts.get(reason, 0) + messages
 
     def note_dropped(self, queue: QueueId, partition: PartitionNumber) -> None:
         self.touch(self.shared)

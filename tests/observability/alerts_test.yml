@@ -11,6 +11,10 @@ tests:
         values: 1x29 0x40
       - series: 'raftq_group_is_leader{job="raftq",instance="n2",group="1"}'
         values: 0x70
+      - series: 'raftq_group_is_dead{job="raftq",instance="n1",group="2"}'
+        values: 0x29 1x40
+      - series: 'raftq_queue_discarded_total{job="raftq",instance="n1",queue="jobs",subscription="default",group="1",reason="expired"}'
+        values: _x30 1+1x39
       - series: 'raftq_group_under_replicated{job="raftq",instance="n1",group="1"}'
         values: 0x29 1x40
       - series: 'raftq_group_lost_entries{job="raftq",instance="n1",group="1"}'
@@ -57,6 +61,8 @@ tests:
           - {labels: '{alertname="RaftqNodeDown"}', value: 1}
           - {labels: '{alertname="RaftqNodeNotReady"}', value: 1}
           - {labels: '{alertname="RaftqGroupHasNoLeader"}', value: 1}
+          - {labels: '{alertname="RaftqGroupDead"}', value: 1}
+          - {labels: '{alertname="RaftqMessagesDiscarded"}', value: 1}
           - {labels: '{alertname="RaftqGroupUnderReplicated"}', value: 1}
           - {labels: '{alertname="RaftqReplicaDamaged"}', value: 1}
           - {labels: '{alertname="RaftqFrequentElections"}', value: 1}
@@ -69,3 +75,26 @@ tests:
           - {labels: '{alertname="RaftqQueueBacklogOld"}', value: 1}
           - {labels: '{alertname="RaftqQueueHasNoConsumers"}', value: 1}
           - {labels: '{alertname="RaftqDeadLetters"}', value: 1}
+
+  # Messages expire at 5m and 70m. Leadership moves at 30m, after a gap, and back at 50m.
+  - interval: 1m
+    input_series:
+      - series: 'raftq_queue_discarded_total{job="raftq",instance="n1",queue="jobs",subscription="default",group="1",reason="expired"}'
+        values: _x5 7x22 stale _x21 7x19 9x30
+      - series: 'raftq_queue_discarded_total{job="raftq",instance="n2",queue="jobs",subscription="default",group="1",reason="expired"}'
+        values: _x30 7x20 stale
+      - series: 'raftq_queue_discarded_total{job="raftq",instance="n1",queue="jobs",subscription="default",group="1",reason="repeated"}'
+        values: 1+1x100
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RaftqMessagesDiscarded
+        exp_alerts: &expired
+          - exp_labels: {severity: warning, job: raftq, queue: jobs, subscription: default, group: "1", reason: expired}
+            exp_annotations: {summary: jobs dropped unacknowledged messages (expired). Check its consumers and limits.}
+      - {eval_time: 25m, alertname: RaftqMessagesDiscarded}
+      - {eval_time: 31m, alertname: RaftqMessagesDiscarded}
+      - {eval_time: 44m, alertname: RaftqMessagesDiscarded}
+      - {eval_time: 50m, alertname: RaftqMessagesDiscarded}
+      - {eval_time: 66m, alertname: RaftqMessagesDiscarded}
+      - {eval_time: 71m, alertname: RaftqMessagesDiscarded, exp_alerts: *expired}
+      - {eval_time: 90m, alertname: RaftqMessagesDiscarded}

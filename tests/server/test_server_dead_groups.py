@@ -5,13 +5,17 @@ from collections import Counter
 from itertools import combinations
 
 import pytest
+from server_world import PEER_PORT
 from test_server_metrics import Scraper
 from test_server_scaling import Growing
 
 from raftq import AsyncClient
 from raftq.cli.cluster import unavailable
 from raftq.embedded.readiness import not_ready
-from raftq.errors import InvalidArgument, NoQuorum, RaftqError
+from raftq.errors import InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
+from raftq.host import Member
+from raftq.metadata import CreateQueue, encode
+from raftq.metadata.commands import Avoid
 from raftq.placement import partition_for
 from raftq.server.replicas.store import amnesia_path
 from raftq.storage import small_file
@@ -126,6 +130,20 @@ def test_new_partitions_avoid_the_dead_group_from_the_moment_it_dies(five):
     five.call(client.create_queue("later", partitions=5))
     assert five.dead in five.groups_of("later")
     five.until(lambda: five.digests_agree(0))
+
+
+def test_below_feature_level_3_no_command_names_groups_to_avoid():
+    with Damaged(start=False) as world:
+        members = tuple(Member(name, name, PEER_PORT) for name in world.names)
+        for name in world.names:
+            world.boot(name, join=None, members=members, max_feature_level=2)
+        world.prepare().kill("n3")
+        world.call(world.client.create_queue("other"))
+        world.call(world.client.update_queue("other", partitions=2))
+        command = encode(CreateQueue(name="new", config={}, avoid=Avoid(groups=(1,))))
+        assert isinstance(
+            world.group("n1", 0).machine.draft().attempt(command).reply, UnsupportedVersion
+        )
 
 
 async def send_in_every_way(client, named, tag):

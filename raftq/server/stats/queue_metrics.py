@@ -1,24 +1,32 @@
 """Queue and subscription metrics in the Prometheus text format.
 
 A node reports gauges for the partitions it leads and counters for the work it did, so sums over nodes
-count nothing twice. The page is built in slices that yield to the event loop, which prometheus_client
+count nothing twice. Discarded messages are counted by each group, and reported by its leader. The page is built in slices that yield to the event loop, which prometheus_client
 cannot do. Queue and subscription names contain nothing that needs escaping.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from raftq.ids import QueueId
+from raftq.host import Group
+from raftq.ids import GroupId, QueueId
 from raftq.limits import SECOND
 from raftq.metadata import Queue
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state import DELETED_QUEUES
 from raftq.server.context import NodeContext
+from raftq.server.stats.discards import discarded
 from raftq.server.stats.presence import NodeStats
 from raftq.server.stats.queues import ConsumerCounts, QueueSample, SubscriptionSample, sample_queue
 from raftq.server.stats.rates import DELIVERED, PUBLISHED, SETTLED, Totals
 
 OTHER: Final = "__other__"
 """The label of everything beyond the limits; not a valid queue or subscription name."""
+
+_Discards = Counter[tuple[str, GroupId, str]]
+"""Messages by subscription, group and reason."""
 
 SUBSCRIPTIONS_MAX: Final = 16
 SLICE_COST: Final = 200
@@ -45,6 +53,7 @@ _HELP: Final = {
     "raftq_queue_published_total": "Messages that this node accepted as leader.",
     "raftq_queue_delivered_total": "Messages that this node delivered, including redeliveries.",
     "raftq_queue_settled_total": "Messages acknowledged to this node as leader.",
+    "raftq_queue_discarded_total": "Messages dropped without an acknowledgement, in a group that this node leads.",
 }
 
 
@@ -67,13 +76,14 @@ class QueueMetrics:
         consumers = ConsumerCounts(self._stats.rows(), up)
         recent = self._stats.counts.take_totals()
         self._totals = {each.queue: self._totals.get(each.queue, {}) for each in queues[:limit]}
-        page, other = _Page(), QueueSample()
+        page, other, other_discards = _Page(), QueueSample(), _Discards()
         for queue in queues:
-            sample = await self._sample(queue, consumers)
+            sample, discards = await self._sample(queue, consumers)
             totals, new = self._totals.get(queue.queue), recent.pop(queue.queue, {})
             if totals is None:
                 _fold(sample, [])
                 other.add(sample)
+                other_discards.update(_folded(discards, []))
                 _accumulate(self._other_totals, new, [])
             else:
                 # A node that no longer leads keeps its counters, so that their sum does not drop.
@@ -82,11 +92,18 @@ class QueueMetrics:
                 _fold(sample, names)
                 _accumulate(totals, new, names)
                 page.add(queue.name, sample, totals)
+                page.add_discards(queue.name, _folded(discards, names))
         page.add(OTHER, other, self._other_totals)
+        page.add_discards(OTHER, other_discards)
+        for group in context.host.groups.values():
+            if group.leading:
+                page.add_discards("", _discards(group, DELETED_QUEUES))
         return page.encode()
 
-    async def _sample(self, queue: Queue, consumers: ConsumerCounts) -> QueueSample:
-        total = QueueSample()
+    async def _sample(
+        self, queue: Queue, consumers: ConsumerCounts
+    ) -> tuple[QueueSample, _Discards]:
+        total, discards = QueueSample(), _Discards()
         for number in dict.fromkeys(queue.groups):
             self._cost += 1
             if self._cost >= SLICE_COST:
@@ -98,8 +115,21 @@ class QueueMetrics:
                 if number == queue.groups[0]:
                     consumers.fill(queue.queue, sample)
                 total.add(sample)
+                discards.update(_discards(group, queue.queue))
                 self._cost += sample.cost
-        return total
+        return total, discards
+
+
+def _discards(group: Group, queue: QueueId) -> _Discards:
+    counts = discarded(group.machine, queue) if isinstance(group.machine, QueueMachine) else {}
+    return Counter({(name, group.group, why): count for (name, why), count in counts.items()})
+
+
+def _folded(discards: _Discards, names: list[str]) -> _Discards:
+    folded = _Discards()
+    for (name, group, reason), count in discards.items():
+        folded[name if not name or name in names else OTHER, group, reason] += count
+    return folded
 
 
 def _fold(sample: QueueSample, names: list[str]) -> None:
@@ -140,6 +170,11 @@ class _Page:
                 self._put("raftq_queue_settled_total", labels, counts[SETTLED])
             else:
                 self._put("raftq_queue_published_total", of_queue, counts[PUBLISHED])
+
+    def add_discards(self, queue: str, discards: _Discards) -> None:
+        for (name, group, reason), count in discards.items():
+            labels = f'queue="{queue}",subscription="{name}",group="{group}",reason="{reason}"'
+            self._put("raftq_queue_discarded_total", labels, count)
 
     def encode(self) -> bytes:
         parts: list[bytes | bytearray] = []

@@ -1,0 +1,27 @@
+"""Counts the messages that a group dropped without an acknowledgement.
+
+The counts are replicated state, so a new leader continues from those of the previous one.
+"""
+
+from collections import Counter
+from typing import Final
+
+from raftq.ids import QueueId
+from raftq.queue.dead_letters import FORWARDED
+from raftq.queue.leases import ACKED_LATE
+from raftq.queue.machine import QueueMachine
+from raftq.queue.subscription import SETTLED_BEFORE
+
+_NOT_DROPPED: Final = frozenset({ACKED_LATE, FORWARDED, SETTLED_BEFORE})
+"""Reasons recorded for messages that were acknowledged, or live on in another queue."""
+
+
+def discarded(machine: QueueMachine, queue: QueueId) -> Counter[tuple[str, str]]:
+    """Messages by subscription and reason. Subscriptions that are gone have the empty name."""
+    counts = Counter({("", why): count for why, count in machine.deleted_with(queue).items()})
+    for partition in machine.partitions_of(queue):
+        for name, subscription in partition.subscriptions.items():
+            for reason, count in subscription.discarded.items():
+                if reason not in _NOT_DROPPED:
+                    counts[name, reason] += count
+    return counts
