@@ -112,6 +112,8 @@ def receive(
 
 async def _say_if_new(client: AsyncClient, queue: str, subscription: str) -> None:
     """Whoever only mistyped a name has to know what it does from now on."""
+    if any(queue in dead["queues"] for dead in (await client.status()).get("dead_groups", ())):
+        return  # Describing needs every partition; receiving does not.
     if subscription not in (await client.describe_queue(queue)).subscriptions:
         print_note(
             f"{subscription} is a new subscription of {queue} and retains every message until "

@@ -139,7 +139,7 @@ class NodeCollector(Collector):
         }
         for group in self._node.host.groups.values():
             label = [str(group.group)]
-            values: dict[str, int] = {
+            values: dict[str, float] = {
                 "raftq_group_term": group.raft.term,
                 "raftq_group_commit_index": group.raft.commit_index,
                 "raftq_group_applied_index": group.applied_index,

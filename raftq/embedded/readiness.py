@@ -6,10 +6,9 @@ against the nodes whose replicas of it cannot vote, and never against all nodes.
 
 from collections.abc import Iterator
 
-from raftq.host import Group
-from raftq.host.moves import committed_membership
-from raftq.ids import METADATA_GROUP, GroupId
+from raftq.ids import GroupId
 from raftq.server import Node
+from raftq.server.stats.replication import replica_problem
 
 
 def not_ready(node: Node) -> list[str]:
@@ -54,7 +53,7 @@ def _counts(node: Node, group: GroupId) -> bool:
 
 def _replica_problems(node: Node) -> Iterator[tuple[GroupId, str]]:
     for group in node.host.groups.values():
-        if (problem := _problem(node, group)) is not None:
+        if (problem := replica_problem(node.context, group)) is not None:
             yield group.group, f"group {group.group} {problem}"
     machine, identity = node.metadata.machine, node.host.identity
     if machine is not None:
@@ -64,34 +63,3 @@ def _replica_problems(node: Node) -> Iterator[tuple[GroupId, str]]:
                 yield work.group, f"group {work.group} has no running replica here yet"
     for number in node.replicas.lost:
         yield number, f"this node lost its replica of group {number}"
-
-
-def _problem(node: Node, group: Group) -> str | None:
-    if group.quarantined is not None:
-        return f"is quarantined here: {group.quarantined}"
-    if not group.raft.may_vote:
-        return "cannot vote here: the replica lost durable state and has not been replaced yet"
-    if group.leader_node is None:
-        return "has no leader that this node knows"
-    if group.leader_node == node.config.name and not group.leading:
-        return "has just transferred its leadership to this node"
-    if (progress := group.lag.progress(group)) is not None:
-        return f"is catching up: {progress}"
-    if _awaits_promotion(node, group):
-        return "cannot vote here yet: the replica is a learner"
-    return None
-
-
-def _awaits_promotion(node: Node, group: Group) -> bool:
-    """Whether the replica is meant to vote, and no committed configuration counts it yet."""
-    machine, name = node.metadata.machine, node.config.name
-    record = machine.group(group.group) if machine is not None else None
-    if record is None or name not in record.planned_nodes:
-        return False
-    is_replacing = any(each.node == name and each.state == "lost" for each in record.leaving)
-    if group.group == METADATA_GROUP:
-        return is_replacing  # Nodes beyond its three or five voters stay learners.
-    if is_replacing or name in record.joining:
-        committed = committed_membership(group)
-        return committed is None or group.replica not in committed.voters
-    return not group.raft.membership.is_voter(group.replica)

@@ -237,7 +237,16 @@ def test_receivers_do_not_wait_for_the_dead_group(five):
             [lease] = await client.lease("jobs", max_messages=10, wait=1)
             await client.ack_leases("jobs", [lease.handle])
 
+    async def consume():
+        async with client.consumer("jobs", subscription="new") as consumer:
+            for number in range(10):
+                await client.send("jobs", b"%d" % number)
+                message = await anext(consumer)
+                await message.ack()
+        await client.ack(await client.receive("jobs", max_messages=10))
+
     assert five.timed(round_trips())[1] < 2
+    assert five.timed(consume())[1] < 2
     waiting = five.client_process.spawn(client.receive("jobs", wait=20))
     five.run(1)
     five.revive()
