@@ -111,7 +111,7 @@ def arguments(function):
 
 
 ASYNC_ONLY = {
-    "batch_done", "ended", "is_done", "open", "settle_ack", "settle_extend", "settle_nack", "settled", "stop",
+    "batch_done", "other_outbox", "ended", "is_done", "open", "settle_ack", "settle_extend", "settle_nack", "settled", "stop",
     "ack_nowait", "take_ready", "hand_out_only", "is_unsettled", "try_send_many",
 }  # fmt: skip
 
