@@ -19,6 +19,7 @@ from raftq.cli import (
     export,
     federation,
     gateway,
+    ignored,
     log,
     messages,
     mirror,
@@ -48,6 +49,7 @@ class Commands(TyperGroup):
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         tls.add_ca_option(self)
+        ignored.watch(self)
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -82,7 +84,7 @@ app = typer.Typer(
     Every command has --help with examples, and --json for scripts. Select the cluster with --url or
     RAFTQ_URL.
 
-    Errors go to standard error. With --json an error has an `outcome`: "unknown" means that the
+    Errors and warnings go to standard error. With --json an error has an `outcome`: "unknown" means that the
     request may have been applied, and "partial" that only the `sent` messages with a receipt were.
 
     Exit status: 0 success, 1 failure, 2 usage error (always plain text), 130 interrupted.

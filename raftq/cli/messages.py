@@ -20,7 +20,14 @@ from raftq.cli.options import (
     UrlOption,
     read_start,
 )
-from raftq.cli.output import bytes_fields, headers_map, print_body, print_json, print_note
+from raftq.cli.output import (
+    bytes_fields,
+    headers_map,
+    print_body,
+    print_json,
+    print_note,
+    print_warning,
+)
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage, Message
 from raftq.client.options import Start
@@ -181,6 +188,9 @@ def tail(
             for number in range(len(tasks), len(described.partitions)):
                 read(number, start)
 
+        if cursor is not None and first != "latest" and cursor in await client.cursors(queue):
+            text = f"--start is ignored in partitions where the cursor {cursor} has a position"
+            print_warning(text, as_json=as_json)
         if partition is None:
             await read_new_partitions(first)
         else:

@@ -72,16 +72,27 @@ def print_note(text: str) -> None:
     error_console().print(_visible(text, style="dim"))
 
 
+def print_warning(text: str, *, as_json: bool) -> None:
+    """A line on standard error about something that the command does not use."""
+    if as_json:
+        sys.stderr.write(json.dumps({"warning": text}) + "\n")
+    else:
+        error_console().print(_visible(f"warning: {text}", style="yellow"))
+
+
 def print_error(name: str, message: str) -> None:
     """The one line that a failed command ends with, for people."""
     line = " ".join(f"{name}: {message}".split())
     error_console().print(_visible(line, style="bold red"))
 
 
-def print_failure(error: RaftqError | OSError, *, as_json: bool, sent: int = 0) -> None:
+def print_failure(
+    error: RaftqError | OSError, *, as_json: bool, sent: int = 0, line: int | None = None
+) -> None:
     """The line of an error, with what is known of the request that it ended.
 
     `sent` counts the messages that the same command had sent: whoever repeats it sends them again.
+    `line` is the first line of its input that was not stored.
     """
     name, message = type(error).__name__, str(error)
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
@@ -94,6 +105,8 @@ def print_failure(error: RaftqError | OSError, *, as_json: bool, sent: int = 0) 
         if sent:
             fields["sent"] = sent
             fields["outcome"] = "partial" if outcome == "not_applied" else outcome
+        if line is not None:
+            fields["line"] = line
         sys.stderr.write(json.dumps(fields) + "\n")
     elif outcome == "unknown":
         print_error(name, f"{message}; the outcome is unknown: the request may have been applied")

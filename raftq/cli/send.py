@@ -1,8 +1,8 @@
 """`raftq send`: arguments, a file, or the lines of a stream become messages."""
 
 import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -22,16 +22,16 @@ from raftq.cli.options import (
     TimeoutOption,
     UrlOption,
 )
-from raftq.cli.output import print_failure, print_json, print_note
-from raftq.cli.send_input import Outgoing, read_lines, read_messages, read_whole
+from raftq.cli.output import print_note, print_warning
+from raftq.cli.send_input import Portion, read_lines, read_messages, read_whole
+from raftq.cli.send_json import MessageParser
+from raftq.cli.send_progress import Progress, Sender
 from raftq.client.client import AsyncClient
-from raftq.client.producer import Producer
-from raftq.client.receipts import PendingReceipt, Receipt
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.client.many import check_extras
+from raftq.client.options import read_options
+from raftq.env.clock import RealClock
+from raftq.errors import InvalidArgument
 from raftq.parsing import parse_timestamp
-
-PLACES_SHOWN = 3
-"""Of scheduled messages so many are named; --json names all."""
 
 OPTIONS: Final[dict[str, Any]] = {
     "key": optional(
@@ -66,7 +66,7 @@ FromJsonOption = Annotated[
     bool,
     typer.Option(
         "--from-json",
-        help="Read what `raftq receive --json` writes, restoring bodies, keys and headers. --key and --header override them.",
+        help="Read one JSON object per line, as `raftq receive --json` writes them: body, and optionally key, headers, delay, at, ttl, priority and dedup_id. Options on the command line override these.",
     ),
 ]
 SkipEmptyOption = Annotated[
@@ -80,6 +80,14 @@ RawOption = Annotated[
     typer.Option(
         "--raw",
         help="Split lines at LF only and keep every other byte. By default CRLF and CR also end lines, a byte order mark is dropped, and UTF-16 becomes UTF-8.",
+    ),
+]
+StartLineOption = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        metavar="N",
+        help="Skip the lines before this one, to resume after a failure. The numbers of --dedup-id stay the same.",
     ),
 ]
 
@@ -106,6 +114,7 @@ def send(
     from_json: FromJsonOption = False,
     skip_empty: SkipEmptyOption = False,
     raw: RawOption = False,
+    start_line: StartLineOption = None,
     url: UrlOption = DEFAULT_URL,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     as_json: JsonOption = False,
@@ -113,7 +122,8 @@ def send(
 ) -> None:
     """Send messages: the arguments, a file, or else each line of standard input.
 
-    Exits once all are acknowledged. With --json, prints one receipt per line.
+    Exits once all are acknowledged. With --json, prints one receipt per line. After a bad line,
+    exactly the lines before it are stored: correct it, and resume with --start-line.
 
     ```
     raftq send orders "hello" "world"
@@ -122,6 +132,7 @@ def send(
     raftq send reminders --at 2030-12-24T18:00Z "merry Christmas"
     raftq send orders --file orders.txt --lines --dedup-id import-7
     raftq send copy --from-json --file received.jsonl
+    echo '{"body": {"total": 12}, "key": 7, "delay": "5m"}' | raftq send orders --from-json
     tail -f access.log | raftq send access
     ```
     """
@@ -131,143 +142,54 @@ def send(
         raise typer.BadParameter("--from-json reads --file or standard input, without --raw")
     if lines and bodies:
         raise typer.BadParameter("--lines goes with --file or standard input")
+    is_lines = not bodies and (file is None or lines or from_json)
+    if start_line is not None and not is_lines:
+        raise typer.BadParameter("--start-line goes with --lines, --from-json or standard input")
+    first_line = start_line or 1
     dedup_id, shared = options.pop("dedup_id"), _shared(**options)
-    is_one = len(bodies) == 1 if bodies else file is not None and not (lines or from_json)
-    told = _Told(queue, as_json=as_json, has_ids=dedup_id is not None)
+    progress = Progress(
+        queue,
+        first_line=first_line if is_lines else None,
+        as_json=as_json,
+        has_ids=dedup_id is not None,
+    )
 
-    async def work(client: AsyncClient, batches: AsyncIterator[list[Any]]) -> None:
-        # A receipt for each message costs more than sending it: only machines get them all.
-        send_batch = (
-            partial(_send_each, await client.producer(queue).open())
-            if as_json or from_json
-            else partial(_send_all, client)
-        )
-        async for batch in batches:
-            batch = list(filter(None, batch)) if skip_empty else batch
-            told.sending = len(batch)
-            if dedup_id is not None:
-                first = told.sent + 1
-                numbered = [f"{dedup_id}/{number}" for number in range(first, first + len(batch))]
-                shared["dedup_id"] = [dedup_id] if is_one else numbered
-            if batch:
-                await send_batch(told, batch, **shared)
+    async def work(client: AsyncClient, portions: AsyncIterator[Portion]) -> None:
+        is_numbered = is_lines or len(bodies or ()) > 1
+        sender = Sender(client, progress, shared, dedup_id=dedup_id, is_numbered=is_numbered)
+        if as_json or from_json:
+            await sender.producer()
+        async for portion in portions:
+            await sender.send(portion)
 
-    with nullcontext() if bodies else _open(file) as stream, _reporting(told, as_json=as_json):
-        given = (
-            read_messages(stream) if from_json else _bodies(bodies, stream, is_one=is_one, raw=raw)
-        )
-        with_client(Servers(url, timeout), partial(work, batches=given))
+    with nullcontext() if bodies else _open(file) as stream, progress.reporting():
+        if from_json:
+            parser = MessageParser(partial(print_warning, as_json=as_json))
+            given = read_messages(stream, parser, first_line=first_line)
+        elif is_lines:
+            is_message = bool if skip_empty else None
+            given = read_lines(stream, raw=raw, first_line=first_line, is_message=is_message)
+        else:
+            given = _whole_messages(bodies, stream, skip_empty=skip_empty)
+        with_client(Servers(url, timeout), partial(work, portions=given))
     if options["delay"] or options["at"]:
-        told.say_how_to_cancel()
+        progress.say_how_to_cancel()
 
 
-@contextmanager
-def _reporting(told: "_Told", *, as_json: bool) -> Iterator[None]:
-    """Report how many messages were sent, however the command ends, so that the user can resume."""
-    try:
-        yield
-    except KeyboardInterrupt:
-        unknown = f"; the outcome of {told.sending} more is unknown" if told.sending else ""
-        told.say("interrupted: ", unknown)
-        raise
-    except (RaftqError, OSError) as error:
-        if not told.sent or isinstance(error, BrokenPipeError):
-            raise
-        told.say("failed: ")
-        print_failure(error, as_json=as_json, sent=told.sent)
-        raise typer.Exit(1) from error
-    told.say()
+def _shared(
+    *, key: str | None, header: list[str] | None, at: str | None, **others: Any
+) -> dict[str, Any]:
+    """The options of all messages, checked here so that no line gets the blame.
 
-
-def _shared(*, key: str | None, header: list[str] | None, at: str | None, **others: Any) -> Any:
-    """What all messages are sent with, as far as it was given."""
-    options = {
-        "keys": key.encode("utf-8", "surrogateescape") if key is not None else None,
-        "headers": _headers(header),
-        "deliver_at": parse_timestamp(at) if at is not None else None,
-        **others,
-    }
+    Raises: InvalidArgument.
+    """
+    keys = key.encode("utf-8", "surrogateescape") if key is not None else None
+    headers = _headers(header)
+    check_extras([keys], [headers])
+    others["deliver_at"] = parse_timestamp(at) if at is not None else None
+    read_options({k: v for k, v in others.items() if v is not None}, RealClock().wall())
+    options = {"keys": keys, "headers": headers, **others}
     return {name: value for name, value in options.items() if value is not None}
-
-
-class _Told:
-    """What was sent so far, and what people and machines are told of it."""
-
-    def __init__(self, queue: str, *, as_json: bool, has_ids: bool) -> None:
-        self.sent = 0
-        self.sending = 0
-        """On the way: nothing is known of them yet."""
-        self.queue = queue
-        self._as_json = as_json
-        self._has_ids = has_ids
-        self._repeated = 0
-        self._places: list[str] = []
-
-    def heard(self, receipts: Sequence[Receipt]) -> None:
-        self.sent += len(receipts)
-        self.sending -= len(receipts)
-        # Looking at every receipt costs more than sending: only if there is something to see.
-        is_all = self._as_json or self._has_ids
-        for receipt in receipts if is_all else receipts[: PLACES_SHOWN + 1]:
-            self._repeated += receipt.duplicate
-            if self._as_json:
-                print_json({"queue": self.queue, **receipt._asdict()})
-            elif len(self._places) <= PLACES_SHOWN:
-                self._places.append(f"{receipt.partition}/{receipt.offset}")
-
-    def say(self, prefix: str = "", more: str = "") -> None:
-        if self._repeated:
-            more = f"; {self._repeated} of them had been sent before{more}"
-        if not self._as_json:
-            plural = "s" * (self.sent != 1)
-            print_note(f"{prefix}sent {self.sent} message{plural} to {self.queue}{more}")
-
-    def say_how_to_cancel(self) -> None:
-        if 0 < len(self._places) <= PLACES_SHOWN:
-            command = f"raftq queue cancel {self.queue} {' '.join(self._places)}"
-            print_note(f"to cancel before delivery: {command}")
-
-
-async def _send_all(client: AsyncClient, told: _Told, bodies: list[bytes], **shared: Any) -> None:
-    """The fast way, for people: when some are refused, the others are only counted."""
-    try:
-        told.heard(await client.send_many(told.queue, bodies, **shared))
-    except RaftqError as error:
-        if error.failed:
-            told.sent += len(bodies) - len(error.failed)
-        raise
-
-
-async def _send_each(
-    producer: Producer,
-    told: _Told,
-    messages: Sequence[bytes | Outgoing],
-    *,
-    keys: bytes | None = None,
-    headers: dict[str, str] | None = None,
-    dedup_id: list[str] | None = None,
-    **shared: Any,
-) -> None:
-    """For machines: whatever is stored has its receipt, also when others are refused."""
-    pending: list[PendingReceipt] = []
-    problem: RaftqError | None = None
-    try:
-        for position, message in enumerate(messages):
-            body, key, own = Outgoing(message) if isinstance(message, bytes) else message
-            key = key if keys is None else keys
-            merged = {**own, **(headers or {})} if own else headers
-            if dedup_id is not None:
-                shared["dedup_id"] = dedup_id[position]
-            pending.append(await producer.submit(body, key=key, headers=merged, **shared))
-    except RaftqError as error:
-        problem = error
-    for each in pending:
-        try:
-            told.heard([await each])
-        except RaftqError as error:
-            problem = problem or error
-    if problem is not None:
-        raise problem
 
 
 def _open(file: Path | None) -> AbstractContextManager[Any]:
@@ -288,17 +210,16 @@ def _open(file: Path | None) -> AbstractContextManager[Any]:
         ) from error
 
 
-async def _bodies(
-    bodies: list[str] | None, stream: Any, *, is_one: bool, raw: bool
-) -> AsyncIterator[list[bytes]]:
-    """The bodies to send, in batches."""
-    if bodies:
-        yield [body.encode("utf-8", "surrogateescape") for body in bodies]
-    elif is_one:
-        yield [await read_whole(stream)]
+async def _whole_messages(
+    arguments: list[str] | None, stream: Any, *, skip_empty: bool
+) -> AsyncIterator[Portion]:
+    """The arguments, or else the whole stream as one message."""
+    if arguments:
+        bodies = [each.encode("utf-8", "surrogateescape") for each in arguments]
     else:
-        async for lines in read_lines(stream, raw=raw):
-            yield lines
+        bodies = [await read_whole(stream)]
+    numbers = [number for number, body in enumerate(bodies, 1) if body or not skip_empty]
+    yield Portion([bodies[number - 1] for number in numbers], numbers, 1, len(bodies) + 1)
 
 
 def _headers(texts: list[str] | None) -> dict[str, str] | None:

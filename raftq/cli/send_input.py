@@ -5,13 +5,13 @@ import codecs
 import os
 import re
 import stat
-from collections.abc import AsyncIterator
-from typing import Any, Final, NamedTuple
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import suppress
+from itertools import compress
+from typing import Any, Final, NamedTuple, cast
 
-import msgspec
-from msgspec import UNSET, UnsetType
-
-from raftq.batch import HeaderValue
+from raftq.cli.send_json import MessageParser
 from raftq.errors import InvalidArgument, MessageTooLarge
 from raftq.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
 from raftq.parsing import BYTE_ORDER_MARKS, detect_encoding
@@ -26,26 +26,20 @@ _UNMARKED_UTF16: Final = re.compile(rb"\0?(?:[\t\r -~]\0){2,}\n(?:\0|$)")
 _RAW_ADVICE: Final = "save it as UTF-8, or use --raw to send its bytes unchanged"
 
 
-class Outgoing(NamedTuple):
-    """A message to send."""
+class Portion(NamedTuple):
+    """Consecutive messages of the input.
 
-    body: bytes
-    key: bytes | None = None
-    headers: dict[str, HeaderValue] | None = None
+    Attributes:
+        messages: All bodies, or all `Outgoing`.
+        numbers: The line of each message.
+        ordinal: The position of the first among all messages of the input, from 1.
+        end: The first line after this portion.
+    """
 
-
-class _BinaryHeader(msgspec.Struct, forbid_unknown_fields=True):
-    base64: bytes
-
-
-class _JsonMessage(msgspec.Struct):
-    """A line of `raftq receive --json`. Its other fields describe the old copy and are ignored."""
-
-    body: str | UnsetType = UNSET
-    body_base64: bytes | UnsetType = UNSET
-    key: str | None = None
-    key_base64: bytes | None = None
-    headers: dict[str, str | int | bool | _BinaryHeader | None] | None = None
+    messages: list[Any]
+    numbers: Sequence[int]
+    ordinal: int
+    end: int
 
 
 async def read_whole(stream: Any) -> bytes:
@@ -65,59 +59,75 @@ async def read_whole(stream: Any) -> bytes:
 
 
 async def read_lines(
-    stream: Any, *, raw: bool = False, limit: int = MAX_MESSAGE_BYTES
+    stream: Any,
+    *,
+    raw: bool = False,
+    first_line: int = 1,
+    is_message: Callable[[bytes], object] | None = None,
+    limit: int = MAX_MESSAGE_BYTES,
+) -> AsyncIterator[Portion]:
+    """Yield lines as they arrive, from `first_line` on, without those that `is_message` rejects.
+
+    Raises: InvalidArgument, MessageTooLarge, after yielding every line before the bad one.
+    """
+    end = ordinal = 1
+    async for chunk in _split(stream, raw=raw, first_line=first_line, limit=limit):
+        lines, numbers = chunk, cast("Sequence[int]", range(end, end + len(chunk)))
+        end += len(chunk)
+        if is_message is not None:
+            numbers = list(compress(numbers, map(is_message, chunk)))
+            lines = list(filter(is_message, chunk))
+        skipped = bisect_left(numbers, first_line)
+        yield Portion(lines[skipped:], numbers[skipped:], ordinal + skipped, end)
+        ordinal += len(lines)
+
+
+async def read_messages(
+    stream: Any, parser: MessageParser, *, first_line: int = 1
+) -> AsyncIterator[Portion]:
+    """Like `read_lines`, for messages as JSON. Blank lines are skipped."""
+
+    def has_text(line: bytes) -> bytes:
+        return line.removeprefix(codecs.BOM_UTF8).strip()
+
+    lines = read_lines(stream, first_line=first_line, is_message=has_text, limit=JSON_LINE_BYTES)
+    async for portion in lines:
+        messages = []
+        for line, number in zip(portion.messages, portion.numbers, strict=True):
+            try:
+                messages.append(parser.parse(line, number))
+            except InvalidArgument:
+                yield Portion(messages, portion.numbers[: len(messages)], portion.ordinal, number)
+                raise
+        yield portion._replace(messages=messages)
+
+
+async def _split(
+    stream: Any, *, raw: bool, first_line: int, limit: int
 ) -> AsyncIterator[list[bytes]]:
-    """Yield lines as they arrive. They end in LF or CRLF, or in CR if the input has no LF at all.
+    """Lines end in LF or CRLF, or in CR if the input has no LF at all.
 
     With `raw` only LF ends a line, and nothing is converted.
-
-    Raises: InvalidArgument, MessageTooLarge.
     """
     rest, count = bytearray(), 0
-    async for chunk in _chunks(stream) if raw else _as_utf8(_chunks(stream)):
-        *lines, tail = chunk.split(b"\n")
-        if lines:
-            lines[0] = bytes(rest) + lines[0]
-            rest.clear()
-            count += len(lines)
-            yield lines if raw else [line.removesuffix(b"\r") for line in lines]
-        rest += tail
-        if len(rest) > limit + len(b"\r"):
-            raise MessageTooLarge(f"line {count + 1} has no line feed within {limit} bytes")
+    try:
+        async for chunk in _chunks(stream) if raw else _as_utf8(_chunks(stream)):
+            *lines, tail = chunk.split(b"\n")
+            if lines:
+                lines[0] = bytes(rest) + lines[0]
+                rest.clear()
+                count += len(lines)
+                yield lines if raw else [line.removesuffix(b"\r") for line in lines]
+            rest += tail
+            if len(rest) > limit + len(b"\r"):
+                may_be_many = not (count or raw) and b"\r" in rest
+                if count + 1 >= first_line or may_be_many:
+                    raise MessageTooLarge(f"line {count + 1} has no line feed within {limit} bytes")
+                del rest[READ_BYTES:]  # The line is skipped anyway.
+    except InvalidArgument as error:
+        raise InvalidArgument(f"line {count + 1}: {error}") from error
     if rest:
         yield [bytes(rest)] if raw or count else bytes(rest).splitlines()
-
-
-async def read_messages(stream: Any) -> AsyncIterator[list[Outgoing]]:
-    """Yield the messages of JSON lines as they arrive, skipping blank lines.
-
-    Raises: InvalidArgument, MessageTooLarge.
-    """
-    first = 1
-    async for lines in read_lines(stream, limit=JSON_LINE_BYTES):
-        yield [_message(line, number) for number, line in enumerate(lines, first) if line.strip()]
-        first += len(lines)
-
-
-def _message(line: bytes, number: int) -> Outgoing:
-    try:
-        # Concatenated files have a byte order mark at the start of each.
-        found = msgspec.json.decode(line.removeprefix(codecs.BOM_UTF8), type=_JsonMessage)
-        body = found.body_base64 if found.body is UNSET else found.body.encode()
-        if body is UNSET or UNSET not in (found.body, found.body_base64):
-            raise ValueError("it needs either body or body_base64")
-        if None not in (found.key, found.key_base64):
-            raise ValueError("it has both key and key_base64")
-    except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidArgument(
-            f"line {number} is not a message ({error}); --from-json takes one UTF-8 object per "
-            'line, like {"body": "text", "key": "k", "headers": {"a": "b"}}'
-        ) from error
-    headers = {
-        name: value.base64 if isinstance(value, _BinaryHeader) else value
-        for name, value in (found.headers or {}).items()
-    }
-    return Outgoing(body, found.key_base64 if found.key is None else found.key.encode(), headers)
 
 
 async def _as_utf8(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -139,14 +149,31 @@ async def _as_utf8(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         return
     decoder = codecs.getincrementaldecoder(encoding)()
     try:
-        yield decoder.decode(start).encode()
+        for text in _decode(decoder, start):
+            yield text
         async for chunk in chunks:
-            yield decoder.decode(chunk).encode()
+            for text in _decode(decoder, chunk):
+                yield text
         decoder.decode(b"", final=True)
     except UnicodeError as error:
         raise InvalidArgument(
             f"the input starts like {encoding} but is not valid {encoding}; {_RAW_ADVICE}"
         ) from error
+
+
+def _decode(decoder: codecs.IncrementalDecoder, chunk: bytes) -> Iterator[bytes]:
+    """Yield the chunk as UTF-8. Raises: UnicodeError, after yielding the text before the error."""
+    state = decoder.getstate()
+    try:
+        yield decoder.decode(chunk).encode()
+    except UnicodeError:
+        decoder.setstate(state)
+        valid = []
+        with suppress(UnicodeError):
+            for position in range(len(chunk)):
+                valid.append(decoder.decode(chunk[position : position + 1]))
+        yield "".join(valid).encode()
+        raise
 
 
 async def _chunks(stream: Any) -> AsyncIterator[bytes]:

@@ -17,7 +17,8 @@ from raftq.cli.options import (
     read_places,
     read_start,
 )
-from raftq.cli.output import print_json, print_table, print_text
+from raftq.cli.output import print_json, print_table, print_text, print_warning
+from raftq.client.client import AsyncClient
 
 SubscriptionArgument = Annotated[
     str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")
@@ -47,12 +48,15 @@ def subscribe(
     ```
     """
     first = read_start(start)
-    with_client(
-        Servers(url, timeout),
-        lambda client: client.subscribe(
-            name, subscription, start=first, expires_after=expires_after
-        ),
-    )
+
+    async def work(client: AsyncClient) -> None:
+        has_options = first != "earliest" or expires_after is not None
+        if has_options and subscription in (await client.describe_queue(name)).subscriptions:
+            text = f"{subscription} exists already, so --start and --expires-after are ignored"
+            print_warning(f"{text}; unsubscribe it first to change them", as_json=as_json)
+        await client.subscribe(name, subscription, start=first, expires_after=expires_after)
+
+    with_client(Servers(url, timeout), work)
     if as_json:
         print_json({"name": name, "subscription": subscription, "subscribed": True})
     else:

@@ -180,7 +180,7 @@ def test_tail_goes_on_where_its_cursor_is(client, run):
     assert client.committed == [3]
     assert run(*arguments, "-n", "2").stdout == "one\ntwo\n"
     assert client.committed == [3, 2]
-    options = client.calls[0][2]
+    options = client.calls[1][2]
     assert options["cursor"] == "audit"
     assert options["start"] == datetime(2025, 12, 1, 8, tzinfo=UTC)
     assert run("tail", "orders", "--start", "yesterday").exit_code == 1

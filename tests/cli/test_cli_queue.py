@@ -205,7 +205,7 @@ def test_redrive_and_purge_of_dead_letters(client, objects):
 
 def test_subscriptions_and_cursors(client, objects, run):
     run("queue", "subscribe", "orders", "billing", "--start", "17", "--expires-after", "60")
-    assert client.calls[0] == (
+    assert client.calls[-1] == (
         "subscribe",
         ("orders", "billing"),
         {"start": 17, "expires_after": 60.0},

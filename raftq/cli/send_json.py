@@ -1,0 +1,191 @@
+"""Parses the lines of `raftq send --from-json`. Every field is honored, refused or warned about."""
+
+import base64
+import codecs
+import json
+from collections.abc import Callable
+from difflib import get_close_matches
+from typing import Any, Final, NamedTuple, NoReturn
+
+import msgspec
+
+from raftq.batch import HeaderValue
+from raftq.errors import InvalidArgument
+from raftq.parsing import parse_timestamp
+
+WARNINGS_MAX: Final = 20
+
+_OPTIONS: Final = ("delay", "deliver_at", "ttl", "priority", "dedup_id", "timestamp", "acks")
+_FIELDS: Final = ("body", "body_base64", "key", "key_base64", "headers", *_OPTIONS)
+_NAMES: Final = {
+    **{name.replace("_", ""): name for name in _FIELDS},
+    "at": "deliver_at",
+    "header": "headers",
+}
+_POSITION: Final = ("queue", "partition", "offset", "timestamp", "delivery_count")
+_RECEIVED: Final = frozenset({*_POSITION, "reason", "error", "died_at", "history"})
+"""What `receive`, `tail` and `dead peek` write about the stored copy of a message."""
+
+_EXAMPLE: Final = '--from-json takes one object per line, like {"body": "text", "key": "k"}'
+
+
+class Outgoing(NamedTuple):
+    """A message to send. `options` are keyword arguments of `Producer.submit`."""
+
+    body: bytes
+    key: bytes | None = None
+    headers: dict[str, HeaderValue] | None = None
+    options: dict[str, Any] | None = None
+
+
+class _Object(list[tuple[str, Any]]):
+    """The members of a JSON object, including those that repeat a name."""
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"JSON has no {name}; write null or a string")
+
+
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_Object, parse_constant=_refuse_constant)
+_AS_WRITTEN: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+
+
+class MessageParser:
+    """Turns lines into messages, and calls `warn` once for each field that it ignores."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._ignored: set[str] = set()
+
+    def parse(self, line: bytes, number: int) -> Outgoing:
+        """Raises: InvalidArgument, which names the line."""
+        # Concatenated files have a byte order mark at the start of each.
+        line = line.removeprefix(codecs.BOM_UTF8)
+        try:
+            return _message(line, self._fields(_decode(line), number))
+        except (ValueError, RecursionError) as error:
+            raise InvalidArgument(f"line {number} is not a message ({error})") from error
+
+    def _fields(self, members: _Object, number: int) -> dict[str, tuple[str, Any]]:
+        """By canonical name, each field's name as written and its value. Nulls are left out."""
+        names = {name for name, _ in members}
+        is_received = "offset" in names or "delivery_count" in names
+        fields: dict[str, tuple[str, Any]] = {}
+        for name, value in members:
+            if is_received and name in _RECEIVED:
+                continue
+            known = _NAMES.get(name) or _NAMES.get(_fold(name))
+            if known is None:
+                self._ignore(name, number)
+            elif value is not None:
+                if known in fields:
+                    raise ValueError(f"it has both {fields[known][0]!r:.80} and {name!r:.80}")
+                fields[known] = name, value
+        return fields
+
+    def _ignore(self, name: str, number: int) -> None:
+        if name in self._ignored or len(self._ignored) > WARNINGS_MAX:
+            return
+        self._ignored.add(name)
+        if len(self._ignored) > WARNINGS_MAX:
+            self._warn(f"more unknown fields are ignored, from line {number} on")
+            return
+        close = get_close_matches(_fold(name[:80]), _NAMES, 1, cutoff=0.7)
+        advice = f"did you mean {_NAMES[close[0]]!r}?" if close else "put it in body or headers"
+        self._warn(f"the unknown field {name!r:.80} is ignored, first on line {number}; {advice}")
+
+
+def _fold(name: str) -> str:
+    return name.strip().lower().replace("_", "").replace("-", "")
+
+
+def _decode(line: bytes) -> _Object:
+    try:
+        found = _DECODER.decode(line.decode())
+    except UnicodeDecodeError as error:
+        raise ValueError(f"byte {error.start + 1} is not UTF-8; save the file as UTF-8") from error
+    except json.JSONDecodeError as error:
+        problem = f"invalid JSON at column {error.colno}: {error.msg}"
+        if line.strip() in {b"{", b"["}:
+            problem = "a JSON document spans several lines; compact it with `jq -c`"
+        raise ValueError(f"{problem}; {_EXAMPLE}") from error
+    if not isinstance(found, _Object):
+        advice = "; split it with `jq -c '.[]'`" if isinstance(found, list) else ""
+        raise ValueError(f"it is {_kind(found)}{advice}; {_EXAMPLE}")  # noqa: TRY004
+    return found
+
+
+def _message(line: bytes, fields: dict[str, tuple[str, Any]]) -> Outgoing:
+    def content(name: str, kinds: tuple[type, ...], expected: str) -> bytes | None:
+        """Text as UTF-8, and a value of one of `kinds` exactly as it is written."""
+        if encoded := fields.get(f"{name}_base64"):
+            if name in fields:
+                raise ValueError(f"it has both {name} and {name}_base64")
+            return _base64(*encoded)
+        if name not in fields:
+            return None
+        written, value = fields[name]
+        if isinstance(value, str):
+            return value.encode()
+        if type(value) not in kinds:
+            raise ValueError(f"{name} must be {expected}, not {_kind(value)}")
+        return bytes(_AS_WRITTEN.decode(line)[written])
+
+    body = content("body", (_Object, list), "a string, an object or an array")
+    if body is None:
+        raise ValueError(
+            "its body is missing or null; to send each line as it is, leave out --from-json"
+        )
+    key = content("key", (int, float), "a string or a number")
+    headers = _headers(fields["headers"][1]) if "headers" in fields else {}
+    options = {
+        name: _option(name, value) for name, (_, value) in fields.items() if name in _OPTIONS
+    }
+    if "dedup_id" in options:
+        options["dedup_id"] = content("dedup_id", (int, float), "a string or a number")
+    return Outgoing(body, key, headers, options)
+
+
+def _option(name: str, value: Any) -> Any:
+    """The value as the producer takes it, which checks its range."""
+    if type(value) not in (str, int, float):
+        raise ValueError(f"{name} must be a string or a number, not {_kind(value)}")
+    if name in {"deliver_at", "timestamp"}:
+        try:
+            return parse_timestamp(str(value))
+        except InvalidArgument as error:
+            raise ValueError(f"{name} {error}") from error
+    if name == "priority" and str(value).removesuffix(".0").isdecimal():
+        return int(str(value).removesuffix(".0"))
+    return value
+
+
+def _headers(members: Any) -> dict[str, HeaderValue]:
+    if not isinstance(members, _Object):
+        raise ValueError(f"headers must be an object, not {_kind(members)}")  # noqa: TRY004
+    headers: dict[str, HeaderValue] = {}
+    for name, value in members:
+        if name in headers:
+            raise ValueError(f"it has the header {name!r:.80} twice")
+        if isinstance(value, _Object) and len(value) == 1 and value[0][0] == "base64":
+            headers[name] = _base64(f"header {name!r:.80}", value[0][1])
+        elif isinstance(value, list | float):
+            raise ValueError(
+                f"header {name!r:.80} must be a string, an integer, true, false, null or "
+                '{"base64": ...}; write it as a string'
+            )
+        else:
+            headers[name] = value
+    return headers
+
+
+def _base64(name: str, value: Any) -> bytes:
+    try:
+        return base64.b64decode(value, validate=True)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"{name} is not a base64 string") from error
+
+
+def _kind(value: object) -> str:
+    kinds = {_Object: "an object", list: "an array", str: "a string", int: "a number"}
+    return kinds.get(int if type(value) is float else type(value)) or json.dumps(value)
