@@ -68,10 +68,17 @@ class PartitionClient(AsyncClient):
     def keyring(self) -> Keyring:
         return self._router.keyring
 
+    def wall_us(self) -> int:
+        return self._outside.clock.wall()
+
     async def queue_info(self, name: str) -> QueueInfo:
         """Look a queue up, bypassing the cache. Raises: QueueNotFound."""
         self._router.forget(name)
         return await self._router.queue(name, self.timeout)
+
+    async def call(self, operation: str, **fields: Any) -> dict[str, Any]:
+        """Run a CONTROL operation."""
+        return await self._call({"do": operation, **fields})
 
     async def call_node(
         self, address: Address, request: dict[str, Any], seconds: float

@@ -54,6 +54,7 @@ Commands (header; its first byte is the kind; `commands.layout` draws the bytes)
     27 START           prefetched messages are about to reach a handler (level 2; see `suspects`)
     26 OPEN_PRODUCER_AT  OPEN_PRODUCER that also skips ahead to a sequence number (level 2)
     40 ADD_PARTITION   CONFIGURE that opens the partition with the given subscriptions (level 2)
+    47 SET_HOLD        keep stored messages for a mirror, without affecting delivery (level 3; see `retention`)
     50 RESTART_PARTITION  ADD_PARTITION in an abandoned group, above all earlier offsets (level 3)
 
 Rules

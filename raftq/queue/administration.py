@@ -33,6 +33,7 @@ from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.dead_letters import FORWARDED, QUEUE_DELETED, DeadSpan
 from raftq.queue.effects import Ended
 from raftq.queue.message_bytes import MessageBytes
+from raftq.queue.origins import CANCELLED
 from raftq.queue.partition import Partition
 from raftq.queue.producers import table_full
 from raftq.queue.ranges import RangeSet
@@ -58,7 +59,6 @@ MAX_SUBSCRIPTIONS: Final = 256
 
 PURGED: Final = "purged"
 PURGED_DEAD: Final = "purged_dead"
-CANCELLED: Final = "cancelled"
 UNSUBSCRIBED: Final = "unsubscribed"
 SUBSCRIPTION_EXPIRED: Final = "subscription_expired"
 
@@ -85,6 +85,8 @@ def configure(state: State, meta: Meta, command: Configure) -> Applied:
         if sealed and left:
             return Applied(_not_empty(partition, left))
         state.touch(partition)
+        if state.level >= 3:
+            partition.origins.reconfigure(partition.next_offset, partition.config, config)
         partition.configure(version, config, sealed=sealed)
     return Applied(Configured(partition.version))
 
@@ -231,6 +233,8 @@ def end_subscription(
     state.count_deleted(partition.queue, reason, left)
     state.touch(partition)
     state.forget_deliveries(subscription)
+    if state.level >= 3:
+        partition.origins.inherit(subscription)
     partition.remove(subscription)
 
 

@@ -24,13 +24,11 @@ from raftq.limits import DELAY_MICROS_MAX
 from raftq.machine import NO_LEAD, Lead
 from raftq.queue.config import BY_TIME, QueueConfig
 from raftq.queue.dead_letters import LATE
+from raftq.queue.origins import REPEATED
 from raftq.queue.partition import Partition
 from raftq.queue.settle import bury
 from raftq.queue.spans import Span
 from raftq.queue.state import State
-
-REPEATED = "repeated"
-"""The reason for which a message with a known id is discarded."""
 
 _WISHES = DUE | EXPIRE | PRIORITIES | DEDUP
 

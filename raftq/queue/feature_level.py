@@ -15,6 +15,10 @@ from raftq.queue.state import State
 
 def activate(state: State, _: Meta, command: ActivateLevel) -> Applied:
     """Raise the level; the reply is the level now active."""
+    if state.level < 3 <= command.level:
+        for partition in state.partitions.values():
+            state.touch(partition)
+            partition.origins.begin(partition.next_offset, was_reconfigured=partition.version > 1)
     if command.level > state.level:
         state.touch(state.shared)
         state.shared.level = command.level

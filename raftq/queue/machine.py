@@ -44,7 +44,7 @@ from raftq.queue.publish import publish, publish_plain
 from raftq.queue.queries import Outgoing, PartitionStats, Standing
 from raftq.queue.sessions import Session
 from raftq.queue.state import Item, State
-from raftq.queue.unsettled import unsettled
+from raftq.queue.unsettled import undelivered, unsettled
 
 _Handler = Callable[[State, Meta, Any], Applied]
 
@@ -67,6 +67,7 @@ _PLAIN: Final[dict[int, _Handler]] = {
     layout.COMMIT: transactions.commit,
     layout.FORWARD: administration.forward,
     layout.CLAIM: claim,
+    layout.SET_HOLD: retention.set_hold,
     layout.ACTIVATE_LEVEL: feature_level.activate,
     layout.RELEASE_HISTORY: retention.release_history,
 }
@@ -240,7 +241,7 @@ class QueueMachine:
         return retention.settled(self._state, queue, partition, start, stop)
 
     def is_settled(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> bool:
-        """Whether `settled` is all of it."""
+        """Whether `settled` is all of it, apart from holds."""
         return retention.is_settled(self._state, queue, partition, start, stop)
 
     def release_command(self, through: Index, chain: bytes, bounds: tuple[Bound, ...]) -> bytes:
@@ -304,7 +305,14 @@ class QueueMachine:
     ) -> dict[str, object] | None:
         """The offsets from `start` on that a subscription needs; None if the partition is not here."""
         found = self._state.partitions.get((queue, partition))
-        return None if found is None else unsettled(found, start)
+        return None if found is None else unsettled(found, start, self._state.shared)
+
+    def undelivered(
+        self, queue: QueueId, partition: Partition, start: int
+    ) -> dict[str, object] | None:
+        """The offsets from `start` on that no consumer gets; None if the partition is not here."""
+        found = self._state.partitions.get((queue, partition))
+        return None if found is None else undelivered(found, start)
 
     def readable_from(self, queue: QueueId, partition: Partition) -> int:
         """What lies below is forgotten or released, though some of it may still be on a disk."""

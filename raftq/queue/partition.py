@@ -27,6 +27,7 @@ from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.ordering.priorities import PriorityQueue
 from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.queue.ordering.traits import Traits
+from raftq.queue.origins import Origins
 from raftq.queue.producers import Evicted, Producer
 from raftq.queue.ranges import RangeSet
 from raftq.queue.schedule import Schedule
@@ -49,6 +50,7 @@ class Partition:
         "epoch",
         "evicted",
         "floor",
+        "holds",
         "is_plain",
         "journal",
         "known_ids",
@@ -57,6 +59,7 @@ class Partition:
         "messages",
         "needed_from",
         "number",
+        "origins",
         "producers",
         "queue",
         "released",
@@ -111,6 +114,9 @@ class Partition:
         self.known_ids = KnownIds()
         self.cursors: dict[str, int] = {}
         """How far readers say that they are, by their names."""
+        self.holds: dict[str, tuple[int, str]] = {}
+        """By name, the offset from which a mirror keeps stored messages, and its target."""
+        self.origins = Origins()
         self.subscriptions: dict[str, Subscription] = {}
         self.available: tuple[Available, ...] = ()
         """What a publish makes available: everything."""
@@ -374,6 +380,7 @@ class Partition:
         """What lies below may go; of its messages nobody needs any."""
         for subscription in self.subscriptions.values():
             subscription.note_released(self.released, bound)
+        self.origins.forget_below(bound)
         self.released = bound
 
     def _count(self, start: int, stop: int) -> None:

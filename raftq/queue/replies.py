@@ -153,6 +153,10 @@ class Purged(NamedTuple):
     count: int  # type: ignore[assignment]  # As in Published.
 
 
+class HoldSet(NamedTuple):
+    """The hold is set or removed."""
+
+
 class CursorSet(NamedTuple):
     """A reader's place is remembered, or forgotten."""
 

@@ -12,6 +12,8 @@ Rules:
 3. A log forgets what is ready or delayed below its floor at once, and what is in flight when it is
    given back; dead letters stay until they are purged. What is redriven below the floor is handed
    out until the floor rises again.
+4. A hold keeps the stored messages from its offset on, except those below a log's floor. It only
+   postpones their removal from disk: delivery, limits and new subscriptions do not see it.
 """
 
 from typing import Final
@@ -21,13 +23,36 @@ from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import AUDIT_BYTES_PER_PARTITION
 from raftq.machine import Applied, Bound, Kept, Meta
+from raftq.queue.administration import not_here
+from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.retention import Expire, Outcome, ReleasedRange, ReleaseHistory
 from raftq.queue.partition import Partition
-from raftq.queue.replies import HistoryReleased, LogsExpired
+from raftq.queue.replies import HistoryReleased, HoldSet, LogsExpired
 from raftq.queue.settle import RETENTION
 from raftq.queue.state import State
 
 CHAIN_BYTES: Final = 16
+MAX_HOLDS: Final = 256
+
+
+def set_hold(state: State, _: Meta, command: SetHold) -> Applied:
+    partition = state.partitions.get((command.queue, command.partition))
+    if partition is None:
+        return Applied(not_here(command.queue, command.partition))
+    state.touch(partition)
+    if command.offset is None:
+        partition.holds.pop(command.name, None)
+    elif command.name in partition.holds or len(partition.holds) < MAX_HOLDS:
+        partition.holds[command.name] = (command.offset, command.target)
+    else:
+        return Applied(InvalidArgument(f"a queue has at most {MAX_HOLDS} mirrors; remove one"))
+    return Applied(HoldSet())
+
+
+def _held_from(partition: Partition, limit: int) -> int:
+    """The first offset that a hold keeps, or `limit` if that is lower."""
+    lowest = min((offset for offset, _ in partition.holds.values()), default=limit)
+    return min(max(lowest, partition.floor, partition.released), limit)
 
 
 def kept(state: State) -> tuple[Kept, ...]:
@@ -39,7 +64,7 @@ def _kept(partition: Partition) -> Kept:
     return Kept(
         partition.queue,
         partition.number,
-        Offset(partition.needed_from),
+        Offset(_held_from(partition, partition.needed_from)),
         Micros(config.audit_retention_us),
         AUDIT_BYTES_PER_PARTITION,
         Micros(config.retain_seconds_us) or None,
@@ -53,7 +78,7 @@ def settled(
     partition = state.partitions.get((queue, number))
     if partition is None:
         return [(start, stop)] if state.was_dropped(queue, number) else []
-    return list(partition.gone(start, stop))
+    return list(partition.gone(start, _held_from(partition, stop)))
 
 
 def is_settled(
@@ -127,10 +152,11 @@ def _refused(state: State, found: ReleasedRange) -> InvalidArgument | None:
     partition = state.partitions.get((queue, number))
     if partition is None:
         return None
-    if not partition.released == before <= offset <= partition.needed_from:
+    needed_from = _held_from(partition, partition.needed_from)
+    if not partition.released == before <= offset <= needed_from:
         return InvalidArgument(
             f"queue {queue}, partition {number} has released offsets below {partition.released} and "
-            f"needs those from {partition.needed_from} on: {before} to {offset} cannot be released"
+            f"needs those from {needed_from} on: {before} to {offset} cannot be released"
         )
     if outcomes != _outcomes(partition, offset):
         return InvalidArgument(

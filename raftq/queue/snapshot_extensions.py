@@ -58,6 +58,14 @@ PARTITION: Final[dict[str, Field]] = {
         lambda partition: partition.evicted.periods,
         lambda partition, periods: partition.evicted.periods.update(periods),
     ),
+    "holds": Field(
+        lambda partition: [[name, *hold] for name, hold in partition.holds.items()],
+        lambda partition, rows: partition.holds.update({name: tuple(row) for name, *row in rows}),
+    ),
+    "origins": Field(
+        lambda partition: partition.origins.encoded(),
+        lambda partition, values: partition.origins.restore(values),
+    ),
 }
 
 SUBSCRIPTION: Final[dict[str, Field]] = {

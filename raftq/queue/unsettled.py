@@ -1,26 +1,45 @@
-"""The offsets that a partition's subscriptions still need, for moving it to another cluster."""
+"""Reads of a partition's state, for copying it to another cluster and for checking the copy."""
 
 from collections.abc import Iterator
 from heapq import merge
 from itertools import islice
 from typing import Any, Final
 
-from raftq.queue.administration import CANCELLED
+from raftq.queue.administration import PURGED_DEAD
+from raftq.queue.config import BY_TIME, DEAD_LETTER
+from raftq.queue.dead_letters import DELIVERY_LIMIT, FORWARDED, REJECTED
+from raftq.queue.origins import CANCELLED, REPEATED, publish_options
 from raftq.queue.partition import Partition
+from raftq.queue.ranges import RangeSet
+from raftq.queue.state import Shared
+from raftq.queue.subscription import SETTLED_BEFORE, Subscription
 
 _PAGE_RANGES: Final = 2_000
 
 
-def _cancelled(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """Ascending ranges that may overlap.
+def _recorded(partition: Partition, reason: str, start: int) -> Iterator[tuple[int, int]]:
+    """What was discarded for this reason, as ascending ranges that may overlap."""
+    records = [each.discarded_ranges.get(reason) for each in partition.subscriptions.values()]
+    records.append(partition.origins.annulled[reason])
+    return merge(*(each.covered(start, partition.next_offset) for each in records if each))
 
-    A log outlives the subscriptions that recorded a cancellation, so there this is every message
-    that no subscription can get, except dead letters.
+
+def _recorded_from(partition: Partition, level: int) -> int:
+    """The offset from which `_recorded` is complete."""
+    starts = [
+        max([each.start, *(stop for _, stop in each.discarded_ranges.get(SETTLED_BEFORE, ()))])
+        for each in partition.subscriptions.values()
+    ]
+    return min([*starts, partition.origins.since] if level >= 3 else starts)
+
+
+def _void_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
+    """Every message of a log that no subscription can get, except dead letters.
+
+    These count as cancelled, because below level 3 a log outlives the records of a cancellation.
     """
     subscriptions = partition.subscriptions.values()
     if not partition.config.is_log:
-        recorded = (each.discarded_ranges.get(CANCELLED) for each in subscriptions)
-        yield from merge(*(each.covered(start, stop) for each in recorded if each))
         return
     for void in partition.void.covered(start, stop):
         parts = [void]
@@ -29,7 +48,7 @@ def _cancelled(partition: Partition, start: int, stop: int) -> Iterator[tuple[in
         yield from parts
 
 
-def unsettled(partition: Partition, start: int) -> dict[str, Any]:
+def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any]:
     """The response to the `unsettled` operation: one page of ranges from offset `start` on."""
     end, subscriptions = partition.next_offset, partition.subscriptions.values()
     needed = merge(
@@ -45,15 +64,58 @@ def unsettled(partition: Partition, start: int) -> dict[str, Any]:
             ranges[-1][1] = max(ranges[-1][1], high)
         else:
             ranges.append([low, high])
+    start, level = min(start, end), shared.level
+    cancelled = merge(_recorded(partition, CANCELLED, start), _void_in_log(partition, start, end))
+    periods = partition.origins.periods
+    if level < 3 and partition.version > 1:
+        periods = [(end, None)]
     return {
         "ranges": ranges,
         "more": next(needed, None) is not None,
         "end": end,
         "earliest": partition.earliest,
-        "discarded": list(islice(partition.void.covered(min(start, end), end), _PAGE_RANGES)),
-        "cancelled": list(islice(_cancelled(partition, min(start, end), end), _PAGE_RANGES)),
+        "discarded": list(islice(partition.void.covered(start, end), _PAGE_RANGES)),
+        "cancelled": list(islice(cancelled, _PAGE_RANGES)),
+        "repeated": list(islice(_recorded(partition, REPEATED, start), _PAGE_RANGES)),
+        "recorded_from": _recorded_from(partition, level),
+        "options": publish_options(partition.config),
+        "earlier_options": periods,
+        "lead": list(shared.lead),
+        "holds": [[name, *hold] for name, hold in partition.holds.items()] if level >= 3 else None,
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": [
             [each.lowest_needed(), each.name, each.expires_us] for each in subscriptions
         ],
     }
+
+
+def undelivered(partition: Partition, start: int) -> dict[str, Any]:
+    """The response to the `undelivered` operation: one page of ranges from offset `start` on."""
+    parts = [(start, partition.next_offset)]
+    for subscription in partition.subscriptions.values():
+        missed = _missed(partition, subscription)
+        parts = [left for part in parts for left in missed.covered(*part)]
+    return {"ranges": parts[:_PAGE_RANGES]}
+
+
+def _missed(partition: Partition, subscription: Subscription) -> RangeSet:
+    """The messages that the queue itself has ended for this subscription."""
+    config = partition.config
+    # A dead letter loses its reason when it is forwarded or purged. Unless the queue makes dead
+    # letters by itself, it was a consumer's.
+    makes_letters = (
+        config.overflow == DEAD_LETTER
+        or config.ordering == BY_TIME
+        or (config.message_ttl_us and config.on_expiry == DEAD_LETTER)
+    )
+    delivered = () if makes_letters else (FORWARDED, PURGED_DEAD)
+    missed = RangeSet()
+    for reason, ranges in subscription.discarded_ranges.items():
+        for part in () if reason in delivered else ranges:
+            missed.add(*part)
+    for span in subscription.dead:
+        if span.reason not in (DELIVERY_LIMIT, REJECTED):
+            missed.add(span.start, span.stop)
+    if subscription.start:
+        missed.add(0, subscription.start)
+    return missed

@@ -18,6 +18,7 @@ from raftq.queue.commands.activate import ActivateLevel, encode_activate_level
 from raftq.queue.commands.claim import Claim, encode_claim
 from raftq.queue.commands.commit import Commit, encode_commit
 from raftq.queue.commands.forward import Forward, encode_forward
+from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.lead import SetLead, encode_set_lead
 from raftq.queue.commands.offsets import Cancel, SetCursor, encode_cancel, encode_set_cursor
 from raftq.queue.commands.reader import check, decode
@@ -108,6 +109,7 @@ HEADERS = {
     "release_history": encode_release_history(RELEASE),
     "lease": leases.encode_take(LEASE),
     "settle_leases": leases.encode_settle(SETTLE_LEASES),
+    "set_hold": encode_set_hold(SetHold(7, 3, "mirror", 2**40, "copy at west")),
     "set_lead": encode_set_lead(Lead(2**51, 2**50)),
     "claim": encode_claim(5, 9, 7, 1),
     "activate_level": encode_activate_level(2),
@@ -151,6 +153,7 @@ MEANINGS = {
     "release_history": RELEASE,
     "lease": LEASE,
     "settle_leases": SETTLE_LEASES,
+    "set_hold": SetHold(7, 3, "mirror", 2**40, "copy at west"),
     "set_lead": SetLead(Lead(2**51, 2**50)),
     "claim": Claim(5, 7, 1, 9),
     "activate_level": ActivateLevel(2),

@@ -17,6 +17,7 @@ from raftq.queue.commands import layout
 from raftq.queue.commands.activate import ActivateLevel
 from raftq.queue.commands.claim import Claim
 from raftq.queue.commands.forward import Forward
+from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.lead import SetLead
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
@@ -224,6 +225,7 @@ Command = (
     | Redrive
     | Cancel
     | SetCursor
+    | SetHold
     | ReleaseHistory
     | Expire
     | Forward

@@ -47,6 +47,8 @@ All little-endian. Every header begins with its kind and the format version. PUB
                    | request id (16 bytes) | key (16 bytes) | subscription (a name)
     SETTLE_LEASES  kind, version, count u16 | queue u32 | subscription (a name) | changes
       a change:    partition u32 | delivery u64 | offset u64 | visibility i64 (-1 ack, -2 purge)
+    SET_HOLD       kind, version, removes u8, zero | queue u32 | partition u32 | offset u64
+                   | hold (a name) | target (a name)
     EXPIRE         kind, version, two zeros | count u32 | bounds
       a bound:     queue u32 | partition u32 | offset u64
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
@@ -93,6 +95,7 @@ LEASE: Final = 28
 SETTLE_LEASES: Final = 29
 ADD_PARTITION: Final = 40
 CLAIM: Final = 31
+SET_HOLD: Final = 47
 SET_LEAD: Final = 45
 RESTART_PARTITION: Final = 50
 
@@ -103,6 +106,7 @@ REQUIRED_LEVEL: Final[dict[int, int]] = {
     LEASE: 2,
     SETTLE_LEASES: 2,
     ADD_PARTITION: 2,
+    SET_HOLD: 3,
     SET_LEAD: 3,
     RESTART_PARTITION: 3,
 }
@@ -138,4 +142,5 @@ LEASES_STRUCT: Final = Struct("<BBHI")
 LEASE_CHANGE_STRUCT: Final = Struct("<IQQq")
 BOUND_STRUCT: Final = Struct("<IIQ")
 FORWARD_STRUCT: Final = Struct("<BB2xIIIIIQ")
+HOLD_STRUCT: Final = Struct("<BBBxIIQ")
 CLAIM_STRUCT: Final = Struct("<BB2xIIIQ")

@@ -37,6 +37,7 @@ from raftq.queue.commands.claim import read_claim
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.core import Item, Taker
 from raftq.queue.commands.forward import Forward
+from raftq.queue.commands.holds import read_set_hold
 from raftq.queue.commands.lead import read_set_lead
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
@@ -376,6 +377,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.COMMIT: _read_commit,
     layout.FORWARD: _read_forward,
     layout.CLAIM: read_claim,
+    layout.SET_HOLD: read_set_hold,
     layout.SET_LEAD: read_set_lead,
     layout.ACTIVATE_LEVEL: read_activate_level,
 }

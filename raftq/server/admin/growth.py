@@ -3,7 +3,8 @@
 1. `GrowQueue` places the new partitions, hidden from clients, and raises the count in the configuration.
 2. Once an existing partition has that configuration, it refuses queue-wide operations that were
    planned with the old count (`GroupOperations`), so no subscription can miss a new partition.
-3. Each new partition is created with the subscriptions of the existing ones, in one command.
+3. Each new partition is created with the subscriptions of the existing ones, in one command, and
+   then gets their holds.
 4. `PartitionsAdded` makes them visible.
 """
 
@@ -18,6 +19,7 @@ from raftq.metadata import Queue, encode
 from raftq.metadata.commands import Avoid, GrowQueue, PartitionsAdded
 from raftq.observability.logs import logger
 from raftq.queue.commands.core import encode_add_partition
+from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 from raftq.server.admin.fan_out import FanOut, Map
@@ -121,6 +123,22 @@ class QueueGrowth:
                 }
                 for number, group in enumerate(queue.adding, len(queue.groups))
             ]
+            self._fan_out.gather(report, parts, lambda _: hold(replies))
+
+        def hold(replies: list[Map]) -> None:
+            # A node of release 0.2.0 reports no holds.
+            targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
+            parts: list[Map] = [
+                {
+                    "do": "group_propose",
+                    "group": group,
+                    "header": encode_set_hold(
+                        SetHold(queue.queue, Partition(number), name, 0, target)
+                    ),
+                }
+                for number, group in enumerate(queue.adding, len(queue.groups))
+                for name, target in targets.items()
+            ]
             self._fan_out.gather(report, parts, lambda _: self._router.submit_internal(report))
 
         self._fan_out.gather(report, FanOut.each_group(queue, "group_subscriptions"), create)
@@ -137,6 +155,12 @@ class QueueGrowth:
                 for partition in group.machine.partitions_of(wanted["queue"])
                 for name, subscription in partition.subscriptions.items()
             }
-            return {"subscriptions": list(expiry.items())}
+            holds = {
+                name: target
+                for partition in group.machine.partitions_of(wanted["queue"])
+                for name, (_, target) in partition.holds.items()
+            }
+            reply: Map = {"subscriptions": list(expiry.items())}
+            return reply | {"holds": list(holds.items())} if holds else reply
 
         group.read(answer_map(request, read))

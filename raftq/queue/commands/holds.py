@@ -1,0 +1,40 @@
+"""SET_HOLD: the command that keeps a partition's stored messages for a mirror."""
+
+from typing import NamedTuple
+
+from raftq.errors import InvalidArgument
+from raftq.ids import Partition, QueueId
+from raftq.limits import FORMAT_VERSION
+from raftq.queue.commands import layout
+from raftq.queue.commands.packing import OFFSET_MAX, Names, check_end, packed, read_names, unpacked
+from raftq.queue.config import check_subscription_name
+
+
+class SetHold(NamedTuple):
+    """Keep the messages from `offset` on; None removes the hold. `target` is a note for operators."""
+
+    queue: QueueId
+    partition: Partition
+    name: str
+    offset: int | None
+    target: str = ""
+
+
+def encode_set_hold(command: SetHold) -> bytes:
+    queue, partition, name, offset, target = command
+    names = Names()
+    names.add(name)
+    names.add(target)
+    fields = (offset is None, queue, partition, offset or 0)
+    return packed(layout.HOLD_STRUCT, layout.SET_HOLD, FORMAT_VERSION, *fields) + names.encoded()
+
+
+def read_set_hold(header: bytes) -> SetHold:
+    """Raises: ProtocolError, InvalidArgument."""
+    _, _, removes, queue, partition, offset = unpacked(layout.HOLD_STRUCT, header)
+    (_, name, target), end = read_names(header, layout.HOLD_STRUCT.size, 2)
+    check_end(header, end)
+    if removes > 1 or offset > OFFSET_MAX:
+        raise InvalidArgument(f"a hold is at an offset up to {OFFSET_MAX}, or is removed")
+    name = check_subscription_name(name)
+    return SetHold(QueueId(queue), Partition(partition), name, None if removes else offset, target)
