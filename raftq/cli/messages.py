@@ -39,6 +39,13 @@ COMMIT_MESSAGES = 1_000
 RECEIVE_MESSAGES = 1_000
 """Taken at once: what is printed is acknowledged soon after."""
 
+CursorOption = Annotated[
+    str | None,
+    typer.Option(
+        help="Resume from this named cursor. A new cursor begins at --start.", metavar="NAME"
+    ),
+]
+
 
 def receive(
     queue: QueueArgument,
@@ -140,13 +147,7 @@ def tail(
             "--start", help="earliest, latest, a time, or an offset (of one --partition)."
         ),
     ] = "latest",
-    cursor: Annotated[
-        str | None,
-        typer.Option(
-            help="Resume from this named cursor. A new cursor begins at --start.",
-            metavar="NAME",
-        ),
-    ] = None,
+    cursor: CursorOption = None,
     follow: Annotated[
         bool, typer.Option("--follow/--no-follow", help="Wait for new messages.")
     ] = True,
@@ -188,9 +189,8 @@ def tail(
             for number in range(len(tasks), len(described.partitions)):
                 read(number, start)
 
-        if cursor is not None and first != "latest" and cursor in await client.cursors(queue):
-            text = f"--start is ignored in partitions where the cursor {cursor} has a position"
-            print_warning(text, as_json=as_json)
+        if cursor is not None and first != "latest":
+            await _warn_if_started(client, queue, cursor, as_json=as_json)
         if partition is None:
             await read_new_partitions(first)
         else:
@@ -210,6 +210,12 @@ def tail(
             await asyncio.gather(*tasks, return_exceptions=True)
 
     with_client(Servers(url, timeout), work)
+
+
+async def _warn_if_started(client: AsyncClient, queue: str, cursor: str, *, as_json: bool) -> None:
+    if cursor in await client.cursors(queue):
+        text = f"--start is ignored in partitions where the cursor {cursor} has a position"
+        print_warning(text, as_json=as_json)
 
 
 class _Enough(Exception):

@@ -62,6 +62,9 @@ OPTIONS: Final[dict[str, Any]] = {
     ),
 }
 
+LinesOption = Annotated[
+    bool, typer.Option("--lines", help="With --file, send one message per line.")
+]
 FromJsonOption = Annotated[
     bool,
     typer.Option(
@@ -108,9 +111,7 @@ def send(
             "--file", "-f", **FILE, help="Send this file as one message; - is standard input."
         ),
     ] = None,
-    lines: Annotated[
-        bool, typer.Option("--lines", help="With --file, send one message per line.")
-    ] = False,
+    lines: LinesOption = False,
     from_json: FromJsonOption = False,
     skip_empty: SkipEmptyOption = False,
     raw: RawOption = False,
