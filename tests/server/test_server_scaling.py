@@ -159,7 +159,7 @@ def test_a_new_client_removes_the_node_that_it_is_connected_to(three):
 def test_refused_joins_change_nothing(three):
     with pytest.raises(ClusterMismatch, match="already has a node named 'n2'"):
         three.boot("twin", name="n2")
-    with pytest.raises(UnsupportedVersion, match="needs feature level 2"):
+    with pytest.raises(UnsupportedVersion, match="needs feature level 3"):
         three.boot("old", max_feature_level=1)
     three.boot("other", join=None)
     three.run(1)
