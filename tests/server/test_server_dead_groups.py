@@ -283,6 +283,9 @@ def test_a_node_is_not_ready_and_does_not_count_until_its_replica_votes(three, d
         assert three.lost_without("n2") == [0, 1, 2, 3]
         three.call(three.client.replace_node("n3"))
     three.until(lambda: not not_ready(three.nodes["n3"]))
+    replica = three.group("n3", 1)
+    assert replica.raft.may_vote
+    assert replica.raft.membership.is_voter(replica.replica)
     three.kill("n2")
     three.call(three.client.send("jobs", b"x", key=three.key))
     three.call(three.client.create_queue("other"))

@@ -118,12 +118,12 @@ def _configuration(
     group: Group, rows: list[Map]
 ) -> tuple[dict[ReplicaId, str], tuple[tuple[ReplicaId, ...], ...]]:
     """The voters according to the most advanced replica, or else to the metadata."""
-    informed = [row for row in rows if any(each["voter"] for each in row["replicas"])]
+    informed = [row for row in rows if any(each.get("voter", True) for each in row["replicas"])]
     if not informed:
         replaced = {each.node for each in group.leaving if each.state == "lost"}
         staying = [each for each in group.replicas if each.node not in (*group.joining, *replaced)]
         nodes = {each.replica: each.node for each in (*staying, *group.leaving)}
         return nodes, (tuple(nodes),)
     best = max(informed, key=lambda row: (row["role"] == "leader", row["term"], row["last_index"]))
-    nodes = {each["replica"]: each["node"] for each in best["replicas"] if each["voter"]}
+    nodes = {each["replica"]: each["node"] for each in best["replicas"] if each.get("voter", True)}
     return nodes, tuple(map(tuple, best.get("majorities", [nodes])))
