@@ -70,6 +70,7 @@ nav:
       - Run gateways: operating/gateway.md
       - Secure a running cluster: operating/secure-a-cluster.md
       - Addresses, NAT and DNS: operating/addresses.md
+      - Copies, restores and moves: operating/copies.md
       - Wrong clocks: operating/clocks.md
       - Handle failures: operating/losses.md
       - Upgrade a cluster: operating/upgrade.md
@@ -108,4 +109,5 @@ nav:
       - 0011 Replicate before writing the leader's log: decisions/0011-followers-hear-first.md
       - 0012 Defer followers that the quorum does not need: decisions/0012-two-of-three-first.md
       - 0013 Confirm clock jumps on each node: decisions/0013-wrong-clocks.md
+      - 0014 Peers recognize copies of a member: decisions/0014-copies-of-a-member.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -17,6 +17,7 @@ from raftq.cli.options import (
 )
 from raftq.cli.output import print_error, print_json, print_table, print_text
 from raftq.cli.recover import recover
+from raftq.cli.relocate import relocate
 from raftq.client.client import AsyncClient
 
 app = typer.Typer(
@@ -25,6 +26,7 @@ app = typer.Typer(
     help="Show cluster status; rebalance; drain, remove or replace a node; recover from quorum loss.",
 )
 app.command()(recover)
+app.command()(relocate)
 for _command in scaling.COMMANDS:
     app.command()(_command)
 

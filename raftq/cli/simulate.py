@@ -58,6 +58,7 @@ def simulate(
     raftq simulate --seeds 100 --jobs 2
     raftq simulate --for 1h --jobs 8
     raftq simulate --seed 4711 --table
+    raftq simulate --seeds 300 --kind mistakes
     raftq simulate --seeds 8 --bug ack-before-fsync
     ```
     """
@@ -94,12 +95,17 @@ def simulate(
 def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...], str | None]:
     from raftq.sim.bugs import BUGS  # noqa: PLC0415
     from raftq.sim.fault_plan import ALL_KINDS  # noqa: PLC0415
+    from raftq.sim.mistake_run import MISTAKES, is_of_mistakes  # noqa: PLC0415
 
-    kinds = tuple(canonical(name, ALL_KINDS) for name in kinds)
+    known = list(dict.fromkeys((*ALL_KINDS, *MISTAKES, "mistakes")))
+    kinds = tuple(canonical(name, known) for name in kinds)
     bug = bug and canonical(bug, BUGS)
     for name in kinds:
-        if name not in ALL_KINDS:
-            raise typer.BadParameter(f"unknown --kind {name}; choose from {', '.join(ALL_KINDS)}")
+        if name not in known:
+            raise typer.BadParameter(f"unknown --kind {name}; choose from {', '.join(known)}")
+    kinds = tuple(each for name in kinds for each in (MISTAKES if name == "mistakes" else [name]))
+    if is_of_mistakes(kinds) and not set(kinds) <= set(MISTAKES):
+        raise typer.BadParameter(f"{', '.join(MISTAKES)} combine only with each other")
     if bug is not None and bug not in BUGS:
         raise typer.BadParameter(f"unknown --bug {bug}; choose from {', '.join(BUGS)}")
     return kinds, bug

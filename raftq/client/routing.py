@@ -14,6 +14,7 @@ Rules:
    and not more often than every `REFRESH_PAUSE_US`.
 4. Queue, group and session ids are valid in one cluster only. The first cluster id seen is pinned,
    and no id is learned or sent over a connection whose handshake named another, or none.
+5. The first request waits until the other nodes in the URL have had a chance to disagree.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from raftq.client.agreement import GRACE_SECONDS, check_agreement
 from raftq.client.connection import Connection, open_connection
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
@@ -143,6 +145,10 @@ class Router:
         self.on_first_use: Callable[[], None] = lambda: None
         self.cluster = ClusterId(0)
         """The pinned cluster id; 0 until a node has named one."""
+        self._agreement: asyncio.Task[None] | None = None
+        self._is_agreed = False
+        self._conflict: str | None = None
+        """Why the client refuses to go on: a node in its URL disagreed too late."""
         self._mismatches: dict[Address, int] = {}
         self._draining: list[Connection] = []
         self._queues_checked: dict[str, int] = {}
@@ -242,6 +248,44 @@ class Router:
 
     async def to_any(self, seconds: float) -> Connection:
         """A connection to some node; raises as `to_leader` does."""
+        if self._is_agreed:
+            return await self._to_any(seconds)
+        began = self.outside.clock.monotonic()
+        found = await self._to_any(seconds)
+        if found.cluster and found.is_open and not self._is_agreed:
+            if self._agreement is None or self._agreement.done():
+                # A wait for a silent node says nothing about how long a handshake takes.
+                took = (self.outside.clock.monotonic() - began) / SECOND_US
+                grace = min(GRACE_SECONDS + (0 if self._opening else took), seconds / 2)
+                self._agreement = asyncio.get_running_loop().create_task(self._agree(found, grace))
+                self._agreement.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await asyncio.shield(self._agreement)
+        return found
+
+    async def _agree(self, first: Connection, seconds: float) -> None:
+        """Raises: ClusterMismatch; the next call then begins anew."""
+        others = [each for each in dict.fromkeys(self._servers.addresses) if each != first.address]
+        try:
+            await check_agreement([self._open(each) for each in others], seconds, self._disagreed)
+        except ClusterMismatch:
+            self._disconnect()
+            self.cluster = ClusterId(0)
+            raise
+        self._is_agreed = True
+        if self.ledger is not None:
+            self.ledger.begin(self.cluster)
+
+    def _disagreed(self, error: ClusterMismatch) -> None:
+        self._conflict = f"{error}, then make a new client"
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        for connection in list(self._connections.values()):
+            connection.close(goodbye=True)
+        self._connections.clear()
+        self._addresses.clear()
+
+    async def _to_any(self, seconds: float) -> Connection:
         self.check_loop()
         now = self.outside.clock.monotonic()
         clueless = [address for address, until in self._clueless_until.items() if until > now]
@@ -332,6 +376,8 @@ class Router:
         """A connection being made: a task that is shared, so nobody may cancel it."""
         if self.is_closed:
             raise self.closed_error()
+        if self._conflict is not None:
+            raise ClusterMismatch(self._conflict)
         opening = self._opening.get(address)
         if opening is None:
             if self._loop is None:
@@ -351,14 +397,14 @@ class Router:
         known = self._connections.get(address)
         if known is not None and known.is_open:
             return known
-        mismatches = self._mismatches.pop(address, 0)
+        mismatches, is_new = self._mismatches.pop(address, 0), not self._is_agreed
         try:
             connection = await open_connection(
                 self._network,
                 address,
                 self._hello,
                 lambda: self._lost(address),
-                lambda cluster: self._pin(address, cluster),
+                lambda cluster: self._pin(address, cluster, is_new=is_new),
                 self._servers.secret,
             )
         except RaftqError as error:
@@ -386,20 +432,24 @@ class Router:
             self._look(self._ask(None))
             self._discover_later()
 
-    def _pin(self, address: Address, cluster: ClusterId) -> None:
+    def _pin(self, address: Address, cluster: ClusterId, *, is_new: bool) -> None:
         """Raises: ClusterMismatch, ConnectionFailed if the node is not of this client's cluster."""
         if cluster == self.cluster:
             return
         if not cluster:
             raise ConnectionFailed(f"the node at {address} has not joined a cluster yet")
+        if self.cluster and is_new:
+            raise ClusterMismatch(
+                f"the nodes in the URL belong to different clusters: {address} to {cluster:032x}, "
+                f"another to {self.cluster:032x}. Correct the URL, or replace the node that lost "
+                "its data"
+            )
         if self.cluster:
             raise ClusterMismatch(
                 f"{address} belongs to cluster {cluster:032x}, but this client is connected to cluster "
                 f"{self.cluster:032x}; if the cluster was recreated or recovered, make a new client"
             )
         self.cluster = cluster
-        if self.ledger is not None:
-            self.ledger.begin(cluster)
         for unverified in list(self._connections.values()):
             self._drain(unverified)
 

@@ -2,7 +2,10 @@
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
+
+from xxhash import xxh3_64_intdigest
 
 from raftq.env import Entropy, Listener, Network
 from raftq.env.network import is_wildcard, share_of
@@ -100,6 +103,19 @@ async def free_addresses(
     finally:
         for listener in listeners:
             listener.close()
+
+
+async def repeatable_address(network: Network, host: str, key: str) -> Address:
+    """A free address that is the same for the same `key`, unless somebody has taken it.
+
+    Raises: OSError when none is found.
+    """
+    for attempt in range(_TRIES):
+        port = _PORTS_FIRST + xxh3_64_intdigest(key.encode(), seed=attempt) % _PORTS_COUNT
+        with suppress(OSError):
+            (await network.listen(host, port, _Unknown)).close()
+            return Address(host, port)
+    raise OSError(f"no free port on {host}")
 
 
 class _Unknown(asyncio.BufferedProtocol):

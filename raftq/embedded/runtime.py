@@ -15,6 +15,7 @@ from raftq.embedded.address import (
     free_addresses,
     parse_address,
     parse_advertised,
+    repeatable_address,
     with_peer_advertise,
 )
 from raftq.embedded.metrics import metrics_page, not_ready
@@ -25,7 +26,7 @@ from raftq.env.descriptors import open_file_limit
 from raftq.env.disk import RealDisk
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork, is_wildcard, own_host, parse_ip
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME
 from raftq.observability.admin_port import AdminPort, health_pages
 from raftq.observability.logs import logger
@@ -154,6 +155,8 @@ class LoopRuntime:
         self._admin_listener: Listener | None = None
         self._node: ServerNode | None = None
         self._failed: asyncio.Future[BaseException] | None = None
+        self._addresses: Addresses | None = None
+        self._restarting: asyncio.Task[None] | None = None
 
     async def start(self) -> Addresses:
         self._failed = asyncio.get_running_loop().create_future()
@@ -172,7 +175,12 @@ class LoopRuntime:
         picks_peer_port = self._options.members is None and own.port == 0
         if picks_peer_port:
             # Stored at the first start, so that other nodes can join later.
-            [free] = await free_addresses(RealNetwork(), RealEntropy(), 1, host=own.host)
+            if config.listen.port:
+                # The same again after a wipe, where the other members will dial.
+                key = f"{own.name} {config.listen}"
+                free = await repeatable_address(RealNetwork(), own.host, key)
+            else:
+                [free] = await free_addresses(RealNetwork(), RealEntropy(), 1, host=own.host)
             config = replace(
                 config, members=(Member(own.name, own.host, free.port),), peer_listen=None
             )
@@ -185,11 +193,16 @@ class LoopRuntime:
             await self._start(replace(config, peer_listen=Address(own.host, 0)))
             _log.warning("stored peer port is in use; no node can join until a restart")
         admin = self._admin_listener
-        return Addresses(
+        self._addresses = Addresses(
             format_address(self.server.client_address),
             format_address(self.server.context.advertised_address()),
             format_address(Address(*admin.address)) if admin else None,
         )
+        if self.server.host.guard.is_unused_rival and self._failed.done():
+            self._failed = asyncio.get_running_loop().create_future()
+            self._close_admin_port()
+            await self._restart(self._addresses)
+        return self._addresses
 
     async def serve(
         self, on_started: Callable[[Addresses], object], stopping: asyncio.Event
@@ -260,8 +273,20 @@ class LoopRuntime:
     def _on_failure(self, error: BaseException) -> None:
         assert self._failed is not None
         self._close_admin_port()
-        if not self._failed.done():
+        if self._addresses is not None and self.server.host.guard.is_unused_rival:
+            self._restarting = self.server.loop.create_task(self._restart(self._addresses))
+        elif not self._failed.done():
             self._failed.set_result(error)
+
+    async def _restart(self, addresses: Addresses) -> None:
+        """A rival cluster without queues has nothing to report: the node goes on as an empty one."""
+        assert self._failed is not None
+        self._admin_address = parse_address(addresses.admin) if addresses.admin else None
+        try:
+            await self._start(replace(self.server.config, listen=parse_address(addresses.client)))
+        except (RaftqError, OSError) as error:
+            if not self._failed.done():
+                self._failed.set_result(error)
 
     @property
     def server(self) -> ServerNode:
@@ -270,7 +295,8 @@ class LoopRuntime:
 
     @property
     def is_running(self) -> bool:
-        return self._node is not None and not self._node.stopped
+        is_restarting = self._restarting is not None and not self._restarting.done()
+        return is_restarting or (self._node is not None and not self._node.stopped)
 
     def not_ready(self) -> list[str]:
         return not_ready(self.server)
@@ -280,11 +306,15 @@ class LoopRuntime:
         return await asyncio.shield(self._failed)
 
     async def stop(self) -> None:
+        if self._restarting is not None:
+            self._restarting.cancel()
         self._close_admin_port()
         if self._node is not None:
             await self._node.stop()
 
     def kill(self) -> None:
+        if self._restarting is not None:
+            self._restarting.cancel()
         self._close_admin_port()
         if self._node is not None:
             self._node.close()

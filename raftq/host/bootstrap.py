@@ -28,7 +28,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftq.errors import ClusterMismatch, ProtocolError
-from raftq.host.identity import Identity, Member, advanced
+from raftq.host.identity import Identity, Member, advanced, decode_relocation
 from raftq.host.roster import adoption
 from raftq.ids import ClusterId, NodeIncarnation
 from raftq.observability.logs import logger
@@ -88,7 +88,7 @@ class Bootstrap:
             f"the --cluster list ({configured}) differs from the members stored on node "
             f"{self.identity.name!r} ({stored}) and is ignored: the cluster has "
             f"{len(self.identity.members)} node(s). Editing --cluster does not add, remove or move "
-            "nodes (see --join); correct it or leave it out"
+            "nodes (see --join and `raftq cluster relocate`); correct it or leave it out"
         )
         return [warning]
 
@@ -204,6 +204,7 @@ class Bootstrap:
             level=fields.get("level", 1),
             roster_version=fields.get("roster_version", 0),
             removed=tuple(fields.get("removed", ())),
+            relocation=decode_relocation(fields.get("relocation")),
             former=tuple(
                 ClusterId(int.from_bytes(each, "little")) for each in fields.get("former", ())
             ),

@@ -10,15 +10,18 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable, Mapping, Sequence
 
 from raftq.env import Environment
-from raftq.errors import ProtocolError, RaftqError
+from raftq.errors import ClusterMismatch, ProtocolError, RaftqError
 from raftq.host import identity as identities
 from raftq.host.bootstrap import Bootstrap
 from raftq.host.catch_up import CatchUpBudget
+from raftq.host.copies import rival, tracker
+from raftq.host.copies.guard import CopyGuard
+from raftq.host.copies.store import GenerationStore
 from raftq.host.feature_level import ANNOUNCEMENT, LevelAgreement
 from raftq.host.group import Group, GroupHooks, Observer
 from raftq.host.identity import Identity
 from raftq.host.roster import is_removal
-from raftq.host.transport.links import Link, Links
+from raftq.host.transport.links import Greeting, Link, Links, is_claim
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.ids import ClusterId, GroupId, Micros, ReplicaId
 from raftq.limits import FEATURE_LEVEL
@@ -27,6 +30,7 @@ from raftq.raft import Message
 from raftq.storage.group_log import GroupLog
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
+from raftq.wire.handshake import Lineage
 from raftq.wire.repair_messages import RepairMessage, encode_repair
 
 Forwarded = Callable[[Link, int, memoryview], None]
@@ -38,7 +42,8 @@ class Host:
     """See the package's docstring.
 
     `activating` makes group 0's replica durable just before the node becomes active; `activated`
-    is called once it may run replicas; `failed` when the disk did not let it join its cluster.
+    is called once it may run replicas; `failed` when it must stop, because its disk has failed or
+    it is not the member that its peers know. `has_queues` tells whether its cluster may hold messages.
     """
 
     def __init__(
@@ -49,10 +54,11 @@ class Host:
         loop: AbstractEventLoop,
         activating: Callable[[Identity], None],
         activated: Callable[[Identity], None],
-        failed: Callable[[OSError], None],
+        failed: Callable[[OSError | ClusterMismatch], None],
         forwarded: Forwarded,
         presence: Presence,
         on_link_lost: Callable[[str], None],
+        has_queues: Callable[[], bool] = lambda: True,
         supported_level: int = FEATURE_LEVEL,
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
@@ -76,6 +82,7 @@ class Host:
         """Whether one replica has the only turn in this pass: what it says is not waited with."""
         self._armed_at: Micros | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._opening: asyncio.Task[None] | None = None
         self._stopped = False
         self.bootstrap_state = Bootstrap(
             identity,
@@ -86,6 +93,15 @@ class Host:
             activated=activated,
         )
         self.levels = LevelAgreement(self.links, self.bootstrap_state.store)
+        store, run = GenerationStore(environment.disk), environment.entropy.bits(64) or 1
+        self._generations = tracker.GenerationTracker(
+            store, self.links, loop, run=run, failed=failed
+        )
+        self.guard = CopyGuard(
+            store, self.links, environment, run=run, on_refused=failed, has_queues=has_queues
+        )
+        self.is_claimed = False
+        """An existing cluster has dialled this node while it was empty."""
 
     @property
     def identity(self) -> Identity:
@@ -95,14 +111,40 @@ class Host:
         identities.save(self.environment.disk, identity)
         self.links.identity = identity
 
-    async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen to peers at the address; an active node takes up its replicas first."""
+    async def verify(self, host: str, port: int) -> tuple[str, int]:
+        """Open the peer port, and ask the members whether this data directory may run.
+
+        Returns the port's address.
+
+        Raises: ClusterMismatch, Corrupted, OSError.
+        """
+        address = await self.links.listen(host, port)
+        await self.guard.verify()
+        return address
+
+    def start(self) -> None:
+        """After `verify`: an active node opens its replicas, and then its links."""
         if self.identity.state == "active":
             self._activated(self.identity)
-        address = await self.links.start(host, port)
+        if self.guard.has_heard_enough():
+            self._open_links()
+        else:
+            self._opening = self.loop.create_task(self._open_links_later())
+
+    async def _open_links_later(self) -> None:
+        await self.guard.await_stragglers()
+        self._open_links()
+
+    def _open_links(self) -> None:
+        self._generations.start()
+        self.links.open()
         self.bootstrap_state.begin()
         self.levels.advance()
-        return address
+
+    def warnings(self) -> list[str]:
+        """Problems with members that do not keep this node from serving."""
+        kept = rival.warnings(self.environment.disk, self.identity.name)
+        return [*self.bootstrap_state.warnings(), *self.guard.warnings(), *kept]
 
     def stop(self) -> None:
         """Close every log with its final mark, then the links."""
@@ -113,6 +155,9 @@ class Host:
             self._timer.cancel()
         for group in self.groups.values():
             group.stop()
+        if self._opening is not None:
+            self._opening.cancel()
+        self._generations.stop()
         self.links.close()
 
     def add_group(
@@ -183,7 +228,10 @@ class Host:
         try:
             for group in wanted:
                 try:
+                    written = group.raft.persistence.seq
                     group.turn()
+                    if group.raft.persistence.seq != written:
+                        self._generations.wrote()
                 except Exception as error:
                     # A bug: this replica has stopped half way. The node's other groups go on.
                     group.quarantine(f"internal error: {error!r}")
@@ -238,6 +286,7 @@ class Host:
     def link_up(self, node: str) -> None:
         self.levels.link_up(node)
         self.bootstrap_state.link_up(node)
+        self._generations.link_up(node)
         for group in self.groups.values():
             group.link_changed(node, is_up=True)
 
@@ -280,6 +329,19 @@ class Host:
         if is_removal(self.identity.name, reason):
             self.on_removed()
 
+    def lineage(self, node: str, *, is_probe: bool = False) -> Lineage | None:
+        return self.guard.lineage(node, is_probe=is_probe)
+
+    def check_self(self, peer: Greeting) -> None:
+        if is_claim(self.identity, peer):
+            self.is_claimed = True
+            # The listed members cannot found a cluster beside one that has grown beyond them.
+            self.bootstrap_state.is_joining |= self.identity.member(peer.node) is None
+        self.guard.check_self(peer)
+
+    def admit(self, peer: Greeting) -> None:
+        self.guard.admit(peer)
+
     def bootstrap(self, node: str, body: memoryview) -> None:
         if self._stopped:
             return
@@ -287,6 +349,9 @@ class Host:
             fields = cbor.decode(body)
             if fields.get("do") == ANNOUNCEMENT:
                 self.levels.received(node, fields)
+            elif fields.get("do") == tracker.ANNOUNCEMENT:
+                self._generations.received(node, fields)
+                return
             else:
                 self.bootstrap_state.message(node, body)
             self.levels.advance()

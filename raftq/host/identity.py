@@ -2,7 +2,8 @@
 
     {version, incarnation, name, cluster, state, members: [[name, host, port, incarnation], ...],
      founders: [[name, incarnation], ...], replicas: [[replica, name], ...], replica,
-     former: [cluster, ...], level, roster_version, removed: [incarnation, ...]}
+     former: [cluster, ...], level, roster_version, removed: [incarnation, ...],
+     relocation: [origin, source, cluster]}
 
 `state` goes from "empty" to "prepared" to "active" and never back. The incarnation is minted with
 the file: a wiped directory is another node, which owns no replica of the old one's.
@@ -14,12 +15,15 @@ learns all that from group 0, and keeps it here because it must reach the others
 A cluster whose majority was given up (`raftq cluster recover`) goes on as another cluster: it has a
 new id, so that whoever is still of the old one is refused on both sides, and `former` ones.
 
+A relocated cluster (`raftq cluster relocate`) also has a new id, but its source is not among the
+`former` ones: the source may still run, and its data is not obsolete.
+
 `level` is the feature level that the directory requires, if above 1. `version` is then a sentence:
 versions without feature levels refuse any `version` but 1, and quote it in their error.
 """
 
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import cbor2
 
@@ -42,6 +46,23 @@ class Member:
     host: str
     port: int
     incarnation: NodeIncarnation = UNKNOWN
+
+
+class Relocation(NamedTuple):
+    """The cluster ids of the last `raftq cluster relocate`."""
+
+    origin: ClusterId
+    """The id that the cluster was founded with."""
+    source: ClusterId
+    """The id that the new one was derived from."""
+    cluster: ClusterId
+
+    def encode(self) -> list[bytes]:
+        return [each.to_bytes(16, "little") for each in self]
+
+
+def decode_relocation(ids: list[bytes] | None) -> Relocation | None:
+    return Relocation(*(ClusterId(int.from_bytes(each, "little")) for each in ids)) if ids else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +90,13 @@ class Identity:
     """The metadata version that `members` is from; 0 before any change at feature level 2."""
     removed: tuple[NodeIncarnation, ...] = ()
     """The data directories that were removed from the cluster."""
+    relocation: Relocation | None = None
 
     @property
     def first_cluster(self) -> ClusterId:
         """Under which name the cluster began: what group 0's machine knows it by, for ever."""
+        if self.relocation is not None:
+            return self.relocation.origin
         return self.former[0] if self.former else self.cluster
 
     def member(self, name: str) -> Member | None:
@@ -183,6 +207,8 @@ def save(disk: Disk, identity: Identity) -> None:
         payload["removed"] = list(identity.removed)
     if identity.former:
         payload["former"] = [cluster.to_bytes(16, "little") for cluster in identity.former]
+    if identity.relocation:
+        payload["relocation"] = identity.relocation.encode()
     small_file.save(disk, PATH, cbor2.dumps(payload))
 
 
@@ -226,6 +252,7 @@ def decode(payload: bytes, *, name: str | None = None, boot: int = 0) -> Identit
         level=level,
         roster_version=fields.get("roster_version", 0),
         removed=tuple(fields.get("removed", ())),
+        relocation=decode_relocation(fields.get("relocation")),
         members=tuple(Member(*row) for row in fields["members"]),
         founders=tuple((name, incarnation) for name, incarnation in fields.get("founders", ())),
         replicas=tuple((replica, node) for replica, node in fields.get("replicas", ())),

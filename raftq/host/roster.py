@@ -59,5 +59,6 @@ def adoption(identity: Identity, member: Member) -> dict[str, Any] | None:
         "founders": [list(row) for row in identity.first_members()],
         "former": [each.to_bytes(16, "little") for each in identity.former],
         "level": identity.level,
+        **({"relocation": identity.relocation.encode()} if identity.relocation else {}),
         **encode_roster(identity),
     }

@@ -155,6 +155,23 @@ class JoinNode(_ClusterCommand, frozen=True, tag="join_node"):
     labels: Labels = {}
 
 
+class RelocateCluster(_Command, frozen=True, tag="relocate_cluster"):
+    """The data directories were given these peer addresses (name, host, port) and this cluster id."""
+
+    cluster: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    addresses: tuple[
+        tuple[
+            NodeName,
+            Annotated[str, Meta(min_length=1, max_length=255)],
+            Annotated[int, Meta(ge=1, le=65_535)],
+        ],
+        ...,
+    ]
+
+    def required_level(self) -> int:
+        return 3
+
+
 class DrainNode(_ClusterCommand, frozen=True, tag="drain_node"):
     """Move all replicas off the node, and perhaps remove it then; "" cancels that."""
 
@@ -443,6 +460,7 @@ Command = (
     | DrainNode
     | JoinNode
     | MoveGroup
+    | RelocateCluster
     | RemoveNode
     | ReplicasPromoted
     | CreateQueue

@@ -52,6 +52,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.ReplicasLeft: groups.left,
     commands.GroupRecovered: recoveries.recovered,
     commands.JoinNode: membership.join,
+    commands.RelocateCluster: membership.relocate,
     commands.DrainNode: membership.drain,
     commands.RemoveNode: membership.remove,
     commands.ConfigureCluster: membership.configure,
@@ -230,6 +231,11 @@ class MetadataMachine:
     def next_replica(self) -> ReplicaId:
         """This copy knows what became of every replica with a lower id."""
         return self._tables.next_replica
+
+    @property
+    def relocation(self) -> str:
+        """The id that the last `raftq cluster relocate` gave the cluster, in hex; else empty."""
+        return self._tables.relocation
 
     def removed_nodes(self) -> tuple[RemovedNode, ...]:
         return tuple(row for _, row in sorted(self._tables.removed_nodes.items()))

@@ -10,8 +10,14 @@ from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MAX_NODES
 from raftq.metadata import groups
-from raftq.metadata.commands import ConfigureCluster, DrainNode, JoinNode, RemoveNode
-from raftq.metadata.records import Node
+from raftq.metadata.commands import (
+    ConfigureCluster,
+    DrainNode,
+    JoinNode,
+    RelocateCluster,
+    RemoveNode,
+)
+from raftq.metadata.records import Node, Relocation
 from raftq.metadata.replies import Changed, NodeReply
 from raftq.metadata.tables import Tables
 
@@ -54,6 +60,16 @@ def _admit(tables: Tables, name: str) -> None:
     wanted = max(tables.settings.groups, sum(each.is_on_ring for each in tables.groups.values()))
     if wanted < sum(node.is_staying for node in tables.nodes.values()):
         tables.put_settings(replace(tables.settings, groups=wanted + 1))
+
+
+def relocate(tables: Tables, command: RelocateCluster) -> Changed:
+    """Change all peer addresses at once. Client addresses are dropped until the nodes register."""
+    if tables.relocation != command.cluster:
+        for name, host, port in command.addresses:
+            if (node := tables.nodes.get(name)) and node.is_member:
+                tables.put_node(replace(node, peer_host=host, peer_port=port, host="", port=0))
+        tables.put_relocation(Relocation(0, command.cluster))
+    return Changed(tables.version)
 
 
 def check_not_removed(tables: Tables, name: str, incarnation: int) -> None:

@@ -47,6 +47,13 @@ class RemovedNode(Struct, frozen=True, array_like=True):
     name: str
 
 
+class Relocation(Struct, frozen=True, array_like=True):
+    """The cluster id that the peer addresses belong to: a table of one row, after a relocation."""
+
+    key: int
+    cluster: str
+
+
 class Settings(Struct, frozen=True, array_like=True):
     """The controller's settings: a table of one row, whose defaults are part of the format."""
 

@@ -27,6 +27,7 @@ from raftq.metadata.records import (
     Node,
     Queue,
     QueueHistory,
+    Relocation,
     RemovedNode,
     Replica,
     Settings,
@@ -47,6 +48,7 @@ _Row = TypeVar("_Row", bound=msgspec.Struct)
 _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "cluster_settings": Settings,
     "removed_nodes": RemovedNode,
+    "relocations": Relocation,
     "security_state": SecurityState,
     "accounts": Account,
     "tokens": TokenRow,
@@ -89,6 +91,7 @@ class Tables:
         self.queues: dict[QueueId, Queue] = {}
         self.cluster_settings: dict[int, Settings] = {}
         self.removed_nodes: dict[int, RemovedNode] = {}
+        self.relocations: dict[int, Relocation] = {}
         self.security_state: dict[int, SecurityState] = {}
         self.accounts: dict[str, Account] = {}
         self.tokens: dict[str, TokenRow] = {}
@@ -130,6 +133,10 @@ class Tables:
     def remove_node(self, node: Node) -> None:
         del self.nodes[node.name]
         self.removed_nodes[node.incarnation] = RemovedNode(node.incarnation, node.name)
+        self.version += 1
+
+    def put_relocation(self, relocation: Relocation) -> None:
+        self.relocations[relocation.key] = relocation
         self.version += 1
 
     def put_settings(self, settings: Settings) -> None:
@@ -179,6 +186,10 @@ class Tables:
     @property
     def settings(self) -> Settings:
         return self.cluster_settings.get(0) or Settings()
+
+    @property
+    def relocation(self) -> str:
+        return self.relocations[0].cluster if self.relocations else ""
 
     @property
     def security(self) -> SecurityState:

@@ -80,6 +80,10 @@ class NodeContext:
         assert own is not None, "a node is one of its members"
         return self.config.new_peer_address or Address(own.host, own.port)
 
+    def peer_listen(self) -> Address:
+        """Where the peer port is bound."""
+        return self.config.peer_listen or self.peer_address()
+
     def advertised_address(self) -> Address:
         """What clients are told to dial; never a wildcard."""
         host, port = self.config.advertise or self.client_address

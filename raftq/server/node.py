@@ -19,12 +19,14 @@ from raftq.env import Environment
 from raftq.errors import ClusterMismatch
 from raftq.host import Group, Host, Identity
 from raftq.host import identity as identities
+from raftq.host.copies import rival
 from raftq.host.roster import removal_text
 from raftq.host.steady_clock import SteadyClock
 from raftq.host.transport.links import Link
 from raftq.ids import METADATA_GROUP, Micros
 from raftq.observability.logs import logger
 from raftq.queue.effects import Available, DeadLettered, Ended
+from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.access.calls import Calls
 from raftq.server.access.control import AccessControl
 from raftq.server.admin.cluster import ClusterOperations
@@ -91,6 +93,7 @@ class Node:
         self._on_failure = on_failure
         environment.disk.lock()
         try:
+            is_wiped = rival.set_aside(environment.disk)
             decision = recover.finish(environment)
             if decision is not None:
                 _log.warning("recovered", groups=[row.group for row in decision.rows])
@@ -113,11 +116,14 @@ class Node:
             forwarded=self._forwarded,
             presence=self._status_received,
             on_link_lost=self._link_lost,
+            has_queues=self._has_queues,
             supported_level=config.max_feature_level,
             tuning=config.tuning,
             hooks=config.hooks,
         )
-        self.host.bootstrap_state.is_joining = config.is_joining
+        self.host.bootstrap_state.is_joining = config.is_joining or is_wiped
+        if is_wiped:
+            self.host.bootstrap_state.refused(rival.waiting_text(config.name))
         self.host.on_removed = self._removed
         self._retiring: asyncio.Task[None] | None = None
         self.metadata = MetadataView()
@@ -206,11 +212,16 @@ class Node:
         Raises: OSError when an address is taken; ClusterMismatch, Corrupted.
         """
         self.disk_pressure.release_ballast()  # Recovery has to write.
+        self.peer_address = Address(*await self.host.verify(*self.context.peer_listen()))
+        if self.stopped:
+            return
         self.context.client_address = Address(
             *await self.listener.start(self.config.listen.host, self.config.listen.port)
         )
-        peer_listen = self.config.peer_listen or self.context.peer_address()
-        self.peer_address = Address(*await self.host.start(*peer_listen))
+        if self.failure is not None:
+            self.listener.close()
+            raise self.failure
+        self.host.start()
         _log.info(
             "node listens",
             node=self.config.name,
@@ -232,6 +243,13 @@ class Node:
         self.disk_pressure.check(now)
         self.growth.resume()
         self.queue_history.tick(now)
+
+    def _has_queues(self) -> bool:
+        """Whether the cluster may have a user's queue; true while that is not known."""
+        machine, group = self.metadata.machine, self.host.groups.get(METADATA_GROUP)
+        if machine is None or group is None or group.applied_index < group.raft.last_index:
+            return True
+        return any(queue.name not in SYSTEM_QUEUES for queue in machine.queues())
 
     def _activating(self, identity: Identity) -> None:
         self.replicas.make_metadata(identity)
@@ -291,6 +309,7 @@ class Node:
             self.receive_handler,
             self.read_handler,
             self.log_export,
+            self.join,
             self.metadata_proposer,
             self.disconnect_handler,
         ):
@@ -355,7 +374,7 @@ class Node:
         self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        """A disk failed: nothing that this node says can be trusted any more, so it says nothing."""
+        """The disk failed, or the node is not the member that it seems: stop at once."""
         _log.error("node stops", error=str(error))
         self.failure = error
         self.close()

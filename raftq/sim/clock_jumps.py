@@ -1,14 +1,13 @@
 """The fault that sets the wall clocks of all nodes at once, and the check that log time survives it."""
 
 import random
-from collections.abc import Callable
-from typing import Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol
 
 from raftq.ids import GroupId, Micros
 from raftq.sim.checkers import ViolationError
 from raftq.sim.clock import EPOCH
 from raftq.sim.loop import MICROS, SimLoop
-from raftq.sim.target import Target
 
 CONFIRM_MICROS: Final = 8 * MICROS
 """How long a jump must last in a simulated cluster, so that one can take effect within a run."""
@@ -25,8 +24,17 @@ AHEAD_MICROS_MAX: Final = 60 * MICROS
 STALL_MICROS_MAX: Final = 1 * MICROS
 
 
+class Clocks(Protocol):
+    """The wall clocks of a cluster's nodes."""
+
+    @property
+    def nodes(self) -> Sequence[str]: ...
+
+    def jump_wall(self, node: str, by: Micros) -> None: ...
+
+
 def jump_all_clocks(
-    loop: SimLoop, cluster: Target, choose: random.Random, jump: str | None = None
+    loop: SimLoop, cluster: Clocks, choose: random.Random, jump: str | None = None
 ) -> Callable[[], None]:
     """Set every node's wall clock by the same amount. `jump` is one of `JUMPS`, or drawn.
 

@@ -27,6 +27,7 @@ from raftq.sim.final import compare, has_converged, is_scrubbed, scrub
 from raftq.sim.hosts import CRASHING, HOSTS
 from raftq.sim.ledger import Availability
 from raftq.sim.loop import MICROS, SimLoop, SimulationError
+from raftq.sim.mistake_run import MistakeRun, is_of_mistakes
 from raftq.sim.nemesis import Nemesis
 from raftq.sim.process import PROCESS
 from raftq.sim.scaling import CRASHES_PER_CHANGE, Scaler
@@ -122,11 +123,16 @@ def carry_out(seed: int, plan: Plan, *, table: bool = False) -> Result:
     trace = Trace(keeps_events=table)
     violations: list[str] = []
     with _loop(seed, trace) as loop, _logs_into(loop):
-        run = _Run(loop, seed, plan)
+        run: _Run | MistakeRun
+        if is_of_mistakes(plan.kinds):
+            run = MistakeRun(loop, seed, nodes=plan.nodes, count=plan.faults, kinds=plan.kinds)
+        else:
+            run = _Run(loop, seed, plan)
         try:
             run.carry_out()
         except (SimulationError, ViolationError) as error:
-            violations += run.cluster.watch.violations or [_described(error)]
+            watched = run.cluster.watch.violations if isinstance(run, _Run) else []
+            violations += watched or [_described(error)]
         counters = run.counters()
         trace.event(loop.now, "", "; ".join(violations) or "clean")
     return Result(

@@ -153,7 +153,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
         "dead, discarded}}, not_forwarded: {name: why forwarding is blocked}}], outlooks: "
         "{subscription: {now, waiting, oldest_ready_at, next_due, next_expiry, blocked: "
         "[[partition, offset, by, messages]], holders: [[group, session, messages, deadline]], "
-        "rates: {published, delivered, settled}}}}: times are log times or null, waiting counts "
+        "rates: {published, delivered, settled}}}}: times are cluster times or null, waiting counts "
         "pending receives, and rates are messages per second",
     ),
     "why": Operation(
@@ -385,9 +385,10 @@ OPERATIONS: Final[dict[str, Operation]] = {
             "port": Field("integer", low=1, high=65_535),
             "labels": Field("map"),
             "feature_level": Field("integer", low=1),
+            "history": Field("bytes", required=False, high=1_024),
         },
         "{roster_version, members, replicas, removed}; for an empty data directory also {cluster, "
-        "incarnation, replica, founders, former, level}",
+        "incarnation, replica, founders, former, level, relocation?}; for a wiped member {waiting}",
     ),
     "rebalance": Operation(
         "metadata leader",

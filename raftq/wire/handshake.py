@@ -6,6 +6,9 @@ Client port   HELLO         {magic, versions, features, client, user?, act_as?, 
 Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnation, boot}
               PEER_WELCOME  the same, with `version` in the place of `versions`
 
+From feature level 3 both peer frames add the fields of `Lineage`: {run, history, expects?, seen?,
+linked, probe}. A generation is [run, number]; `history` holds them as pairs of little-endian u64.
+
 `magic` is the bytes "raftq" (peers: "raftq-peer", so that neither port takes the other's callers).
 `versions` are all protocol versions the caller speaks; the answer names the highest that both do.
 `features` are names; each side uses only what both named. Clients know "detours", the flag in
@@ -17,6 +20,7 @@ connection is closed. Whether a cluster or a node is the expected one is for the
 """
 
 from collections.abc import Sequence
+from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import ProtocolError, UnsupportedVersion
@@ -39,6 +43,11 @@ PREFETCH: Final = "prefetch"
 LOGIN: Final = "scram-sha-256"
 """The feature of clients that have credentials."""
 
+LINEAGE_LEVEL: Final = 3
+RUNS_MAX: Final = 24
+"""Of a data directory's history."""
+
+_GENERATION: Final = Struct("<QQ")
 _SCRAM_LENGTH_MAX: Final = 1_024
 _NAMES_MAX: Final = 32
 _NAME_LENGTH_MAX: Final = 128
@@ -69,8 +78,39 @@ class Welcome(NamedTuple):
     scram: str | None = None
 
 
+class Generation(NamedTuple):
+    """A state of a data directory: the process that wrote it, and a number that only rises."""
+
+    run: int
+    number: int
+
+
+class Expected(NamedTuple):
+    """The member that the sender of a handshake takes the receiver for."""
+
+    node: str
+    host: str
+    port: int
+    incarnation: NodeIncarnation
+
+
+class Lineage(NamedTuple):
+    """What tells a member from a copy of it (`raftq.host.copies`)."""
+
+    run: int
+    """The id of the sender's process."""
+    history: tuple[Generation, ...]
+    expects: Expected | None = None
+    seen: Generation | None = None
+    """The last generation that the expected member announced to the sender."""
+    linked: int = 0
+    """The process of the expected member that the sender is linked to; 0 for none."""
+    is_probe: bool = False
+    """The connection ends after the handshake."""
+
+
 class PeerHello(NamedTuple):
-    """A node introduces itself to another; `boot` changes with every start of the process.
+    """A node introduces itself to another; `boot` changes with every start of the machine.
 
     `cluster` is 0 for a node that does not belong to any yet.
     """
@@ -81,6 +121,7 @@ class PeerHello(NamedTuple):
     node: str
     incarnation: NodeIncarnation
     boot: int
+    lineage: Lineage | None = None
 
 
 class PeerWelcome(NamedTuple):
@@ -92,6 +133,7 @@ class PeerWelcome(NamedTuple):
     node: str
     incarnation: NodeIncarnation
     boot: int
+    lineage: Lineage | None = None
 
 
 def choose_version(theirs: Sequence[int]) -> int:
@@ -183,6 +225,7 @@ def decode_peer_hello(body: memoryview | bytes) -> PeerHello:
         fields.text("node", MAX_NODE_NAME),
         NodeIncarnation(fields.number("incarnation")),
         fields.number("boot"),
+        _lineage(fields),
     )
 
 
@@ -199,6 +242,7 @@ def decode_peer_welcome(body: memoryview | bytes) -> PeerWelcome:
         fields.text("node", MAX_NODE_NAME),
         NodeIncarnation(fields.number("incarnation")),
         fields.number("boot"),
+        _lineage(fields),
     )
 
 
@@ -210,7 +254,57 @@ def _peer(side: PeerHello | PeerWelcome) -> dict[str, Any]:
         "node": side.node,
         "incarnation": side.incarnation,
         "boot": side.boot,
+        **(_lineage_fields(side.lineage) if side.lineage else {}),
     }
+
+
+def _lineage_fields(lineage: Lineage) -> dict[str, Any]:
+    optional = {"expects": lineage.expects, "seen": lineage.seen}
+    return {
+        "run": lineage.run,
+        "history": pack_history(lineage.history),
+        "linked": lineage.linked,
+        "probe": lineage.is_probe,
+        **{name: list(value) for name, value in optional.items() if value is not None},
+    }
+
+
+def _lineage(fields: "_Fields") -> Lineage | None:
+    values = fields.values
+    if "run" not in values:
+        return None
+    expects = values.get("expects")
+    if expects is not None and (
+        type(expects) is not list or list(map(type, expects)) != [str, str, int, int]
+    ):
+        raise ProtocolError("`expects` of a handshake must be a name, host, port and incarnation")
+    return Lineage(
+        fields.number("run"),
+        unpack_history(values.get("history")),
+        Expected(*expects) if expects else None,
+        decode_generation(values["seen"]) if "seen" in values else None,
+        fields.number("linked"),
+        values.get("probe") is True,
+    )
+
+
+def pack_history(history: Sequence[Generation]) -> bytes:
+    return b"".join(_GENERATION.pack(*generation) for generation in history)
+
+
+def unpack_history(data: object) -> tuple[Generation, ...]:
+    """Raises: ProtocolError."""
+    size = _GENERATION.size
+    if type(data) is not bytes or len(data) % size or len(data) > RUNS_MAX * size:
+        raise ProtocolError(f"a history holds at most {RUNS_MAX} generations of {size} bytes")
+    return tuple(Generation(*pair) for pair in _GENERATION.iter_unpack(data))
+
+
+def decode_generation(pair: object) -> Generation:
+    """Raises: ProtocolError."""
+    if type(pair) is not list or [type(n) is int and 0 <= n < 1 << 64 for n in pair] != [True] * 2:
+        raise ProtocolError("a generation is a pair of unsigned 64-bit numbers")
+    return Generation(*pair)
 
 
 class _Fields:

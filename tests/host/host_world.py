@@ -136,7 +136,8 @@ class HostNode:
             )
 
     async def start(self):
-        await self.host.start(self.name, PORT)
+        await self.host.verify(self.name, PORT)
+        self.host.start()
 
     # The observer.
     def led(self, group):
@@ -188,7 +189,7 @@ class World:
             process, environment = self.machines[name].start()
             node = process.call(HostNode, self, name, environment)
             self.nodes[name] = node
-            process.spawn(node.start())
+            self.until(process.spawn(node.start()).done)
 
     def kill(self, name):
         self.machines[name].kill()

@@ -69,7 +69,8 @@ def visit(world, name, **changes):
     member = identity.member(node)
     facts = {
         "versions": (1,),
-        "features": ("level-2",),
+        "features": ("level-3",),
+        "lineage": world.nodes[node].host.lineage(name) if node in world.nodes else None,
         "cluster": identity.cluster,
         "node": node,
         "incarnation": member.incarnation if member else 77,
@@ -247,8 +248,8 @@ def test_what_comes_in_one_read_with_the_greeting_may_have_its_full_size(world):
     """A follower under load is sent entries at once: they must not be judged like a stranger's."""
     stranger = visit(world, "n2", silent=True)
     identity = world.nodes["n2"].host.identity
-    member = identity.member("n1")
-    hello = PeerHello((1,), ("level-2",), identity.cluster, "n1", member.incarnation, 1)
+    member, lineage = identity.member("n1"), world.nodes["n1"].host.lineage("n2")
+    hello = PeerHello((1,), ("level-3",), identity.cluster, "n1", member.incarnation, 1, lineage)
     request = forwarding.encode_forward(
         FrameKind.PUBLISH, bytes(MAX_FRAME_BYTES_BEFORE_AUTH), hops=1
     )

@@ -421,7 +421,8 @@ def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch)
         write(world, 40)
         leader = world.led()
         victim = next(name for name in world.names if name != leader)
-        others = [name for name in world.names if name != victim]
+        # The leader first: a follower releases nothing beyond its own snapshots.
+        others = [leader, *(name for name in world.names if name not in (leader, victim))]
         for name in others:
             take_snapshot(world, name)
         world.run(0.3)

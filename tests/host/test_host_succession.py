@@ -34,16 +34,18 @@ def test_groups_spread_over_those_that_lack_nothing(world):
 def test_one_that_lacks_what_is_committed_is_chosen_only_if_there_is_no_other(world):
     leader = world.led()
     late, good = others(leader)
-    world.isolate(late)
+    world.machines[late].disk.stall(5_000_000, times=100)
     for number in range(3):
         acked = world.propose(leader, b"%d" % number)
         world.until(lambda acked=acked: acked)
+    world.run(1)
     group = world.group(leader)
     assert {successor(group.raft, turn=turn) for turn in range(4)} == {replica_on(group, good)}
     heirs = [node for node in NAMES if group.leadership_transfer.has_transferee_on(node)]
     assert heirs == [good]
     only_late = {replica_on(group, late)}
     assert successor(group.raft, among=only_late) == replica_on(group, late)
+    world.isolate(late)
     world.run(0.4)
     assert successor(group.raft, among=only_late) is None, "it was not heard for too long"
     assert not group.leadership_transfer.begin(reachable=[late])

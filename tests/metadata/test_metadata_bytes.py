@@ -67,6 +67,9 @@ COMMANDS = {
         highest=(1 << 22) + 2,
     ),
     "join_node": commands.JoinNode(name="n4", incarnation=104, host="10.0.0.4", port=7500),
+    "relocate_cluster": commands.RelocateCluster(
+        cluster="0f" * 16, addresses=(("n1", "10.1.0.1", 7500),)
+    ),
     "drain_node": commands.DrainNode(name="n1", incarnation=101, departure="remove"),
     "remove_node": commands.RemoveNode(name="n1", incarnation=101),
     "move_group": commands.MoveGroup(group=1, nodes=("n2", "n3", "n4")),

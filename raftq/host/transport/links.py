@@ -16,7 +16,7 @@ import asyncio
 from asyncio import AbstractEventLoop, BufferedProtocol
 from collections.abc import Callable
 from ssl import SSLObject
-from typing import Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 from raftq.env import Buffer, Environment, Listener, Transport
 from raftq.env.tls.contexts import covers, peer_hosts
@@ -28,8 +28,9 @@ from raftq.errors import (
     RaftqError,
     TlsError,
 )
-from raftq.host.identity import UNKNOWN, Identity
+from raftq.host.identity import UNKNOWN, Identity, Member
 from raftq.host.roster import removal_text
+from raftq.host.transport.probe import ProbeConnection
 from raftq.ids import GroupId, Micros, NodeIncarnation
 from raftq.limits import FEATURE_LEVEL, HANDSHAKE_MICROS, MIB
 from raftq.observability.logs import logger
@@ -48,6 +49,9 @@ REDIAL_SECONDS_MIN = 0.02
 REDIAL_SECONDS_MAX = 1.0
 CONNECT_SECONDS = 1.0
 """To dial anew is quicker than to wait for TCP, which repeats a lost SYN less and less often."""
+
+PROBE_SECONDS = 2.0
+"""How long a starting node waits for a peer that has accepted its connection: it may be busy."""
 
 REVERSE_DIAL_SECONDS = 2.0
 """A node dials a member that has not dialled it for this long: it may be unknown there, have a new
@@ -73,6 +77,8 @@ COPY_BELOW_BYTES = 16 * 1024
 
 CROWDED_BYTES: Final = 16 * MIB
 
+Greeting = handshake.PeerHello | handshake.PeerWelcome
+
 Answer = Callable[[int, Buffer | RaftqError], None]
 """How a forwarded request's asker hears: (reply kind, body), or (ERROR, what went wrong)."""
 
@@ -90,6 +96,8 @@ class Link:
         self.node = node
         self.epoch = 0
         """Counts its connections: an answer belongs to the connection that the question came by."""
+        self.run = 0
+        """The id of the linked process; 0 while there is none, and below feature level 3."""
         self._loop = loop
         self._connection: PeerConnection | None = None
         self._out: list[Buffer] = []
@@ -176,9 +184,10 @@ class Link:
         if out and self._connection is not None:
             self._connection.write(out)
 
-    def attach(self, connection: "PeerConnection") -> None:
+    def attach(self, connection: "PeerConnection", run: int = 0) -> None:
         assert self._connection is None, "drop the older connection first"
         self._connection = connection
+        self.run = run
         self.epoch += 1
 
     def drop(self) -> bool:
@@ -194,6 +203,7 @@ class Link:
         if self._connection is not connection:
             return False
         self._connection = None
+        self.run = 0
         self._out.clear()
         self._out_bytes = 0
         self._heartbeats.clear()
@@ -240,6 +250,18 @@ class Events(Protocol):
         """A link to a member did not come to be, because the two do not belong together."""
         ...
 
+    def lineage(self, node: str, *, is_probe: bool = False) -> handshake.Lineage | None:
+        """What to add to a handshake with `node`."""
+        ...
+
+    def check_self(self, peer: Greeting) -> None:
+        """Raises: ClusterMismatch if the handshake shows that this node is not the member."""
+        ...
+
+    def admit(self, peer: Greeting) -> None:
+        """Raises: ClusterMismatch if the peer is a copy of the member."""
+        ...
+
 
 class PeerConnection(BufferedProtocol):
     """One connection of the peer port, either end. `dialled` is the node it was made to, or None."""
@@ -252,6 +274,7 @@ class PeerConnection(BufferedProtocol):
         self._link: Link | None = None
         self._deadline: asyncio.TimerHandle | None = None
         """Until the greeting, when it must have come; from then on the next tick."""
+        self._held: handshake.PeerHello | None = None
         self._has_heard = False
         self._has_spoken = False
         self.silent_ticks = 0
@@ -264,37 +287,11 @@ class PeerConnection(BufferedProtocol):
             HANDSHAKE_MICROS / 1_000_000, self.abort, "no handshake in time"
         )
         if self._dialled is not None:
-            self._greet_with(FrameKind.PEER_HELLO, self._hello())
+            self._greet_with(FrameKind.PEER_HELLO, self._links.hello(self._dialled))
 
     def _greet_with(self, frame_kind: int, greeting: bytes) -> None:
         assert self._transport is not None
         self._transport.writelines(encode_frame(frame_kind, 0, greeting))
-
-    def _hello(self) -> bytes:
-        identity = self._links.identity
-        return handshake.encode_peer_hello(
-            handshake.PeerHello(
-                versions=handshake.VERSIONS,
-                features=level_features(self._links.supported_level),
-                cluster=identity.cluster,
-                node=identity.name,
-                incarnation=identity.incarnation,
-                boot=identity.boot,
-            )
-        )
-
-    def _welcome(self, version: int) -> bytes:
-        identity = self._links.identity
-        return handshake.encode_peer_welcome(
-            handshake.PeerWelcome(
-                version=version,
-                features=level_features(self._links.supported_level),
-                cluster=identity.cluster,
-                node=identity.name,
-                incarnation=identity.incarnation,
-                boot=identity.boot,
-            )
-        )
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._reader.get_buffer(sizehint)
@@ -312,13 +309,16 @@ class PeerConnection(BufferedProtocol):
             for frame in self._reader.received(nbytes):
                 self._take(frame)
         except RaftqError as error:
-            self._links.say_refused(self._name(), self._host(), str(error))
-            if isinstance(error, ClusterMismatch):
-                self._links.events.refused(str(error))
-            if self._link is None:
-                self._refuse(error)
-            else:
-                self.abort("it broke the protocol")
+            self._reject(error)
+
+    def _reject(self, error: RaftqError) -> None:
+        self._links.say_refused(self._name(), self._host(), str(error))
+        if isinstance(error, ClusterMismatch):
+            self._links.events.refused(str(error))
+        if self._link is None:
+            self._refuse(error)
+        else:
+            self.abort("it broke the protocol")
 
     def _name(self) -> str:
         if self._link is not None:
@@ -369,7 +369,8 @@ class PeerConnection(BufferedProtocol):
             raise ProtocolError(f"frame kind {kind} has no place on the peer port")
 
     def _greet(self, frame: Frame) -> None:
-        hello: handshake.PeerHello | handshake.PeerWelcome
+        if self._held is not None:
+            raise ProtocolError("a peer sent more before its handshake was answered")
         if self._dialled is None:
             if frame.kind == FrameKind.HELLO:
                 raise ProtocolError(
@@ -379,15 +380,44 @@ class PeerConnection(BufferedProtocol):
             if frame.kind != FrameKind.PEER_HELLO:
                 raise ProtocolError(f"expected a peer's greeting, got frame kind {frame.kind}")
             hello = handshake.decode_peer_hello(frame.body)
-            version = handshake.choose_version(hello.versions)
             self._check_certificate(hello.node)
-            self._links.check(hello, None)
-            self._greet_with(FrameKind.PEER_WELCOME, self._welcome(version))
+            self._answer(hello)
         else:
             if frame.kind != FrameKind.PEER_WELCOME:
                 raise ProtocolError(f"expected a peer's greeting, got frame kind {frame.kind}")
-            hello = handshake.decode_peer_welcome(frame.body)
-            self._links.check(hello, self._dialled)
+            welcome = handshake.decode_peer_welcome(frame.body)
+            self._links.events.check_self(welcome)
+            self._links.check(welcome, self._dialled)
+            self._establish(welcome)
+
+    def _answer(self, hello: handshake.PeerHello) -> None:
+        links = self._links
+        version = handshake.choose_version(hello.versions)
+        links.events.check_self(hello)
+        links.check(hello, None)
+        is_probe = hello.lineage is not None and hello.lineage.is_probe
+        if not links.is_open and not is_probe:
+            self._held = hello
+            return
+        # Also to a copy, which learns from it that it is one.
+        self._greet_with(FrameKind.PEER_WELCOME, links.welcome(hello.node, version))
+        if is_probe:
+            assert self._transport is not None
+            self._transport.close()
+        else:
+            self._establish(hello)
+
+    def resume(self) -> None:
+        """Answer a handshake that arrived while the node was still asking its peers."""
+        hello, self._held = self._held, None
+        if hello is not None:
+            try:
+                self._answer(hello)
+            except RaftqError as error:
+                self._reject(error)
+
+    def _establish(self, hello: Greeting) -> None:
+        self._links.events.admit(hello)
         self._reader.authenticated()
         assert self._deadline is not None
         self._deadline.cancel()
@@ -395,7 +425,7 @@ class PeerConnection(BufferedProtocol):
         if link.drop():
             self._links.events.link_lost(hello.node)
         self._link = link
-        link.attach(self)
+        link.attach(self, hello.lineage.run if hello.lineage else 0)
         self._deadline = self._links.loop.call_later(TICK_SECONDS, self._tick)
         self._links.greeted(hello)
 
@@ -449,9 +479,9 @@ class PeerConnection(BufferedProtocol):
 
     def _refuse(self, error: RaftqError) -> None:
         """Close after the refusal, so that it is heard; the deadline of the greeting goes on."""
-        assert self._transport is not None
-        self._greet_with(FrameKind.ERROR, errors.encode_error(error))
-        self._transport.close()
+        if self._transport is not None and not self._links.is_closed:
+            self._greet_with(FrameKind.ERROR, errors.encode_error(error))
+            self._transport.close()
 
     def eof_received(self) -> bool:
         return False
@@ -504,20 +534,71 @@ class Links:
         self.connections: dict[PeerConnection, None] = {}
         """All open connections, including those still in their handshake."""
         self._dialling: set[str] = set()
-        self._closed = False
+        self._probes: dict[ProbeConnection, None] = {}
+        self.is_open = False
+        """Whether handshakes become links. Until then the node only answers probes."""
+        self.is_closed = False
         self._events_said = Repeats(burst=LINES_PER_MINUTE)
         self._refusals_said = Repeats()
 
-    async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen for peers and begin dialling; returns the address listened on."""
-        self._listener = await self._network.listen(host, port, lambda: PeerConnection(self, None))
+    async def listen(self, host: str, port: int) -> tuple[str, int]:
+        """Open the peer port, unless it is open; returns its address."""
+        if self._listener is None:
+            self._listener = await self._network.listen(
+                host, port, lambda: PeerConnection(self, None)
+            )
+            if self.is_closed:
+                self._listener.close()
+        return self._listener.address
+
+    def open(self) -> None:
+        """Accept links and begin dialling."""
+        self.is_open = True
+        for connection in list(self.connections):
+            connection.resume()
         self._dial_members()
         self._dial_back([])
-        return self._listener.address
+
+    def _introduction(self, node: str, *, is_probe: bool = False) -> dict[str, Any]:
+        identity = self.identity
+        return {
+            "features": level_features(self.supported_level),
+            "cluster": identity.cluster,
+            "node": identity.name,
+            "incarnation": identity.incarnation,
+            "boot": identity.boot,
+            "lineage": self.events.lineage(node, is_probe=is_probe),
+        }
+
+    def hello(self, node: str, *, is_probe: bool = False) -> bytes:
+        fields = self._introduction(node, is_probe=is_probe)
+        return handshake.encode_peer_hello(handshake.PeerHello(handshake.VERSIONS, **fields))
+
+    def welcome(self, node: str, version: int) -> bytes:
+        fields = self._introduction(node)
+        return handshake.encode_peer_welcome(handshake.PeerWelcome(version, **fields))
+
+    async def probe(self, member: Member) -> handshake.PeerWelcome | None:
+        """The member's handshake, without a link; None if it refuses or does not respond."""
+        probe = ProbeConnection(self.hello(member.name, is_probe=True), self.loop)
+        self._probes[probe] = None
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS * self.slowdown):
+                await self._network.connect(member.host, member.port, lambda: probe)
+            async with asyncio.timeout(PROBE_SECONDS * self.slowdown):
+                welcome = await probe.welcome
+            if welcome is not None and not self.is_closed:
+                self.events.check_self(welcome)
+        except (OSError, RaftqError):
+            return None
+        finally:
+            del self._probes[probe]
+            probe.close()
+        return welcome
 
     def _dial_members(self) -> None:
         """Begin dialling the members that are new here."""
-        if self._listener is None:
+        if not self.is_open:
             return
         known, self._dialling = self._dialling, {member.name for member in self.identity.members}
         for name in sorted(self._dialling - known):
@@ -549,6 +630,9 @@ class Links:
             return None
         return incarnation
 
+    def note_candidate(self, node: str, incarnation: NodeIncarnation) -> None:
+        self._candidates[node] = (incarnation, self._environment.clock.monotonic())
+
     def may_be_behind(self) -> bool:
         """Whether a node of this cluster was refused a moment ago because its directory is not known here:
 
@@ -571,9 +655,7 @@ class Links:
     def up(self) -> list[str]:
         return [name for name, link in self._links.items() if link.is_up]
 
-    def check(
-        self, hello: handshake.PeerHello | handshake.PeerWelcome, dialled: str | None
-    ) -> None:
+    def check(self, hello: Greeting, dialled: str | None) -> None:
         """Whether that node may be linked to this one.
 
         Raises: ClusterMismatch.
@@ -582,6 +664,8 @@ class Links:
         member = identity.member(hello.node)
         if hello.incarnation in identity.removed:
             raise ClusterMismatch(removal_text(hello.node))
+        if member is None and is_claim(identity, hello):
+            return
         if member is None and hello.cluster and hello.cluster == identity.cluster:
             self._met_stranger = self._environment.clock.monotonic()
             raise ClusterMismatch(
@@ -608,23 +692,22 @@ class Links:
             if hello.cluster in identity.former:
                 raise ClusterMismatch(
                     f"node {hello.node!r} has obsolete data from before this cluster "
-                    "recovered from quorum loss; empty its data directory, then run: raftq "
-                    f"cluster replace {hello.node}"
+                    "recovered from quorum loss; move its data directory aside and keep it, start "
+                    f"the node with an empty one, then run: raftq cluster replace {hello.node}"
                 )
             raise ClusterMismatch(f"node {hello.node!r} belongs to another cluster")
         if member.incarnation != hello.incarnation:
-            now = self._environment.clock.monotonic()
             if hello.cluster == 0:
-                self._candidates[hello.node] = (hello.incarnation, now)
+                self.note_candidate(hello.node, hello.incarnation)
             else:
-                self._met_stranger = now
+                self._met_stranger = self._environment.clock.monotonic()
             raise ClusterMismatch(
                 f"the data directory of node {hello.node!r} is not the one that this cluster "
                 "knows (it was wiped or replaced), so it cannot vote; restore the old "
                 f"directory, or run: raftq cluster replace {hello.node}"
             )
 
-    def greeted(self, hello: handshake.PeerHello | handshake.PeerWelcome) -> None:
+    def greeted(self, hello: Greeting) -> None:
         self._backoff.pop(hello.node, None)
         self.peer_levels[hello.node] = level_of(hello.features)
         self._greeted[hello.node] = hello.incarnation
@@ -649,7 +732,7 @@ class Links:
         self._timers.pop(node, None)
         if self.link(node).is_up:
             return
-        if not self._closed and node not in self._dials:
+        if not self.is_closed and node not in self._dials:
             task = self.loop.create_task(self._connect(node))
             self._dials[node] = task
             task.add_done_callback(lambda _: self._dials.pop(node, None))
@@ -676,7 +759,7 @@ class Links:
 
     def redial(self, node: str) -> None:
         """Dial again after a pause that doubles while the node stays away."""
-        if self._closed or node in self._timers or node < self.identity.name:
+        if self.is_closed or node in self._timers or node < self.identity.name:
             return
         pause = self._backoff.get(node, REDIAL_SECONDS_MIN)
         self._backoff[node] = min(pause * 2, REDIAL_SECONDS_MAX)
@@ -684,12 +767,20 @@ class Links:
         self._timers[node] = self.loop.call_later(pause * (1 + jitter), self._dial, node)
 
     def close(self) -> None:
-        self._closed = True
+        self.is_closed = True
         if self._listener is not None:
             self._listener.close()
         for timer in self._timers.values():
             timer.cancel()
         for task in list(self._dials.values()):
             task.cancel()
+        for probe in list(self._probes):
+            probe.close()
         for connection in list(self.connections):
             connection.abort("the node stops")
+
+
+def is_claim(identity: Identity, peer: Greeting) -> bool:
+    """Whether an existing cluster takes this node, which has no data, for one of its members."""
+    expects = peer.lineage.expects if peer.lineage else None
+    return identity.state == "empty" and expects is not None and expects.node == identity.name

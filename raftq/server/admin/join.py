@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.host.copies import rival
 from raftq.host.roster import adoption, encode_roster, removal_text
 from raftq.ids import METADATA_GROUP
 from raftq.metadata import JoinNode, encode
@@ -17,12 +18,15 @@ from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.wire.handshake import LINEAGE_LEVEL, pack_history, unpack_history
 
 _log = logger("raftq.server")
 
 JOIN_SECONDS: Final = 30.0
 REJOIN_SECONDS: Final = 2.0
 CONTACT_SECONDS: Final = 5.0
+WAITING_SECONDS: Final = 1.0
+"""Between the requests of a wiped node that waits to be replaced."""
 _POLL_SECONDS: Final = 0.05
 
 Send = Callable[[dict[str, Any], float], Awaitable[dict[str, Any]]]
@@ -44,32 +48,74 @@ class JoinOperation:
         self._router = router
         self._proposer = proposer
         self._members = members
+        self._joining: asyncio.Task[None] | None = None
+        self._is_wiped = False
         operations.register("join_node", self._serve, Permission.ADMIN)
+
+    def stop(self) -> None:
+        if self._joining is not None:
+            self._joining.cancel()
 
     async def run(self, start: Callable[[], Awaitable[None]], send: Send) -> None:
         """Start this node with `start`, and join the cluster.
 
         A new node opens its ports first, so that a taken address adds no member. A node with data asks
-        first, so that a foreign directory is left untouched, and starts even if nobody responds.
+        first, so that a foreign directory is left untouched, and starts even if nobody responds. A wiped
+        member starts, and keeps asking until it has been replaced.
 
         Raises: RaftqError, OSError.
         """
         if self._context.host.identity.state == "empty":
             await start()
-            try:
-                self._accept(await send(self._request(), JOIN_SECONDS))
-            except RaftqError as error:
-                error.args = (f"cannot join the cluster: {error}",)
-                raise
-            await self._await_leader()
+            joining = self._joining = self._context.loop.create_task(self._join(send))
+            while not joining.done() and not self._is_known():
+                await asyncio.wait([joining], timeout=_POLL_SECONDS)
+            if joining.done() and not joining.cancelled():
+                joining.result()
+            if self._context.host.identity.cluster:
+                await self._await_leader()
             return
+        await self._context.host.verify(*self._context.peer_listen())
+        try:
+            await self._rejoin(send)
+        except ClusterMismatch:
+            # The URL may lead to a wiped member that has founded a cluster. A probe stops it.
+            await self._context.host.guard.verify()
+            await self._rejoin(send)
+        await start()
+
+    async def _rejoin(self, send: Send) -> None:
         try:
             self._accept(await send(self._request(), REJOIN_SECONDS))
         except ClusterMismatch:
             raise
         except (RaftqError, OSError) as error:
             _log.warning("join request failed; using the stored members", reason=str(error))
-        await start()
+
+    def _is_known(self) -> bool:
+        """Whether the cluster has a place for this node, even if no node in the URL responds."""
+        host = self._context.host
+        has_heard = bool(host.identity.cluster or host.bootstrap_state.problem)
+        return self._is_wiped or (host.is_claimed and has_heard)
+
+    async def _join(self, send: Send) -> None:
+        host = self._context.host
+        while not self._context.stopped and not host.identity.cluster:
+            try:
+                response = await send(self._request(), JOIN_SECONDS)
+                if response.get("waiting"):
+                    self._is_wiped = True
+                    host.bootstrap_state.refused(rival.waiting_text(host.identity.name))
+                else:
+                    self._accept(response)
+                    return
+            except (RaftqError, OSError) as error:
+                if not self._is_known():
+                    if isinstance(error, RaftqError):
+                        error.args = (f"cannot join the cluster: {error}",)
+                    raise
+                _log.warning("join request failed", reason=str(error))
+            await asyncio.sleep(WAITING_SECONDS)
 
     async def _await_leader(self) -> None:
         """Wait briefly for the metadata leader, so that the next command finds this node up."""
@@ -84,6 +130,7 @@ class JoinOperation:
         """The fields with which this node asks to join, or to learn the current members."""
         config, identity = self._context.config, self._context.host.identity
         host, port = self._context.peer_address()
+        lineage = self._context.host.lineage(identity.name)
         return {
             "name": identity.name,
             "incarnation": identity.incarnation,
@@ -92,6 +139,7 @@ class JoinOperation:
             "port": port,
             "labels": config.labels,
             "feature_level": config.max_feature_level,
+            **({"history": pack_history(lineage.history)} if lineage else {}),
         }
 
     def _accept(self, response: dict[str, Any]) -> None:
@@ -119,6 +167,9 @@ class JoinOperation:
                 f"the cluster needs feature level {identity.level} and node {name!r} supports "
                 f"{fields['feature_level']}; upgrade it, or remove --max-feature-level"
             )
+        if fields["cluster"]:
+            history = unpack_history(fields.get("history") or b"")
+            self._context.host.guard.check_history(name, fields["incarnation"], history)
         address = (fields["host"], fields["port"])
         holder = next((m for m in identity.members if (m.host, m.port) == address), None)
         if holder is not None and (holder.name, holder.incarnation) == (
@@ -133,8 +184,24 @@ class JoinOperation:
             raise InvalidArgument(
                 f"node {holder.name!r} already has the peer address {holder.host}:{holder.port}"
             )
+        elif self._awaits_replacement(fields, is_same_address=holder is not None):
+            self._context.host.links.note_candidate(name, fields["incarnation"])
+            request.answer_map({"waiting": True})
         else:
             self._propose(request, fields)
+
+    def _awaits_replacement(self, fields: dict[str, Any], *, is_same_address: bool) -> bool:
+        """Whether an empty node has the name of a member that is gone."""
+        host, name = self._context.host, fields["name"]
+        known = self._router.metadata().node(name)
+        is_running = name == host.identity.name or name in host.links.up()
+        return (
+            host.identity.level >= LINEAGE_LEVEL
+            and not fields["cluster"]
+            and known is not None
+            and known.incarnation != fields["incarnation"]
+            and (is_same_address or not is_running)
+        )
 
     def _propose(self, request: Request, fields: dict[str, Any]) -> None:
         name, host = fields["name"], self._context.host
@@ -158,5 +225,8 @@ class JoinOperation:
             raise Busy("the members are changing", retry_after=0.1)
         response = encode_roster(identity) if fields["cluster"] else adoption(identity, member)
         if response is None:
-            raise ClusterMismatch(f"node {member.name!r} has lost its data; empty its --data")
+            raise ClusterMismatch(
+                f"node {member.name!r} has lost its data; move its --data aside, start it with an "
+                f"empty one, and run: raftq cluster replace {member.name}"
+            )
         return response

@@ -133,7 +133,7 @@ class StatusOperations:
                 "version": VERSION,
                 "feature_level": machine.level if machine is not None else None,
                 "state": identity.state,
-                "warnings": context.host.bootstrap_state.warnings(),
+                "warnings": context.host.warnings(),
                 "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
                 "nodes": [
                     {

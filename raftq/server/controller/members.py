@@ -27,6 +27,7 @@ from raftq.ids import METADATA_GROUP, NodeIncarnation, ReplicaId
 from raftq.limits import SECOND
 from raftq.machine import Buffer
 from raftq.metadata import Command, MetadataMachine, ReplicaLost, ReplicasLeft
+from raftq.metadata.commands import RelocateCluster
 from raftq.observability.logs import logger
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
@@ -81,7 +82,9 @@ class MembershipController:
         if identity.incarnation in removed:
             return replace(identity, removed=removed)
         stored = {member.name: (member.host, member.port) for member in identity.members}
-        stored |= {n.name: (n.peer_host, n.peer_port) for n in machine.nodes() if n.peer_host}
+        listed = {n.name: (n.peer_host, n.peer_port) for n in machine.nodes() if n.peer_host}
+        # Until group 0 has heard of a relocation, its addresses are those of the original.
+        stored = listed | stored if unreported_relocation(identity, machine) else stored | listed
         members = tuple(
             Member(node.name, *stored[node.name], node.incarnation)
             for node in machine.nodes()
@@ -166,6 +169,10 @@ class MembershipController:
 
     def change(self, machine: MetadataMachine, group: Group, report: Report) -> bool:
         """Carry the change of a group that this node leads one step on; whether there is one."""
+        if group.group == METADATA_GROUP and (
+            relocation := unreported_relocation(self._context.host.identity, machine)
+        ):
+            report("relocation", relocation)
         work = machine.work_for_members(group.group)
         if not work.leaving:
             return False
@@ -184,6 +191,15 @@ class MembershipController:
             left = ReplicasLeft(group=group.group, replicas=progress.left)
             report(("left", group.group, progress.left), left)
         return True
+
+
+def unreported_relocation(identity: Identity, machine: MetadataMachine) -> RelocateCluster | None:
+    """The command that tells group 0 of `raftq cluster relocate`, if this copy of it lacks that."""
+    relocation = identity.relocation
+    if relocation is None or machine.relocation == (cluster := f"{relocation.cluster:032x}"):
+        return None
+    addresses = tuple((member.name, member.host, member.port) for member in identity.members)
+    return RelocateCluster(cluster=cluster, addresses=addresses)
 
 
 def _members(

@@ -1,0 +1,41 @@
+"""`raftq cluster relocate` on a data directory of this machine."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from raftq.embedded.address import parse_advertised
+from raftq.embedded.outside import environment_of
+from raftq.env.disk import RealDisk
+from raftq.errors import InvalidArgument
+from raftq.server import Member
+from raftq.server.replicas import relocation
+from raftq.server.replicas.relocation import Identity
+
+__all__ = ["Identity", "relocate"]
+
+
+def relocate(
+    data: Path, members: Mapping[str, str], approve: Callable[[Identity, Identity], bool]
+) -> tuple[Identity, Identity]:
+    """Store new peer addresses (name to HOST:PORT); returns the identity before and after.
+
+    `approve` sees both while the directory is locked. Nothing changes unless it returns True.
+
+    Raises: InvalidArgument, also while a node runs; Corrupted, UnsupportedVersion, OSError.
+    """
+    wanted = [_member(name, address) for name, address in members.items()]
+    if not (data / "node").is_file():
+        raise InvalidArgument(f"{data} is not a node's data directory: it has no file 'node'")
+    disk = RealDisk(str(data))
+    try:
+        disk.lock()
+        return relocation.relocate(environment_of(disk), wanted, approve)
+    finally:
+        disk.unlock()
+
+
+def _member(name: str, text: str) -> Member:
+    host, port = parse_advertised(text, f"the address of {name!r}")
+    if not port:
+        raise InvalidArgument(f"the address of {name!r} needs a port, as in {name}={host}:7500")
+    return Member(name, host, port)

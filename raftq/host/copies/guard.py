@@ -1,0 +1,271 @@
+"""Decides from peer handshakes whether the other node, or this one, must not act as a member.
+
+Both ends of a handshake hold the same facts and reach the same verdict. A node believes a verdict
+against itself only from a peer that is not a copy as far as it knows, so that a set of copies
+cannot stop the original.
+
+The verdict is stored in the small file `refused`, {cluster, reason, node, incarnation}. Without it
+a restart could slip in while the only peer that knows is down.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from raftq.env import Environment
+from raftq.errors import ClusterMismatch
+from raftq.host.copies import history, rival
+from raftq.host.copies.store import GenerationStore
+from raftq.host.identity import Member
+from raftq.host.transport.links import Greeting, Links
+from raftq.limits import SECOND
+from raftq.storage import small_file
+from raftq.wire import cbor
+from raftq.wire.handshake import LINEAGE_LEVEL, Expected, Generation, Lineage
+
+REFUSED: Final = "refused"
+
+ORIGINAL_SECONDS: Final = 4.0
+"""A link to an earlier process that lasts this long is to a live one. A dead link ends in 0.6 s."""
+
+CONFIRM_SECONDS: Final = 10.0
+"""How long a directory that was refused waits for the peer that refused it."""
+
+STRAGGLER_SECONDS: Final = 3.0
+"""How long a starting node that has heard too few members waits for the others."""
+
+RETRY_SECONDS: Final = 0.1
+
+ESTABLISHED_MICROS: Final = 10 * SECOND
+"""A node that has run this long and is linked to a majority is not stopped by one peer."""
+
+
+class CopyGuard:
+    """`run` is this process's id. `on_refused` must stop the node."""
+
+    def __init__(
+        self,
+        store: GenerationStore,
+        links: Links,
+        environment: Environment,
+        *,
+        run: int,
+        on_refused: Callable[[ClusterMismatch], None],
+        has_queues: Callable[[], bool],
+    ) -> None:
+        self._store = store
+        self._links = links
+        self._disk = environment.disk
+        self._clock = environment.clock
+        self._run = run
+        self._on_refused = on_refused
+        self._has_queues = has_queues
+        self._started_at = environment.clock.monotonic()
+        self._verdict: ClusterMismatch | None = None
+        self._answered: set[str] = set()
+        self._copies: dict[str, str] = {}
+        self.is_unused_rival = False
+        """The node stopped as a rival cluster that holds nothing; it may start again at once."""
+
+    def lineage(self, node: str, *, is_probe: bool = False) -> Lineage | None:
+        """What this node adds to its handshake with `node`."""
+        identity = self._links.identity
+        if identity.state != "active" or identity.level < LINEAGE_LEVEL:
+            return None
+        member = identity.member(node)
+        expects = Expected(node, member.host, member.port, member.incarnation) if member else None
+        seen = self._seen(member.incarnation) if member else None
+        linked = self._links.link(node).run if member else 0
+        return Lineage(self._run, self._store.history, expects, seen, linked, is_probe)
+
+    def _seen(self, incarnation: int) -> Generation | None:
+        return self._store.seen(incarnation, len(self._links.identity.former))
+
+    def warnings(self) -> list[str]:
+        """The copies that were refused in place of members that are not linked."""
+        up = self._links.up()
+        self._copies = {node: text for node, text in self._copies.items() if node not in up}
+        return [text for node, text in self._copies.items() if self._links.identity.member(node)]
+
+    # --- The other node ------------------------------------------------------------------------
+
+    def admit(self, peer: Greeting) -> None:
+        """Raises: ClusterMismatch if a peer of this cluster may not be linked."""
+        if reason := self._why_copy(peer):
+            self._copies[peer.node] = reason
+            raise ClusterMismatch(reason)
+        if self._is_linked_elsewhere(peer):
+            raise ClusterMismatch(f"node {peer.node!r} is linked to another process of this node")
+
+    def check_history(self, node: str, incarnation: int, runs: history.History) -> None:
+        """Raises: ClusterMismatch if a node that asks to rejoin is an outdated copy."""
+        if not history.includes(runs, self._seen(incarnation)):
+            raise ClusterMismatch(_outdated_text(node, self._links.identity.name))
+
+    def _why_copy(self, peer: Greeting) -> str | None:
+        theirs, seen = peer.lineage, self._seen(peer.incarnation)
+        run, runs = (theirs.run, theirs.history) if theirs else (0, history.EMPTY)
+        # The same process may have announced a generation since it sent this handshake.
+        if seen is not None and seen.run != run and not history.includes(runs, seen):
+            return f"an outdated copy of the data directory of node {peer.node!r} was refused"
+        if self._links.link(peer.node).run not in (0, run):
+            return f"node {peer.node!r} is already linked from another process"
+        return None
+
+    # --- This node -----------------------------------------------------------------------------
+
+    def _about_this(self, peer: Greeting) -> Lineage | None:
+        """The peer's lineage, if it speaks of this data directory."""
+        theirs, identity = peer.lineage, self._links.identity
+        if theirs is None or theirs.expects is None or peer.cluster != identity.cluster:
+            return None
+        return theirs if theirs.expects.incarnation == identity.incarnation else None
+
+    def _is_linked_elsewhere(self, peer: Greeting) -> bool:
+        theirs = self._about_this(peer)
+        return theirs is not None and theirs.linked not in (0, self._run)
+
+    def _is_credible(self, peer: Greeting) -> bool:
+        return peer.incarnation not in self._links.identity.removed and not self._why_copy(peer)
+
+    def _is_established(self) -> bool:
+        linked, members = len(self._links.up()), len(self._links.identity.members)
+        is_old = self._clock.monotonic() - self._started_at > ESTABLISHED_MICROS
+        return is_old and linked > 0 and 2 * (linked + 1) > members
+
+    def check_self(self, peer: Greeting) -> None:
+        """Stop the node if the handshake shows that it is outdated or a rival.
+
+        Raises: ClusterMismatch.
+        """
+        identity, theirs = self._links.identity, self._about_this(peer)
+        if self._verdict is None and rival.is_shown_by(identity, peer):
+            has_queues = self._has_queues()
+            with suppress(OSError):  # The members say it again at the next start.
+                rival.record(self._disk, identity, has_queues=has_queues)
+                self.is_unused_rival = not has_queues
+            self._stop(rival.stop_text(identity, peer.node, has_queues=has_queues))
+        if theirs is not None and not history.includes(self._store.history, theirs.seen):
+            reason = _outdated_text(identity.name, peer.node)
+            if self._verdict is None and self._is_credible(peer) and not self._is_established():
+                self._refuse(reason, peer)
+            raise ClusterMismatch(f"node {peer.node!r} knows a later state of {identity.name!r}")
+
+    def _refuse(self, reason: str, peer: Greeting | None) -> None:
+        """`peer` can lift the verdict later: it does once it is restored from the same backup."""
+        fields = {
+            "cluster": f"{self._links.identity.cluster:032x}",
+            "reason": reason,
+            "node": peer.node if peer else "",
+            "incarnation": peer.incarnation if peer else 0,
+        }
+        with suppress(OSError):
+            small_file.save(self._disk, REFUSED, cbor.encode(fields))
+        self._stop(reason)
+
+    def _stop(self, reason: str) -> None:
+        self._verdict = ClusterMismatch(reason)
+        self._on_refused(self._verdict)
+        raise ClusterMismatch(f"node {self._links.identity.name!r} stops: it is not the original")
+
+    # --- Before the logs are opened ------------------------------------------------------------
+
+    def _earlier_verdict(self) -> dict[str, Any] | None:
+        stored = small_file.load(self._disk, REFUSED)
+        fields = cbor.decode(memoryview(stored)) if stored is not None else None
+        # `cluster relocate` and `cluster recover --all` change the id, and so lift it.
+        is_valid = fields and fields["cluster"] == f"{self._links.identity.cluster:032x}"
+        return fields if is_valid else None
+
+    async def verify(self) -> None:
+        """Ask all members at once whether this directory is the one that they know.
+
+        A member that cannot be reached has no objection, unless it refused the directory before.
+
+        Raises: ClusterMismatch, Corrupted, OSError.
+        """
+        identity, earlier = self._links.identity, self._earlier_verdict()
+        others = [member for member in identity.members if member.name != identity.name]
+        if earlier is not None and not any(_gave(earlier, member) for member in others):
+            raise ClusterMismatch(earlier["reason"])
+        if identity.state != "active" or identity.level < LINEAGE_LEVEL:
+            others = [member for member in others if _gave(earlier, member)]
+        asking = [self._ask(member, is_needed=_gave(earlier, member)) for member in others]
+        answers = await asyncio.gather(*asking)
+        if self._verdict is not None:
+            raise self._verdict
+        if earlier is not None:
+            if not all(answers):
+                raise ClusterMismatch(
+                    f"{earlier['reason']}. If all nodes were restored from one backup, start "
+                    f"{earlier['node']!r} first"
+                )
+            self._disk.remove(REFUSED)
+
+    def has_heard_enough(self) -> bool:
+        """Whether all other members, or a majority without this node, had no objection."""
+        identity = self._links.identity
+        if identity.state != "active" or identity.level < LINEAGE_LEVEL:
+            return True
+        members = len(identity.members)
+        return len(self._answered) >= min(members - 1, members // 2 + 1)
+
+    async def await_stragglers(self) -> None:
+        """Keep asking for a while: when all nodes start together, the one that knows may be last."""
+
+        async def insist(member: Member) -> None:
+            while member.name not in self._answered and self._clock.monotonic() < deadline:
+                await asyncio.sleep(RETRY_SECONDS)
+                await self._ask(member, is_needed=False)
+
+        identity, deadline = self._links.identity, self._started_at + STRAGGLER_SECONDS * SECOND
+        others = [member for member in identity.members if member.name != identity.name]
+        asking = [self._links.loop.create_task(insist(member)) for member in others]
+        try:
+            while not self.has_heard_enough() and (left := [t for t in asking if not t.done()]):
+                await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for each in asking:
+                each.cancel()
+
+    async def _ask(self, member: Member, *, is_needed: bool) -> bool:
+        """False if the member's answer is needed and did not come."""
+        began, slowdown = self._clock.monotonic(), max(self._links.slowdown, 1.0)
+        linked_since: int | None = None
+        while self._verdict is None and not self._links.is_closed:
+            peer = await self._links.probe(member)
+            now = self._clock.monotonic()
+            if peer is not None and self._is_linked_elsewhere(peer) and self._is_credible(peer):
+                linked_since = now if linked_since is None else linked_since
+                if now - linked_since > ORIGINAL_SECONDS * slowdown * SECOND:
+                    with suppress(ClusterMismatch):
+                        self._refuse(_running_text(self._links.identity.name, member.name), None)
+            elif not is_needed or (peer is not None and peer.incarnation == member.incarnation):
+                self._answered.update([member.name] if peer else [])
+                return True
+            elif now - began > CONFIRM_SECONDS * SECOND:
+                break
+            await asyncio.sleep(RETRY_SECONDS)
+        return False
+
+
+def _gave(verdict: dict[str, Any] | None, member: Member) -> bool:
+    return verdict is not None and verdict["incarnation"] == member.incarnation
+
+
+def _outdated_text(name: str, peer: str) -> str:
+    return (
+        f"this data directory is an outdated copy of node {name!r}: node {peer!r} has seen a later "
+        "start or write of that node. Start the node on its newest directory. If that is lost, move "
+        f"this one aside, start with an empty --data and run `raftq cluster replace {name}`. To run "
+        "a backup of all nodes beside the original, use `raftq cluster relocate`"
+    )
+
+
+def _running_text(name: str, peer: str) -> str:
+    return (
+        f"this data directory is a copy of node {name!r}, whose original was running and linked to "
+        f"node {peer!r}. To move a node, stop it before you copy its directory. To run a backup of "
+        "all nodes beside the original, use `raftq cluster relocate`"
+    )

@@ -1,0 +1,31 @@
+"""The history of a data directory: the last generation of each of its recent runs, oldest first.
+
+A run is one process, with a random id. Counting starts would not do: a copy that restarts often
+enough would overtake its original.
+"""
+
+from typing import Final
+
+from raftq.wire.handshake import RUNS_MAX, Generation
+
+History = tuple[Generation, ...]
+
+EMPTY: Final[History] = ()
+
+
+def advanced(history: History, run: int) -> History:
+    """The history after the next generation, which belongs to `run`."""
+    number = history[-1].number + 1 if history else 1
+    earlier = history[:-1] if history and history[-1].run == run else history
+    return (*earlier, Generation(run, number))[-RUNS_MAX:]
+
+
+def includes(history: History, seen: Generation | None) -> bool:
+    """Whether the directory has everything that it had when a peer saw it at `seen`."""
+    if seen is None:
+        return True
+    for each in history:
+        if each.run == seen.run:
+            return each.number >= seen.number
+    # The peer was away for more runs than a history holds.
+    return len(history) == RUNS_MAX and seen.number < history[0].number

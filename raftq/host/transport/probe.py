@@ -1,0 +1,47 @@
+"""A probe: a peer handshake that ends with the response, and replaces no link."""
+
+import asyncio
+from typing import cast
+
+from raftq.env import Transport
+from raftq.errors import RaftqError
+from raftq.wire import handshake
+from raftq.wire.frames import FrameKind, FrameReader, encode_frame
+
+
+class ProbeConnection(asyncio.BufferedProtocol):
+    """Sends `hello`. `welcome` gets the response, or None after a refusal or a lost connection."""
+
+    def __init__(self, hello: bytes, loop: asyncio.AbstractEventLoop) -> None:
+        self.welcome: asyncio.Future[handshake.PeerWelcome | None] = loop.create_future()
+        self._hello = hello
+        self._reader = FrameReader()
+        self._transport: Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("Transport", transport)
+        self._transport.writelines(encode_frame(FrameKind.PEER_HELLO, 0, self._hello))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._reader.get_buffer(sizehint)
+
+    def buffer_updated(self, nbytes: int) -> None:
+        try:
+            for frame in self._reader.received(nbytes, one=True):
+                is_welcome = frame.kind == FrameKind.PEER_WELCOME
+                self.close(handshake.decode_peer_welcome(frame.body) if is_welcome else None)
+        except RaftqError:
+            self.close()
+
+    def eof_received(self) -> bool:
+        return False
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's interface.
+        self._transport = None
+        self.close()
+
+    def close(self, welcome: handshake.PeerWelcome | None = None) -> None:
+        if not self.welcome.done():
+            self.welcome.set_result(welcome)
+        if self._transport is not None:
+            self._transport.abort()

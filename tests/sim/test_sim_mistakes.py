@@ -1,0 +1,37 @@
+"""An operator's mistakes as drawn faults, and that the runs notice when the defences are gone."""
+
+import pytest
+
+from raftq.host.copies import history, rival
+from raftq.sim.mistakes import MISTAKES
+from raftq.sim.run import simulate
+
+pytestmark = pytest.mark.simulation
+
+
+@pytest.mark.parametrize(("seed", "kind"), list(enumerate(MISTAKES[:4])))
+def test_each_mistake_loses_nothing(seed, kind):
+    result = simulate(seed, nodes=3, faults=2, kinds=[kind, "jump_all"][: 1 + seed % 2])
+    assert result.violations == ()
+    assert result.counters[f"fault {kind}"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(300))
+def test_drawn_mistakes_on_one_to_five_nodes(seed):
+    assert simulate(seed, faults=3, kinds=MISTAKES).violations == ()
+
+
+def first_violation(kind):
+    runs = (simulate(seed, nodes=3, faults=1, kinds=[kind]) for seed in range(20))
+    return next(each.violations[0] for each in runs if each.violations)
+
+
+def test_a_rollback_that_goes_unnoticed_is_a_violation(monkeypatch):
+    monkeypatch.setattr(history, "includes", lambda *_: True)
+    assert "was not refused" in first_violation("roll_back")
+
+
+def test_a_rival_that_keeps_running_is_a_violation(monkeypatch):
+    monkeypatch.setattr(rival, "is_shown_by", lambda *_: False)
+    assert "to wait for its place" in first_violation("wipe")
