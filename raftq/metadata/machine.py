@@ -177,7 +177,7 @@ class MetadataMachine:
     def digest(self) -> bytes:
         if self._digest is None:
             hasher = xxh3_128()
-            for section in self._tables.sections():
+            for section in self._tables.digested():
                 hasher.update(section)
             self._digest = hasher.digest()
         return self._digest

@@ -214,7 +214,16 @@ class Tables:
 
     # --- Bytes --------------------------------------------------------------------------------
 
-    def sections(self) -> Iterator[bytes]:
+    def digested(self) -> Iterator[bytes]:
+        """The bytes that a digest covers: the sections, with a faster encoding of the history.
+
+        A digest is taken without yielding, and the number of deleted queues has no fixed limit.
+        """
+        yield from self.sections(without="queue_history")
+        if rows := self.queue_history:
+            yield msgspec.json.encode([rows[queue] for queue in sorted(rows)])
+
+    def sections(self, *, without: str = "") -> Iterator[bytes]:
         """The state as of this call, whatever changes while the sections are drawn."""
         nodes = [self.nodes[name] for name in sorted(self.nodes)]
         groups = [self.groups[group] for group in sorted(self.groups)]
@@ -232,7 +241,7 @@ class Tables:
         ]
         parts = [_sections(head, [*nodes, *groups, *queues])]
         for name in sorted(_ADDED_TABLES):
-            if table := getattr(self, name):
+            if name != without and (table := getattr(self, name)):
                 parts.append(_sections([name, len(table)], [table[key] for key in sorted(table)]))
         return chain.from_iterable(parts)
 
