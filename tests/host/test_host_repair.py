@@ -421,7 +421,7 @@ def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch)
         write(world, 40)
         leader = world.led()
         victim = next(name for name in world.names if name != leader)
-        # The leader first: a follower releases nothing beyond its own snapshots.
+        # The follower last: a follower releases nothing beyond its own snapshots.
         others = [leader, *(name for name in world.names if name not in (leader, victim))]
         for name in others:
             take_snapshot(world, name)
@@ -429,7 +429,7 @@ def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch)
         stop(world, victim)
         drop_indexes(world, victim)
         zero(world, victim, 0, 20_000, 60_000)
-        for name in others:
+        for name in (*others, others[1]):
             take_snapshot(world, name)
         world.until(lambda: all(world.group(name).log.compaction.base.index for name in others))
         world.start(victim)
