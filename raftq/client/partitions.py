@@ -98,8 +98,12 @@ class PartitionClient(AsyncClient):
 
     async def bounds(self, queue: QueueInfo) -> list[range]:
         """The readable offsets of each partition."""
-        replies = await gather(self._fetch(queue, at, LATEST) for at in range(len(queue.groups)))
-        return [range(reply.first_offset, reply.end_offset) for reply in replies]
+        return await gather(self.held(queue, at) for at in range(len(queue.groups)))
+
+    async def held(self, queue: QueueInfo, partition: int) -> range:
+        """The readable offsets of one partition."""
+        reply = await self._fetch(queue, partition, LATEST)
+        return range(reply.first_offset, reply.end_offset)
 
     async def offsets_at(self, queue: QueueInfo, time_us: int) -> list[tuple[int, bool]]:
         """For each partition, the first offset appended at or after a time, and whether everything

@@ -1,6 +1,8 @@
 """The sink's tasks against real nodes, interrupted and repeated as Spark does, without a JVM."""
 
 import random
+from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,9 +13,12 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from spark_live import KEY, TaskKilled, live_cluster, shipped, wait_until
 
 import raftq
+from raftq.client.partitions import Columns
 from raftq.client.url import parse_url
 from raftq.placement.partitioner import partition_for
-from raftq.spark.pipeline.sink import QueueWriter, Written
+from raftq.spark.pipeline import sink
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.sink import QueueStreamWriter, QueueWriter, Written
 
 
 @pytest.fixture(scope="module")
@@ -27,10 +32,50 @@ def rows(numbers):
     return pa.record_batch({"body": [str(number) for number in numbers], "key": keys})
 
 
-def write(cluster, name, batches, version=0, task=0, **options):
-    schema = from_arrow_schema((batches[0] if isinstance(batches, list) else rows([1])).schema)
-    writer = shipped(QueueWriter(cluster.options(name, **options), schema))
-    return writer.write_task(iter(batches), "query", version, task)
+SCHEMA = from_arrow_schema(rows([1]).schema)
+
+
+def write(cluster, name, batches, version=0, **options):
+    """A batch write of one task."""
+    schema = from_arrow_schema(batches[0].schema) if isinstance(batches, list) else SCHEMA
+    writer = shipped(QueueWriter(cluster.options(name, writeId="job", **options), schema))
+    written = writer.write_task(iter(batches), "job", version, 0)
+    writer.commit([shipped(written)])
+    return written
+
+
+@pytest.fixture
+def run(cluster, monkeypatch):
+    """One run of a micro-batch, or with `writeId` of a batch write, called as Spark calls it."""
+
+    def run(name, tasks, batch=None, query="query", *, commit=True, **options):
+        kind = QueueWriter if "writeId" in options else QueueStreamWriter
+        properties = {"sql.streaming.queryId": query, "streaming.sql.batchId": batch}
+        writer, results = kind(cluster.options(name, **options), SCHEMA), []
+        for number, numbers in enumerate(tasks):
+            task = SimpleNamespace(partitionId=lambda n=number: n, getLocalProperty=properties.get)
+            monkeypatch.setattr(sink, "_task", lambda task=task: task)
+            results.append(shipped(shipped(writer).write(iter([rows(numbers)]))))
+        if commit and kind is QueueWriter:
+            writer.commit(results)
+        elif commit:
+            kind(cluster.options(name, **options), SCHEMA).commit(results, batch)
+
+    return run
+
+
+def write_as_release_2(cluster, name, write_id, version, tasks):
+    """Release 0.2.0 named a producer after the write and the task, and stored nothing else."""
+
+    async def publish(client):
+        queue = await client.queue_info(name)
+        for task, numbers in enumerate(tasks):
+            producer, content = f"spark/{write_id}/{task}", rows(numbers).to_pydict()
+            writer = await client.writer(queue, 0, producer, min_sequence=version << 32)
+            writer.write(Columns(*([each.encode() for each in content[n]] for n in SCHEMA.names)))
+            await writer.flush()
+
+    Connection.resolve(cluster.url).call(publish)
 
 
 def test_keys_choose_partitions_as_in_the_client_and_keep_their_order(cluster):
@@ -60,7 +105,7 @@ def test_headers(cluster, column, expected):
 def test_killed_tasks_store_each_row_once_in_whatever_order_rows_come(
     cluster, encrypted, monkeypatch
 ):
-    monkeypatch.setattr("raftq.spark.pipeline.sink._SEARCH_MESSAGES", 7)
+    monkeypatch.setattr("raftq.spark.pipeline.write_history._SEARCH_MESSAGES", 7)
     name, chance = cluster.queue(partitions=3, encrypted=encrypted), random.Random(2)
     if encrypted:
         monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"{name}={KEY.hex()}")
@@ -71,14 +116,124 @@ def test_killed_tasks_store_each_row_once_in_whatever_order_rows_come(
         raise TaskKilled
 
     for version in (0, 1):
-        for other, after in enumerate((20, 60), 1):
+        for after in (20, 60):
             with pytest.raises(TaskKilled):
                 write(cluster, name, killed(after), version)
-            write(cluster, name, [rows(numbers)], version, task=other)
+            write(cluster, name, [rows(numbers)], idempotent="false")
         assert write(cluster, name, [rows(numbers)], version).skipped > 0
         assert write(cluster, name, [rows(numbers[::-1])], version) == Written(0, 100)
     assert write(cluster, name, [rows(numbers)], 0) == Written(0, 100)
     assert sorted(cluster.numbers(name)) == sorted(numbers * 6)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_reruns_store_each_row_once_however_rows_are_divided(cluster, run, monkeypatch, seed):
+    chance, encrypted = random.Random(seed), seed % 3 == 0
+    name = cluster.queue(partitions=chance.choice((1, 3)), encrypted=encrypted)
+    if encrypted:
+        monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"{name}={KEY.hex()}")
+    expected = Counter()
+
+    def divided(numbers):
+        numbers, count = chance.sample(numbers, len(numbers)), chance.randint(1, 4)
+        return [[]] * chance.randrange(2) + [numbers[at::count] for at in range(count)]
+
+    for version in range(2):
+        # Few values, so that equal rows are in several tasks and versions.
+        numbers = chance.choices(range(chance.choice((2, 30))), k=40)
+        options = {"writeId": "job", "writeVersion": version} if seed % 2 else {"batch": version}
+        for _ in range(2):
+            interrupted = [each[: chance.randrange(15)] for each in divided(numbers)]
+            run(name, interrupted, commit=False, **options)
+        expected.update(numbers)
+        for _ in range(2):
+            run(name, divided(numbers), **options)
+            assert Counter(cluster.numbers(name)) == expected
+
+
+@pytest.mark.parametrize("foreach_batch", [False, True])
+def test_a_checkpoint_that_was_put_back_loses_no_row(cluster, run, foreach_batch):
+    name = cluster.queue()
+
+    def micro_batch(batch, tasks):
+        options = {"writeId": "job", "writeVersion": batch} if foreach_batch else {}
+        run(name, tasks, batch, **options)
+
+    for batch in range(4):
+        micro_batch(batch, [[1], [1]])
+    for _ in range(2):
+        before = len(cluster.numbers(name))
+        for batch in range(1, 5):
+            micro_batch(batch, [[1], [1, 2], [1]])
+            micro_batch(batch, [[1, 1], [1, 2]])
+        assert Counter(cluster.numbers(name)[before:]) == {1: 12, 2: 4}
+
+
+def test_other_queries_and_micro_batches_are_not_repeats(cluster, run, tmp_path):
+    name, checkpoint = cluster.queue(), str(tmp_path / "checkpoint")
+    steps = [
+        (1, {"batch": 0, "checkpointLocation": checkpoint}),
+        (0, {"batch": 0, "checkpointLocation": f"file://{checkpoint}/"}),
+        (1, {"batch": 0, "checkpointLocation": f"{checkpoint}-copy"}),
+        (1, {"batch": 0, "checkpointLocation": checkpoint, "query": "deleted"}),
+        (1, {"batch": 0, "writeId": "job", "writeVersion": 0}),
+        (1, {"batch": 0, "writeId": "job", "writeVersion": 0, "query": "deleted"}),
+        (1, {"batch": 0, "writeId": "job"}),
+        (1, {"batch": 1, "writeId": "job"}),
+        (0, {"batch": 1, "writeId": "job"}),
+    ]
+    for new, options in steps:
+        before = len(cluster.numbers(name))
+        run(name, [[1]], **options)
+        assert len(cluster.numbers(name)) == before + new, options
+
+
+def test_an_earlier_write_version_skips_only_what_it_stored(cluster, run):
+    name = cluster.queue(retain="log")
+    for version, tasks in enumerate(([[1], [2]], [[3], [4]], [[5], [6]])):
+        run(name, tasks, writeId="job", writeVersion=version)
+    for _ in range(2):
+        run(name, [[4, 3, 3, 5, 1]], writeId="job", writeVersion=1)
+        assert cluster.numbers(name) == [1, 2, 3, 4, 5, 6, 3, 5, 1]
+    cluster.expire(name)
+    with pytest.raises(raftq.OffsetOutOfRange, match="new writeId"):
+        run(name, [[7]], writeId="job", writeVersion=0)
+
+
+@pytest.mark.parametrize("tasks", [[[3, 4], [5, 6]], [[6], [5], [4, 3]]])
+def test_a_stream_of_release_2_continues_without_duplicates(cluster, run, tasks):
+    name = cluster.queue()
+    write_as_release_2(cluster, name, "query", 0, [[1], [2, 4]])
+    write_as_release_2(cluster, name, "query", 1, [[3], [5, 6]])
+    for _ in range(2):
+        run(name, tasks, 1, checkpointLocation="anywhere")
+    run(name, [[3]], 2, checkpointLocation="anywhere")
+    assert cluster.numbers(name) == [1, 2, 4, 3, 5, 6, 4, 3]
+
+
+def test_writes_of_release_2_that_start_again(cluster, run):
+    name = cluster.queue()
+    for version in range(2):
+        write_as_release_2(cluster, name, "query", version, [[version + 1]])
+    for version in range(2):
+        run(name, [[version + 1]], writeId="query", writeVersion=version)
+    assert cluster.numbers(name) == [1, 2]
+    for batch in range(2):
+        run(name, [[batch + 1]], batch)
+    assert cluster.numbers(name) == [1, 2, 1, 2]
+
+
+def test_a_retried_task_does_not_take_the_rows_of_other_tasks(cluster):
+    name = cluster.queue()
+    writer = QueueWriter(cluster.options(name), SCHEMA)
+    results = [writer.write_task(iter([rows([1, 1])]), "random", 0, task) for task in (0, 1, 1)]
+    assert results == [Written(2, 0), Written(2, 0), Written(0, 2)]
+
+
+def test_a_write_id_works_at_feature_level_1(tmp_path):
+    with live_cluster(tmp_path, max_feature_level=1) as old:
+        name = old.queue()
+        assert [write(old, name, [rows([1, 2])]) for _ in "12"] == [Written(2, 0), Written(0, 2)]
 
 
 def test_a_stalled_attempt_is_fenced_by_its_successor(cluster):
@@ -161,8 +316,8 @@ def test_the_drivers_login_reaches_executors_and_a_repeat_needs_to_read(tmp_path
         secure.client.create_user("job", password="a long test password")
         secure.client.grant("job", ["send"], queues=name)
         monkeypatch.setenv("RAFTQ_USER", "job")
-        options = {"servers": parse_url(secure.url).public_url, "queue": name}
-        writer = shipped(QueueWriter(options, from_arrow_schema(rows([1]).schema)))
+        options = {"servers": parse_url(secure.url).public_url, "queue": name, "writeId": "query"}
+        writer = shipped(QueueWriter(options, SCHEMA))
         monkeypatch.delenv("RAFTQ_USER")
         monkeypatch.delenv("RAFTQ_PASSWORD")
         assert writer.write_task(iter([rows([1])]), "query", 3, 0) == Written(1, 0)

@@ -15,10 +15,10 @@ from typing import Any, Self, TypeVar
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.encryption import Keys, read_keys
-from raftq.client.partitions import PartitionClient
 from raftq.client.url import VARIABLE, default_tls_ca, parse_url
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, parse_duration, parse_path
+from raftq.spark.pipeline.client import PipelineClient
 
 Result = TypeVar("Result")
 
@@ -75,7 +75,7 @@ class Connection:
         return parse_url(self.url).public_url
 
     @asynccontextmanager
-    async def client(self) -> AsyncIterator[PartitionClient]:
+    async def client(self) -> AsyncIterator[PipelineClient]:
         """A connected client. Raises: ConnectionFailed, AuthenticationFailed."""
         settings: dict[str, Any] = {"encryption_keys": self.encryption_keys, **self.login}
         with ExitStack() as stack:
@@ -83,10 +83,10 @@ class Connection:
                 file = stack.enter_context(tempfile.NamedTemporaryFile(suffix=".pem", buffering=0))
                 file.write(self.tls_ca)
                 settings["tls_ca"] = file.name
-            async with PartitionClient(self.url, timeout=self.timeout, **settings) as client:
+            async with PipelineClient(self.url, timeout=self.timeout, **settings) as client:
                 yield client
 
-    def call(self, work: Callable[[PartitionClient], Awaitable[Result]]) -> Result:
+    def call(self, work: Callable[[PipelineClient], Awaitable[Result]]) -> Result:
         """Run `work` with a new client and wait for its result."""
         with self.on_thread() as (thread, client):
 
@@ -96,7 +96,7 @@ class Connection:
             return thread.run(run())
 
     @contextmanager
-    def on_thread(self) -> Iterator[tuple[Bridge, PartitionClient]]:
+    def on_thread(self) -> Iterator[tuple[Bridge, PipelineClient]]:
         """A connected client for blocking code, and the thread that runs its coroutines."""
         stack = AsyncExitStack()
         with loop_thread() as thread:

@@ -1,22 +1,23 @@
 """`write` and `writeStream` to a queue, without duplicates when Spark repeats work.
 
-Each task opens a named producer, (write id, task number), on every partition. That fences earlier
-attempts of the task. The sequence numbers of micro-batch N start at N * 2**32, so the number that the
-partition reports says how many messages earlier attempts stored, and a stream needs the same few
-producers however long it runs.
+Each task opens a named producer on every partition, which fences earlier attempts of the task. Spark
+repeats neither the order of rows nor their division into tasks, so a repeated task reads back what
+was stored (`write_history`), and skips one equal row for each message. No row is skipped otherwise.
 
-Skipping that many rows would lose data, because Spark does not repeat the order of rows after a
-shuffle. A repeated task reads the stored messages back instead, and skips one equal row for each.
+Several tasks may match their rows with the same message. Each reports its matches, and when the
+driver commits it publishes the rows for which no other equal message is stored.
 """
 
 import secrets
 import warnings
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
 from itertools import chain
+from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import pyarrow as pa
 from pyspark import TaskContext
 from pyspark.sql import types
@@ -25,18 +26,24 @@ from pyspark.sql.datasource import (
     DataSourceStreamArrowWriter,
     WriterCommitMessage,
 )
-from xxhash import xxh3_128_digest
 
-from raftq.batch import decode_headers, encode_headers, read_header
-from raftq.client.partitions import PartitionClient, PartitionWriter, gather
+from raftq.batch import decode_headers, encode_headers
+from raftq.client.partitions import PartitionWriter, gather
 from raftq.client.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
-from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline import blocks, stored_rows
+from raftq.spark.pipeline.client import PipelineClient, ProducerState
 from raftq.spark.pipeline.options import Options
+from raftq.spark.pipeline.stored_rows import Runs, StoredRows
+from raftq.spark.pipeline.write_history import (
+    DRIVER,
+    ROWS_PER_VERSION,
+    History,
+    Write,
+    opened_bodies,
+)
 
-_ROWS_PER_VERSION: Final = 1 << 32
 _VERSIONS: Final = 1 << 30
-_SEARCH_MESSAGES: Final = 10_000
 
 _BYTES: Final = (types.BinaryType, types.StringType, types.NullType)
 _HEADER_VALUES: Final = (*_BYTES, types.IntegralType, types.BooleanType)
@@ -44,17 +51,23 @@ _HEADER_VALUES: Final = (*_BYTES, types.IntegralType, types.BooleanType)
 
 @dataclass
 class Written(WriterCommitMessage):
-    """Rows that a task published, and rows that an earlier attempt had stored."""
+    """Rows that a task published, and rows that an earlier attempt had stored.
+
+    `matched` has the messages for which it skipped a row; `own` has those of its task number.
+    """
 
     published: int = 0
     skipped: int = 0
+    write: Write | None = field(default=None, compare=False)
+    matched: Runs = field(default_factory=list, compare=False)
+    own: Runs = field(default_factory=list, compare=False)
 
 
 def _input_columns(schema: types.StructType) -> dict[str, int]:
     """The positions of body, key and headers. Raises: InvalidArgument."""
     found: dict[str, int] = {}
-    for position, field in enumerate(schema.fields):
-        name, kind = field.name.lower(), field.dataType
+    for position, column in enumerate(schema.fields):
+        name, kind = column.name.lower(), column.dataType
         if name not in {"body", "key", "headers"}:
             continue
         if found.setdefault(name, position) != position:
@@ -84,7 +97,7 @@ def _is_headers(kind: types.DataType) -> bool:
     elif isinstance(kind, types.ArrayType) and isinstance(kind.elementType, types.StructType):
         if kind.elementType.names != ["key", "value"]:
             return False
-        key, value = (field.dataType for field in kind.elementType)
+        key, value = (each.dataType for each in kind.elementType)
     else:
         return isinstance(kind, types.BinaryType | types.NullType)
     return isinstance(key, types.StringType | types.NullType) and isinstance(value, _HEADER_VALUES)
@@ -112,80 +125,58 @@ def _raw_headers(headers: pa.Array) -> pa.Array:
     return pa.array([encode(each) if each else None for each in headers.to_pylist()], pa.binary())
 
 
-def _fingerprints(rows: pa.RecordBatch) -> Iterator[bytes]:
-    for row in zip(*(blocks.to_list(rows[name]) for name in blocks.CONTENT), strict=True):
-        yield xxh3_128_digest(b"".join([xxh3_128_digest(value or b"") for value in row]))
-
-
 class _Attempt:
     """One attempt of one task."""
 
-    def __init__(self, client: PartitionClient, queue: QueueInfo, keyless: int) -> None:
+    def __init__(self, client: PipelineClient, queue: QueueInfo, write: Write, task: int) -> None:
         self._client = client
         self._queue = queue
-        self._keyless = keyless
+        self._base = write.version * ROWS_PER_VERSION
+        self._keyless = task + write.version
         self._seal = client.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
+        self._history = History(client, queue, write, task)
         self._writers: list[PartitionWriter] = []
-        self._stored = Counter[bytes]()
-        self._is_superseded = False
-        self._written = Written()
+        self._own = StoredRows()
+        self._others: StoredRows | None = None
+        self._written = Written(write=write)
 
-    async def open(self, name: str | None, version: int) -> None:
-        base = version * _ROWS_PER_VERSION if name else 0
+    async def open(self, is_idempotent: bool) -> None:
+        name, base = None, 0
+        if is_idempotent:
+            await self._history.locate()
+            name, base = self._history.producer_name, self._base
         self._writers = await gather(
             self._client.writer(self._queue, partition, name, min_sequence=base)
             for partition in range(len(self._queue.groups))
         )
-        # A later micro-batch has begun, so this one is complete.
-        limit = base + _ROWS_PER_VERSION
-        self._is_superseded = any(each.first_sequence >= limit for each in self._writers)
-        for partition, writer in enumerate(self._writers):
-            if writer.first_sequence > base and not self._is_superseded:
-                await self._read_back(partition, writer, base)
+        self._own = await self._history.own_rows(
+            [
+                ProducerState(each.producer, each.first_sequence, each.previous_offset)
+                for each in self._writers
+            ]
+        )
 
-    async def _read_back(self, partition: int, writer: PartitionWriter, base: int) -> None:
-        """Search backwards from the producer's last message, past those of other producers."""
-        first = (await self._client.bounds(self._queue))[partition].start
-        remaining, stop = writer.first_sequence - base, writer.previous_offset + 1
-        while remaining > 0 and stop > first:
-            offsets = range(max(stop - max(remaining, _SEARCH_MESSAGES), first), stop)
-            async for response in self._client.batches(self._queue, partition, offsets):
-                ours = (
-                    each
-                    for each in response
-                    if (header := read_header(each.data)).producer == writer.producer
-                    and header.sequence >= base
-                )
-                for block in blocks.decode(ours):
-                    block = blocks.trim(block, offsets)
-                    if self._queue.is_encrypted:
-                        block = blocks.map_bodies(block, self._client.keyring.open)
-                    self._stored.update(_fingerprints(block))
-                    remaining -= len(block)
-            stop = offsets.start
-        if remaining:
-            raise OffsetOutOfRange(
-                f"an earlier attempt stored {remaining} messages in queue {self._queue.name!r}, "
-                f"partition {partition} that retention has removed, so they cannot be matched with "
-                "rows; run once with the option idempotent set to false, which publishes them again"
-            )
+    async def _other_rows(self) -> StoredRows:
+        """Read on first use: a task that gets the same rows again finds them all in `_own`."""
+        if self._others is None:
+            self._others = await self._history.other_rows(self._own)
+        return self._others
 
-    def _is_new(self, fingerprint: bytes) -> bool:
-        count = self._stored.pop(fingerprint, 0)
-        if count > 1:
-            self._stored[fingerprint] = count - 1
-        return not count
+    async def exclude(self, positions: np.ndarray) -> None:
+        """Match no row with these messages."""
+        (await self._other_rows()).exclude(positions)
+        self._own.exclude(positions)
 
     async def write(self, rows: pa.RecordBatch) -> None:
         given = len(rows)
-        if self._is_superseded:
-            rows = rows[:0]
-        elif self._stored:
-            rows = rows.filter(pa.array(map(self._is_new, _fingerprints(rows)), pa.bool_()))
+        if len(rows := self._own.unmatched(rows)):
+            rows = (await self._other_rows()).unmatched(rows)
         self._written.published += len(rows)
         self._written.skipped += given - len(rows)
-        if self._written.published + self._written.skipped >= _ROWS_PER_VERSION:
+        if self._written.published + self._written.skipped >= ROWS_PER_VERSION:
             raise InvalidArgument("a task writes fewer than 2**32 rows; repartition the DataFrame")
+        if len(rows):
+            self._history.check_unmatched_rows_are_new()
         if self._seal is not None:
             rows = blocks.map_bodies(rows, self._seal)
         keyless = self._keyless % self._queue.open_partitions
@@ -197,27 +188,60 @@ class _Attempt:
 
     async def finish(self) -> Written:
         await gather(writer.flush() for writer in self._writers)
-        if self._stored:
-            warnings.warn(
-                f"an earlier attempt stored {self._stored.total()} messages in queue "
-                f"{self._queue.name!r} that match no row of this one: the query is not "
-                "deterministic, and the queue holds the rows of both attempts",
-                stacklevel=1,
-            )
+        matched = [each.matched() for each in (self._own, self._others) if each is not None]
+        self._written.matched = stored_rows.to_runs(np.concatenate(matched))
+        self._written.own = stored_rows.to_runs(self._own.positions())
         return self._written
+
+
+async def _publish_surplus(
+    client: PipelineClient, queue: QueueInfo, write: Write, matched: np.ndarray
+) -> Written:
+    """Write one row for each match of a message beyond the first. The message has the row's content."""
+    positions, counts = np.unique(matched, return_counts=True)
+    shared, surplus = positions[counts > 1], counts[counts > 1] - 1
+    attempt = _Attempt(client, queue, write, DRIVER)
+    await attempt.open(is_idempotent=True)
+    await attempt.exclude(positions)
+    for partition, offsets in stored_rows.spans(shared):
+        async with aclosing(blocks.fetch(client, queue, partition, offsets)) as fetched:
+            async for block in fetched:
+                first = stored_rows.position(partition, blocks.offsets_of(block).start)
+                low, high = np.searchsorted(shared, [first, first + len(block)])
+                wanted = np.repeat(shared[low:high] - first, surplus[low:high])
+                for at in range(0, len(wanted), len(block)):
+                    rows = block.take(wanted[at : at + len(block)])
+                    await attempt.write(opened_bodies(client, queue, rows))
+    written = await attempt.finish()
+    if written.published + written.skipped < surplus.sum():
+        raise OffsetOutOfRange(
+            f"retention removed messages of queue {queue.name!r} while they were matched with rows; "
+            "run the write again"
+        )
+    return written
 
 
 class _Sink:
     """What batch and streaming writes share. It is pickled for the executors."""
 
-    def __init__(self, options: Options, schema: types.StructType) -> None:
+    def __init__(self, options: Options, schema: types.StructType, *, can_rerun: bool) -> None:
         self._columns = _input_columns(schema)
         self._connection = options.connection()
         self._is_idempotent = options.flag("idempotent")
         name, *others = options.queues()
         if others:
             raise InvalidArgument("option queue must name one queue in a write")
-        self._queue = self._connection.call(lambda client: client.queue_info(name))
+
+        async def look_up(client: PipelineClient) -> tuple[QueueInfo, tuple[int, ...] | None]:
+            queue = await client.queue_info(name)
+            if not (can_rerun and self._is_idempotent):
+                return queue, None
+            # Unlike a read, this needs no permission to receive.
+            partitions = (await client.describe_queue(name)).partitions
+            ends = {each.partition: each.next_offset for each in partitions}
+            return queue, tuple(ends.get(partition, 0) for partition in range(len(queue.groups)))
+
+        self._queue, self._ends = self._connection.call(look_up)
 
     def _content(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         given = {name: rows.column(position) for name, position in self._columns.items()}
@@ -232,28 +256,65 @@ class _Sink:
         return pa.record_batch(arrays, names=blocks.CONTENT)
 
     def write_task(
-        self, batches: Iterator[pa.RecordBatch], write_id: str, version: int, task: int
+        self,
+        batches: Iterator[pa.RecordBatch],
+        write_id: str,
+        version: int,
+        task: int,
+        stream: str | None = None,
     ) -> Written:
-        """Publish the rows that no earlier call with the same last three arguments has stored."""
+        """Publish the rows that no earlier attempt of this version has stored.
+
+        The version is complete once `finish_write` has had the results of all its tasks.
+        """
         if version >= _VERSIONS:
             raise InvalidArgument(f"a micro-batch id or writeVersion must be below {_VERSIONS}")
         contents = (self._content(rows) for rows in batches if len(rows))
         first = next(contents, None)
         if first is None:
             return Written()
-        name = f"spark/{write_id}/{task}" if self._is_idempotent else None
+        write = Write(write_id, version, stream, self._ends)
         with self._connection.on_thread() as (thread, client):
-            attempt = _Attempt(client, self._queue, task + version)
-            thread.run(attempt.open(name, version))
+            attempt = _Attempt(client, self._queue, write, task)
+            thread.run(attempt.open(self._is_idempotent))
             for rows in chain([first], contents):
                 thread.run(attempt.write(rows))
             return thread.run(attempt.finish())
+
+    def finish_write(self, messages: Sequence[WriterCommitMessage | None]) -> None:
+        """On the driver: publish the rows that were skipped for a message that another row took."""
+        results = [each for each in messages if isinstance(each, Written)]
+        matched = stored_rows.from_runs([run for each in results for run in each.matched])
+        if len(np.unique(matched)) < len(matched):
+            # Spark commits a micro-batch with a new writer, whose `_ends` are too late.
+            write = next(each.write for each in results if each.write)
+            assert write.ends is not None, "tasks share only the messages of earlier runs"
+            queue = self._queue._replace(groups=self._queue.groups[: len(write.ends)])
+            surplus = self._connection.call(
+                lambda client: _publish_surplus(client, queue, write, matched)
+            )
+            matched = np.concatenate([matched, stored_rows.from_runs(surplus.matched)])
+        own = stored_rows.from_runs([run for each in results for run in each.own])
+        if unmatched := len(np.setdiff1d(own, matched)):
+            warnings.warn(
+                f"an earlier attempt stored {unmatched} messages in queue {self._queue.name!r} that "
+                "match no row of this one: the input changed or the query is not deterministic, and "
+                "the queue holds the rows of both attempts",
+                stacklevel=1,
+            )
 
 
 def _task() -> TaskContext:
     context = TaskContext.get()
     assert context is not None, "Spark calls writers inside a task"
     return context
+
+
+def _micro_batch(task: TaskContext) -> tuple[str, int] | None:
+    """The query id and micro-batch id, also inside `foreachBatch`; None outside a stream."""
+    query = task.getLocalProperty("sql.streaming.queryId")
+    batch = task.getLocalProperty("streaming.sql.batchId")
+    return None if query is None or batch is None else (query, int(batch))
 
 
 class QueueWriter(_Sink, DataSourceArrowWriter):
@@ -266,25 +327,45 @@ class QueueWriter(_Sink, DataSourceArrowWriter):
             raise InvalidArgument('a queue cannot be overwritten; use .mode("append")')
         parsed = Options(options, ("idempotent", "writeId", "writeVersion"))
         self._id = parsed.text("writeId") or secrets.token_hex(16)
-        self._version = parsed.number("writeVersion", minimum=0) or 0
+        self._version = parsed.number("writeVersion", minimum=0)
         if parsed.text("writeVersion") and not parsed.text("writeId"):
             raise InvalidArgument("option writeVersion needs the option writeId")
-        super().__init__(parsed, schema)
+        super().__init__(parsed, schema, can_rerun=bool(parsed.text("writeId")))
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
-        return self.write_task(iterator, self._id, self._version, _task().partitionId())
+        task, stream = _task(), None
+        if micro_batch := _micro_batch(task):
+            # A new checkpoint starts the versions again. Without them, each micro-batch is new.
+            query, batch = micro_batch
+            stream = f"{query}/{batch}" if self._version is None else query
+        return self.write_task(iterator, self._id, self._version or 0, task.partitionId(), stream)
+
+    def commit(self, messages: list[WriterCommitMessage | None]) -> None:
+        self.finish_write(messages)
 
 
 class QueueStreamWriter(_Sink, DataSourceStreamArrowWriter):
-    """`DataFrame.writeStream`. The query's id, kept in its checkpoint, names the producers."""
+    """`DataFrame.writeStream`. The query's id and its checkpoint's location name the producers.
+
+    A copy of a checkpoint has the id of its original, but the rows of another query.
+    """
 
     def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
-        super().__init__(Options(options, ("idempotent",)), schema)
+        parsed = Options(options, ("idempotent",))
+        self._location = _normal_location(parsed.text("checkpointLocation") or "")
+        super().__init__(parsed, schema, can_rerun=True)
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
         task = _task()
-        query = task.getLocalProperty("sql.streaming.queryId")
-        batch = task.getLocalProperty("streaming.sql.batchId")
-        if query is None or batch is None:
+        if (micro_batch := _micro_batch(task)) is None:
             raise InvalidArgument("the raftq sink needs a micro-batch trigger")
-        return self.write_task(iterator, query, int(batch), task.partitionId())
+        return self.write_task(iterator, *micro_batch, task.partitionId(), self._location)
+
+    def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803, ARG002
+        self.finish_write(messages)
+
+
+def _normal_location(location: str) -> str:
+    """One spelling for the URLs and paths of a directory."""
+    path = location.removeprefix("file://").removeprefix("file:")
+    return path.rstrip("/") if not path or "://" in path else str(Path(path).resolve())

@@ -1,0 +1,89 @@
+"""The requests that only the pipeline makes."""
+
+from collections.abc import AsyncIterator
+from typing import Any, Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.client.partitions import PartitionClient
+from raftq.client.queue_info import QueueInfo
+from raftq.client.retry import Patience
+
+_COUNTER_OPENER: Final = 1
+_PAGE_LETTERS: Final = 500
+
+
+class ProducerState(NamedTuple):
+    """How far a named producer has come in one partition."""
+
+    producer: int
+    next_sequence: int
+    last_offset: int
+
+
+def producer_id(name: str) -> int:
+    """The id in the batches of the producer `name`."""
+    return xxh3_64_intdigest(name.encode()) or 1
+
+
+class PipelineClient(PartitionClient):
+    """The client of drivers and executors."""
+
+    async def counter(self, queue: QueueInfo, partition: int, name: str, minimum: int = 0) -> int:
+        """Atomically raise a counter to at least `minimum`, and return its value.
+
+        A counter is the sequence number of a producer that never publishes. Everyone opens it as the
+        same opener, so nobody is fenced. It starts at 0, and again after 7 idle days.
+
+        Raises: UnsupportedVersion for a `minimum` at feature level 1.
+        """
+        fields = {"min_sequence": minimum} if minimum else {}
+        reply = await self._open(queue, partition, producer_id(name), _COUNTER_OPENER, fields)
+        return int(reply["last_sequence"]) + 1
+
+    async def producer_state(
+        self, queue: QueueInfo, partition: int, name: str
+    ) -> ProducerState | None:
+        """Look at a named producer without fencing it; None if it does not exist."""
+        # With its id as the opener, a producer that this request creates can be evicted.
+        producer = producer_id(name)
+        reply = await self._open(queue, partition, producer, producer, {})
+        if reply["opened"]:
+            return None
+        return ProducerState(producer, reply["last_sequence"] + 1, reply.get("last_offset", -1))
+
+    async def _open(
+        self, queue: QueueInfo, partition: int, producer: int, opener: int, fields: dict[str, int]
+    ) -> dict[str, Any]:
+        group = queue.groups[partition]
+        request = {"do": "open_producer", "queue": queue.id, "partition": partition, **fields}
+        request |= {"producer": producer, "opener": opener, "epoch": 0}
+
+        async def attempt(patience: Patience) -> dict[str, Any]:
+            connection = await self._router.to_leader(group, patience.attempt())
+            return await connection.control(request, patience.attempt())
+
+        return await self._router.until_answered(attempt, self.timeout, group=group)
+
+    async def unsettled(self, queue: QueueInfo, partition: int, start: int) -> AsyncIterator[range]:
+        """The offsets from `start` on that a subscription still needs, dead letters included."""
+        while True:
+            request = {"name": queue.name, "partition": partition, "start": start}
+            page = await self._call({"do": "unsettled", **request})
+            for low, high in page["ranges"]:
+                yield range(low, high)
+            if not page["more"]:
+                return
+            start = page["ranges"][-1][1]
+
+    async def dead_offsets(
+        self, queue: QueueInfo, partition: int, subscription: str, start: int
+    ) -> AsyncIterator[tuple[int, int, str]]:
+        """The offset, delivery count and reason of dead letters from `start` on. Needs no key."""
+        request = {"name": queue.name, "subscription": subscription, "partition": partition}
+        request |= {"do": "dead_letters", "limit": _PAGE_LETTERS}
+        after = start - 1
+        while letters := (await self._call({**request, "after_offset": after}))["letters"]:
+            for letter in letters:
+                yield letter["offset"], letter["delivery_count"], letter["reason"]
+            after = letters[-1]["offset"]
