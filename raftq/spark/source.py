@@ -45,21 +45,33 @@ class RaftqDataSource(DataSource):
         return schema_of(options.table, columns)
 
     def reader(self, schema: StructType) -> DataSourceReader:
+        self._check_options_arrived()
         if is_live(self.options):
             return live.LiveReader(self.options, schema)
         return RaftqReader(self.options, schema)
 
     def streamReader(self, schema: StructType) -> live.LiveStreamReader:  # noqa: N802
+        self._check_options_arrived()
         if not is_live(self.options):
             raise InvalidArgument("readStream reads a cluster: set the options servers and queue")
         return live.LiveStreamReader(self.options, schema)
 
     def writer(self, schema: StructType, overwrite: bool) -> sink.QueueWriter:
+        self._check_options_arrived()
         return sink.QueueWriter(self.options, schema, overwrite)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> sink.QueueStreamWriter:  # noqa: N802, ARG002
+        self._check_options_arrived()
         # Output mode "complete" sets `overwrite`. As with Kafka, each result is appended.
         return sink.QueueStreamWriter(self.options, schema)
+
+    def _check_options_arrived(self) -> None:
+        if not {name.lower() for name in self.options} - {"checkpointlocation", "queryname"}:
+            raise InvalidArgument(
+                "the raftq data source got no options. Spark does not pass the OPTIONS of CREATE "
+                "TABLE to a Python data source: use CREATE TEMPORARY VIEW name USING raftq OPTIONS "
+                "(servers '...', queue '...'), or set servers and queue, or a path, with .option()"
+            )
 
 
 def register(spark: SparkSession) -> None:

@@ -10,13 +10,14 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from pyspark.sql import types
-from spark_live import KEY, live_cluster, read, rows_of
+from spark_live import KEY, live_cluster, read, rows_of, wait_until
 
 import raftq
 from raftq import batch
 from raftq.env.tls import certificates
 from raftq.errors import Corrupted
 from raftq.spark.pipeline import blocks, connection, live
+from raftq.spark.source import RaftqDataSource
 from raftq.wire.reading import StoredBatch
 
 
@@ -170,17 +171,77 @@ def test_wrong_schema_unknown_option_and_unreachable_cluster(cluster):
             read(options | {"servers": address, "timeout": "200ms"})
 
 
-def test_retention_between_planning_and_reading_is_an_error(cluster):
-    name = cluster.queue(5, retain="log")
-    reader = live.LiveReader(cluster.options(name), live.SCHEMA)
+def planned(options):
+    """A reused DataFrame: planned once, and read with each call."""
+    reader = live.LiveReader(options, live.SCHEMA)
     tasks = reader.partitions()
+    return lambda: sorted(numbers(rows_of(reader, tasks)))
+
+
+@pytest.mark.parametrize("messages", [0, 20])
+@pytest.mark.parametrize("options", [{}, {"minPartitions": "5"}, {"endingTimestamp": "2999-01-01"}])
+def test_a_reused_plan_reads_what_the_queue_holds_now(cluster, messages, options):
+    name = cluster.queue(messages, partitions=2, retain="log")
+    query = planned(cluster.options(name, **options))
+    assert query() == list(range(messages))
+    cluster.client.update_queue(name, partitions=5)
+    wait_until(lambda: cluster.fill(name, range(7)) or cluster.messages(name)[-1].partition > 1)
+    assert query() == sorted(cluster.numbers(name))
     cluster.expire(name)
+    cluster.fill(name, range(50, 60))
+    assert query() == list(range(50, 60))
+    cluster.client.delete_queue(name, force=True)
+    cluster.client.create_queue(name)
+    cluster.client.send(name, b"7")
+    assert query() == [7]
+
+
+def test_explicit_offsets_that_are_gone_are_an_error(cluster):
+    name = cluster.queue(5, retain="log")
+    options = cluster.options(name, startingOffsets=json.dumps({name: {"0": 0}}))
+    strict, lenient = planned(options), planned(options | {"failOnDataLoss": "false"})
+    ending = planned(cluster.options(name, endingOffsets=json.dumps({name: {"0": 3}})))
+    since = planned(cluster.options(name, startingTimestamp="2001-01-01"))
     cluster.fill(name, [5])
-    with pytest.raises(raftq.OffsetOutOfRange, match=r"offsets 0 to 4 .*failOnDataLoss"):
-        rows_of(reader, tasks)
-    with pytest.raises(raftq.OffsetOutOfRange, match="startingTimestamp"):
-        read(cluster.options(name, startingTimestamp="2001-01-01"))
-    assert numbers(read(cluster.options(name))) == [5]
+    assert (strict(), ending()) == (list(range(6)), [0, 1, 2])
+    cluster.expire(name)
+    cluster.fill(name, [6])
+    for query in (strict, ending, since):
+        with pytest.raises(raftq.OffsetOutOfRange, match=r"offsets 0 to 5 .*failOnDataLoss"):
+            query()
+    with pytest.warns(UserWarning, match="offsets 0 to 5"):
+        assert lenient() == [6]
+    cluster.client.delete_queue(name, force=True)
+    cluster.client.create_queue(name)
+    with pytest.raises(raftq.OffsetOutOfRange, match="recreated"):
+        strict()
+
+
+def test_retention_that_overtakes_a_running_task_is_an_error(cluster, monkeypatch):
+    monkeypatch.setattr("raftq.client.reader.READ_BYTES", 1)
+    name = cluster.queue(retain="log")
+    for number in range(4):
+        cluster.fill(name, [number])
+    reader = live.LiveReader(cluster.options(name), live.SCHEMA)
+    batches = reader.read(reader.partitions()[0])
+    next(batches)
+    cluster.expire(name)
+    with pytest.raises(raftq.OffsetOutOfRange, match="to 3 "):
+        list(batches)
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda source: source.reader(live.SCHEMA),
+        lambda source: source.streamReader(live.SCHEMA),
+        lambda source: source.writer(live.SCHEMA, False),
+        lambda source: source.streamWriter(live.SCHEMA, False),
+    ],
+)
+def test_a_table_without_its_options_names_the_cause(use):
+    with pytest.raises(raftq.InvalidArgument, match=r"CREATE TABLE.*TEMPORARY VIEW"):
+        use(RaftqDataSource({}))
 
 
 @pytest.fixture
@@ -252,3 +313,27 @@ def test_a_stream_reports_data_loss(cluster, stream, loss):
         micro_batch(stream(name), start)
     with pytest.warns(UserWarning, match=loss):
         assert micro_batch(stream(name, failOnDataLoss="False"), start)[1] == [8]
+
+
+def test_a_new_stream_starts_at_what_is_retained_when_it_reads(cluster, stream):
+    name = cluster.queue(3, retain="log")
+    reader = stream(name)
+    start = reader.initialOffset()
+    cluster.expire(name)
+    cluster.fill(name, [3])
+    end, found = micro_batch(reader, start)
+    assert found == [3]
+    cluster.fill(name, [4])
+    cluster.expire(name)
+    with pytest.raises(raftq.OffsetOutOfRange, match="offsets 4 to 4"):
+        micro_batch(reader, end)
+
+
+def test_a_stream_that_began_on_an_empty_queue_misses_nothing(cluster, stream):
+    name = cluster.queue(retain="log")
+    reader = stream(name)
+    start = reader.initialOffset()
+    cluster.fill(name, [0])
+    cluster.expire(name)
+    with pytest.raises(raftq.OffsetOutOfRange, match="offsets 0 to 0"):
+        micro_batch(reader, start)

@@ -20,6 +20,7 @@ import raftq
 from raftq.spark.java import find_java
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.session import python_path
+from raftq.spark.source import register
 
 TUTORIAL = Path(__file__).parents[2] / "docs" / "guide" / "spark-tutorial.md"
 DRIVER = Path(__file__).with_name("spark_driver.py")
@@ -41,6 +42,19 @@ def test_the_tutorial_with_a_repeated_micro_batch(spark, tmp_path, monkeypatch):
         assert sorted(cluster.numbers("totals")) == [2500, 2550, 5000, 5100]
     files = filter(Path.is_file, (tmp_path / "checkpoint").rglob("*"))
     assert b"hunter2" not in b"".join(path.read_bytes() for path in files)
+
+
+def test_a_view_is_read_anew_and_rewritten_with_other_tasks(spark, tmp_path):
+    register(spark)
+    with live_cluster(tmp_path) as cluster:
+        source, copy = cluster.queue(), cluster.queue()
+        options = f"servers '{cluster.url}', queue '{source}'"
+        spark.sql(f"CREATE OR REPLACE TEMPORARY VIEW events USING raftq OPTIONS ({options})")
+        for tasks in (1, 2):
+            cluster.client.send_many(source, [b"1", b"1", b"%d" % (tasks + 1)])
+            rows = spark.table("events").repartition(tasks)
+            rows.write.save(format="raftq", mode="append", writeId="job", **cluster.options(copy))
+        assert sorted(cluster.numbers(copy)) == [1, 1, 1, 1, 2, 3]
 
 
 def test_an_executors_error_keeps_its_class(spark, tmp_path):

@@ -1,6 +1,8 @@
 """`read` and `readStream` of queues in a running cluster.
 
 The driver only plans ranges of offsets; each executor fetches its range from the partition's leader.
+Spark plans a batch DataFrame once for all its queries, so the tasks resolve the starting and ending
+options themselves, and the plan only divides each partition's offsets among them.
 
 A stream's offset is `{queue: {"id": ..., "origin": [...], "next": [...]}}`, one number per partition.
 `id` tells a queue from a later one of the same name. `origin` is where the stream began: Spark does
@@ -12,7 +14,8 @@ import time
 import warnings
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import ExitStack, aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
@@ -27,10 +30,11 @@ from pyspark.sql.streaming.datasource import (
 )
 
 from raftq.client.blocking.bridge import Bridge
-from raftq.client.partitions import PartitionClient
+from raftq.client.partitions import gather
 from raftq.client.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange
 from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import iterate
 from raftq.spark.pipeline.options import EARLIEST, LATEST, Options
 
@@ -65,17 +69,19 @@ _IDLE_SECONDS: Final = 0.1
 """Spark polls an idle source every 10 ms; this spares the cluster most of those requests."""
 _STALE_LEADER_SECONDS: Final = 2.0
 """Longer than a deposed leader keeps serving reads."""
+_NO_END: Final = (1 << 63) - 1
 
 StreamOffset = dict[str, Any]
 
 
 @dataclass
 class OffsetRange(InputPartition):
-    """What one task reads."""
+    """What one task reads. With `from_earliest`, retention may have removed the first offsets."""
 
     queue: QueueInfo
     partition: int
     offsets: range
+    from_earliest: bool = False
 
 
 class _Queue(NamedTuple):
@@ -116,85 +122,110 @@ class _Source:
             raise error
         warnings.warn(str(error).removesuffix(f"; {_ADVICE}"), stacklevel=1)
 
-    async def _look_up(self, client: PartitionClient) -> dict[str, _Queue]:
+    async def _look_up(self, client: PipelineClient) -> dict[str, _Queue]:
         cluster, found = await client.cluster_id(), {}
         for name in self._names:
             info = await client.queue_info(name)
             found[name] = _Queue(info, f"{cluster}/{info.id}", await client.bounds(info))
         return found
 
-    async def _resolve(self, client: PartitionClient, queue: _Queue, side: str) -> list[int]:
-        """The "starting" or "ending" offset of each partition. A timestamp takes precedence."""
-        name, is_start = queue.info.name, side == "starting"
-        given = self._options.offsets(f"{side}Offsets", EARLIEST if is_start else LATEST)
-        time_us = self._options.timestamp(f"{side}Timestamp")
-        if time_us is not None:
-            found = await client.offsets_at(queue.info, time_us)
-            for partition, (offset, is_complete) in enumerate(found):
-                if is_start and not is_complete:
-                    advice = f"some may be newer than startingTimestamp; {_ADVICE}"
-                    self._data_loss(blocks.missing(name, partition, range(offset), advice))
-            return [offset for offset, _ in found]
-        partitions = range(len(queue.held))
-        wanted = dict.fromkeys(partitions, given) if isinstance(given, int) else given[name]
-        if sorted(wanted) != list(partitions):
+    def _wanted(self, name: str, partitions: int, side: str) -> list[int]:
+        """The "starting" or "ending" offset option by partition, with EARLIEST and LATEST."""
+        given = self._options.offsets(f"{side}Offsets", EARLIEST if side == "starting" else LATEST)
+        if isinstance(given, int):
+            return [given] * partitions
+        if sorted(given[name]) != list(range(partitions)):
             raise InvalidArgument(
-                f"option {side}Offsets must list the partitions 0 to {partitions[-1]} of queue "
+                f"option {side}Offsets must list the partitions 0 to {partitions - 1} of queue "
                 f"{name!r}; use -2 for earliest and -1 for latest"
             )
-        offsets = []
-        for partition, held in enumerate(queue.held):
+        return [given[name][partition] for partition in range(partitions)]
+
+    def _from_earliest(self, queue: QueueInfo) -> list[bool]:
+        """By partition, whether the options ask for no particular first offset."""
+        if self._options.timestamp("startingTimestamp") is not None:
+            return [False] * len(queue.groups)
+        return [at == EARLIEST for at in self._wanted(queue.name, len(queue.groups), "starting")]
+
+    async def _resolve(
+        self, client: PipelineClient, queue: QueueInfo, held: Mapping[int, range], side: str
+    ) -> list[int]:
+        """The "starting" or "ending" offset of each partition in `held`. A timestamp comes first."""
+        self._options.offsets(f"{side}Offsets", LATEST)  # Refuses a malformed one, even if unused.
+        time_us = self._options.timestamp(f"{side}Timestamp")
+        if time_us is not None:
+            found = await client.offsets_at(queue, time_us)
+            for partition in held:
+                offset, is_complete = found[partition]
+                if side == "starting" and not is_complete:
+                    advice = f"some may be newer than startingTimestamp; {_ADVICE}"
+                    self._data_loss(blocks.missing(queue.name, partition, range(offset), advice))
+            return [found[partition][0] for partition in held]
+        wanted, offsets = self._wanted(queue.name, len(queue.groups), side), []
+        for partition, readable in held.items():
             offset = wanted[partition]
-            offset = {EARLIEST: held.start, LATEST: held.stop}.get(offset, offset)
-            offsets.append(self._within(queue, partition, offset))
+            offset = {EARLIEST: readable.start, LATEST: readable.stop}.get(offset, offset)
+            offsets.append(self._within(queue.name, partition, offset, readable.stop))
         return offsets
 
-    def _within(self, queue: _Queue, partition: int, offset: int) -> int:
-        end = queue.held[partition].stop
+    def _within(self, name: str, partition: int, offset: int, end: int) -> int:
         if offset > end:
             self._data_loss(
                 OffsetOutOfRange(
-                    f"offset {offset} of queue {queue.info.name!r}, partition {partition} does not "
+                    f"offset {offset} of queue {name!r}, partition {partition} does not "
                     f"exist: the partition ends at {end}; {_ADVICE}"
                 )
             )
         return min(offset, end)
 
-    def _tasks(self, ranges: list[OffsetRange]) -> list[InputPartition]:
-        """Split ranges for `minPartitions`. The sink relies on this being deterministic."""
-        ranges = [each for each in ranges if each.offsets]
-        if len(ranges) >= self._min_tasks:
-            return [*ranges]
+    def _split(self, ranges: list[OffsetRange]) -> list[list[OffsetRange]]:
+        """The pieces of each range, for `minPartitions`. An empty range has none."""
+        if sum(bool(each.offsets) for each in ranges) >= self._min_tasks:
+            return [[each] if each.offsets else [] for each in ranges]
         size = max(sum(len(each.offsets) for each in ranges) // self._min_tasks, 1)
         return [
-            OffsetRange(each.queue, each.partition, each.offsets[at : at + size])
+            [
+                replace(each, offsets=each.offsets[at : at + size])
+                for at in range(0, len(each.offsets), size)
+            ]
             for each in ranges
-            for at in range(0, len(each.offsets), size)
         ]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         # Spark substitutes a partition of its own when none was planned.
         return iterate(self._read(partition)) if isinstance(partition, OffsetRange) else iter(())
 
+    async def _ranges(self, _client: PipelineClient, task: OffsetRange) -> list[OffsetRange]:
+        """What a task reads when it runs."""
+        return [task]
+
     async def _read(self, task: OffsetRange) -> AsyncGenerator[pa.RecordBatch, None]:
-        def check(gap: range) -> None:
-            if gap:
+        async with self._connection.client() as client:
+            for each in await self._ranges(client, task):
+                async with aclosing(self._read_range(client, each)) as batches:
+                    async for rows in batches:
+                        yield rows
+
+    async def _read_range(
+        self, client: PipelineClient, task: OffsetRange
+    ) -> AsyncGenerator[pa.RecordBatch, None]:
+        def check(stop: int) -> None:
+            if position is not None and (gap := range(position, stop)):
                 self._data_loss(blocks.missing(task.queue.name, task.partition, gap, _ADVICE))
 
-        position = task.offsets.start
-        async with (
-            self._connection.client() as client,
-            aclosing(blocks.fetch(client, task.queue, task.partition, task.offsets)) as fetched,
-        ):
+        position = None if task.from_earliest else task.offsets.start
+        async with aclosing(
+            blocks.fetch(client, task.queue, task.partition, task.offsets)
+        ) as fetched:
             async for block in fetched:
                 offsets = blocks.offsets_of(block)
-                check(range(position, offsets.start))
+                check(offsets.start)
                 position = offsets.stop
                 if task.queue.is_encrypted and "body" in self._schema.names:
                     block = blocks.map_bodies(block, client.keyring.open)
                 arrays = [_column(field, block, task) for field in self._schema]
                 yield pa.RecordBatch.from_arrays(arrays, schema=self._schema)
-        check(range(position, task.offsets.stop))
+        check(task.offsets.stop)
 
 
 def _column(field: pa.Field, block: pa.RecordBatch, task: OffsetRange) -> pa.Array:
@@ -207,30 +238,77 @@ def _column(field: pa.Field, block: pa.RecordBatch, task: OffsetRange) -> pa.Arr
 
 
 class LiveReader(_Source, DataSourceReader):
-    """`spark.read`: the messages that are committed when the query is planned."""
+    """`spark.read`: the messages of each partition that are committed when its task starts."""
 
     def partitions(self) -> list[InputPartition]:
+        """Tasks that cover every offset a partition may ever have."""
         for name, empty in (("startingOffsets", "latest"), ("endingOffsets", "earliest")):
             if (self._options.text(name) or "").lower() == empty:
                 raise InvalidArgument(f"option {name} cannot be {empty} in a batch read")
-        return self._tasks(self._connection.call(self._plan))
+        ranges = self._connection.call(self._plan)
+        tasks: list[InputPartition] = []
+        for whole, pieces in zip(ranges, self._split(ranges), strict=True):
+            cuts = [0, *(each.offsets.start for each in pieces[1:]), _NO_END]
+            tasks += [replace(whole, offsets=range(*bounds)) for bounds in pairwise(cuts)]
+        return tasks
 
-    async def _plan(self, client: PartitionClient) -> list[OffsetRange]:
+    async def _plan(self, client: PipelineClient) -> list[OffsetRange]:
         ranges = []
-        for name, queue in (await self._look_up(client)).items():
-            starts = await self._resolve(client, queue, "starting")
-            # A timestamp may have resolved to an offset that was appended after the first look.
-            queue = queue._replace(held=await client.bounds(queue.info))
-            stops = await self._resolve(client, queue, "ending")
-            for partition, (start, stop) in enumerate(zip(starts, stops, strict=True)):
-                if stop < start == queue.held[partition].start:
-                    self._data_loss(blocks.missing(name, partition, range(start), _ADVICE))
-                elif stop < start:
-                    raise InvalidArgument(
-                        f"queue {name!r}, partition {partition}: the starting offset {start} is "
-                        f"after the ending offset {stop}"
-                    )
-                ranges.append(OffsetRange(queue.info, partition, range(start, stop)))
+        for name in self._names:
+            queue = await client.queue_info(name)
+            ranges += await self._requested(client, queue, range(len(queue.groups)))
+        return ranges
+
+    async def _ranges(self, client: PipelineClient, task: OffsetRange) -> list[OffsetRange]:
+        queue = await client.queue_info(task.queue.name)
+        if queue.id != task.queue.id and self._names_offsets(task.queue):
+            self._data_loss(
+                OffsetOutOfRange(
+                    f"queue {queue.name!r} was recreated, so the offsets in the options are not "
+                    f"those of its messages; {_ADVICE}"
+                )
+            )
+        # Partitions that were added since the plan are shared among the planned ones.
+        partitions = range(task.partition, len(queue.groups), len(task.queue.groups))
+        low, high = task.offsets.start, task.offsets.stop
+        return [
+            replace(each, offsets=range(max(each.offsets.start, low), min(each.offsets.stop, high)))
+            for each in await self._requested(client, queue, partitions)
+        ]
+
+    def _names_offsets(self, queue: QueueInfo) -> bool:
+        return any(
+            max(self._wanted(queue.name, len(queue.groups), side)) >= 0
+            for side in ("starting", "ending")
+            if self._options.timestamp(f"{side}Timestamp") is None
+        )
+
+    async def _requested(
+        self, client: PipelineClient, queue: QueueInfo, partitions: range
+    ) -> list[OffsetRange]:
+        """What the options mean now for these partitions."""
+
+        async def look() -> dict[int, range]:
+            found = await gather(client.held(queue, partition) for partition in partitions)
+            return dict(zip(partitions, found, strict=True))
+
+        held = await look()
+        starts = await self._resolve(client, queue, held, "starting")
+        # A timestamp may have resolved to an offset that was appended after the first look.
+        later = await look()
+        stops = await self._resolve(client, queue, later, "ending")
+        ranges, from_earliest = [], self._from_earliest(queue)
+        for partition, start, stop in zip(partitions, starts, stops, strict=True):
+            if stop < start == held[partition].start:
+                self._data_loss(blocks.missing(queue.name, partition, range(start), _ADVICE))
+            elif stop < start:
+                raise InvalidArgument(
+                    f"queue {queue.name!r}, partition {partition}: the starting offset {start} is "
+                    f"after the ending offset {stop}"
+                )
+            ranges.append(
+                OffsetRange(queue, partition, range(start, stop), from_earliest[partition])
+            )
         return ranges
 
 
@@ -246,10 +324,12 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
                 )
         self._limit = self._options.number("maxOffsetsPerTrigger")
         self._initial: StreamOffset | None = None
+        self._from_backlog: set[tuple[str, int]] = set()
+        """Partitions that start at "earliest" and held messages when the stream began."""
         self._queues: dict[str, _Queue] = {}
         self._is_bounded = False
         self._is_idle = False
-        self._poller: tuple[Bridge, PartitionClient] | None = None
+        self._poller: tuple[Bridge, PipelineClient] | None = None
         self._resources = ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -260,10 +340,13 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
         self._poller = None
 
     def initialOffset(self) -> StreamOffset:  # noqa: N802
-        async def resolve(client: PartitionClient) -> StreamOffset:
+        async def resolve(client: PipelineClient) -> StreamOffset:
             found = {}
             for name, queue in (await self._look_up(client)).items():
-                found[name] = _beginning(queue, await self._resolve(client, queue, "starting"))
+                held, from_earliest = dict(enumerate(queue.held)), self._from_earliest(queue.info)
+                starts = await self._resolve(client, queue.info, held, "starting")
+                found[name] = _beginning(queue, starts)
+                self._from_backlog |= {(name, at) for at in held if held[at] and from_earliest[at]}
             if self._is_bounded:  # The end must not be older than the start.
                 self._queues = await self._look_up(client)
             return found
@@ -298,7 +381,7 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
             end[name] = {"id": queue.id, "origin": known["origin"], "next": []}
             positions = _padded(known["next"], len(queue.held))
             for partition, (offset, held) in enumerate(zip(positions, queue.held, strict=False)):
-                first = max(self._within(queue, partition, offset), held.start)
+                first = max(self._within(name, partition, offset, held.stop), held.start)
                 waiting[name, partition] = range(first, held.stop)
         counts = [len(offsets) for offsets in waiting.values()]
         if isinstance(limit, ReadMaxRows):
@@ -342,8 +425,12 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
                 starts = first["next"]
             starts = _padded(starts, len(last["next"]))
             for partition, bounds in enumerate(zip(starts, last["next"], strict=True)):
-                ranges.append(OffsetRange(queue.info, partition, range(*bounds)))
-        return self._tasks(ranges)
+                # Until the first read of a partition, "earliest" moves on with retention.
+                from_earliest = first is None or (
+                    start == self._initial and (name, partition) in self._from_backlog
+                )
+                ranges.append(OffsetRange(queue.info, partition, range(*bounds), from_earliest))
+        return [piece for pieces in self._split(ranges) for piece in pieces]
 
 
 def _padded(offsets: list[int], partitions: int) -> list[int]:
