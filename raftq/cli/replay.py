@@ -8,7 +8,7 @@ import typer
 
 from raftq.cli import spark_jobs
 from raftq.cli.options import FILE, JsonOption, TimeoutOption, choice
-from raftq.cli.output import print_error, print_json, print_table
+from raftq.cli.output import print_error, print_json, print_note, print_table
 from raftq.cli.progress import Progress
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.url import parse_url
@@ -53,7 +53,8 @@ def replay(
     """Replay a recorded log against a cluster, measure it, and verify the result.
 
     Missing queues are created. Keys, headers, timestamps, order per key and relative timing are
-    kept. Exit status 1 if the target does not hold what the source held. Needs the extra `spark`.
+    kept. Exit status 1 if the target does not hold what the source held, or its consumers cannot
+    get it. Needs the extra `spark`.
 
     ```
     raftq replay raftq-data --to raftq://staging:7400 --speed 10
@@ -128,8 +129,10 @@ def _show(report: "ReplayReport") -> None:
     if report.resumed:
         rows.append(("not measured", f"{report.resumed:,} messages of task attempts that failed"))
     verdicts = {
-        True: "yes, the target holds what the source held",
+        True: "yes, the target holds what the source held, and consumers can get it",
         False: "NO",
         None: "not checked",
     }
     print_table(("", ""), [*rows, ("verified", verdicts[report.verified])])
+    for note in report.notes:
+        print_note(note)

@@ -192,6 +192,38 @@ def test_an_export_is_incremental_and_outlives_retention(source, target, tmp_pat
     assert exported(tmp_path) == sorted(target.numbers(name)) == [*range(30), 40]
 
 
+@pytest.mark.parametrize(("step", "expected"), [("starting Spark", [5, 6]), ("exporting", [])])
+def test_a_first_export_starts_at_what_is_retained_when_it_reads(source, tmp_path, step, expected):
+    name = source.queue(5, retain="log")
+
+    def progress(text, *_):
+        if text == step:
+            source.expire(name)
+            source.fill(name, [5, 6])
+
+    report = export(source.url, tmp_path, queues=[name], progress=progress)
+    assert (report.messages, report.skipped) == (len(expected), 5)
+    assert export(source.url, tmp_path, queues=[name]).skipped == 0
+    assert exported(tmp_path) == [5, 6]
+
+
+def test_a_retried_replay_never_skips_other_messages_than_it_stored(source, target, monkeypatch):
+    name = source.queue(9)
+    played, run = [], player._Player.run
+
+    async def killed_once(self):
+        played.append(await run(self))
+        if len(played) == 1:
+            # As if retention had removed the first five.
+            monkeypatch.setattr(blocks, "trim", lambda block, _: block[5:])
+            raise TaskKilled
+        return played[-1]
+
+    monkeypatch.setattr(player._Player, "run", killed_once)
+    with pytest.raises(raftq.OffsetOutOfRange, match="cannot tell where to continue"):
+        replay(source.url, target.url, speed="max", queues=[name], allow_gaps=True)
+
+
 def test_a_killed_export_continues(source, tmp_path, monkeypatch):
     name = source.queue()
     for number in range(5):

@@ -52,12 +52,16 @@ _SCHEMA: Final = pa.schema([("partition", pa.int64()), *blocks.BLOCK, ("headers"
 
 
 class ExportedQueue(msgspec.Struct):
-    """`offsets` has the first exported offset and the end, by partition."""
+    """`offsets` has the first exported offset and the end, by partition.
+
+    The other fields are those of `RecordedQueue`, as of the last run.
+    """
 
     id: str
     partitions: Annotated[int, msgspec.Meta(ge=1, le=MAX_PARTITIONS)]
     config: dict[str, Any]
     offsets: dict[int, tuple[int, int]] = {}
+    discarded: dict[int, tuple[int, int]] = {}
 
 
 class Manifest(msgspec.Struct):
@@ -173,7 +177,7 @@ def open_export(root: Path, wanted: Sequence[str], *, allow_gaps: bool) -> Recor
     manifest, queues, shards = read_manifest(root), {}, []
     for name in select(manifest.queues, wanted, str(root)):
         queue = manifest.queues[name]
-        queues[name] = RecordedQueue(queue.id, queue.partitions, queue.config)
+        queues[name] = RecordedQueue(queue.id, queue.partitions, queue.config, queue.discarded)
         shards += exported_partitions(root, name, queue)
     for shard in () if allow_gaps else shards:
         position = shard.held.start

@@ -77,9 +77,14 @@ def export(
     recording = open_recording(source, queues, allow_gaps=allow_gaps)
     with _locked(root):
         manifest = _prepare(root, recording)
-        before = {part for each in _partitions(root, recording) for part in each.parts}
         progress("starting Spark", 0, None)
         with jobs.executors(spark, master, "raftq export") as executors:
+            if recording.connection is not None and recording.queues:
+                # Starting Spark can take longer than a short retention keeps messages.
+                names = list(recording.queues)
+                recording = open_recording(recording.connection, names, allow_gaps=allow_gaps)
+                manifest = _prepare(root, recording)
+            before = {part for each in _partitions(root, recording) for part in each.parts}
             progress("exporting", 0, None)
             results = executors.map(partial(_export, root), recording.split(2 * executors.slots))
         after = _partitions(root, recording)
@@ -120,14 +125,16 @@ def _prepare(root: Path, recording: Recording) -> archive.Manifest:
     exists = (root / archive.MANIFEST).exists()
     manifest = archive.read_manifest(root) if exists else archive.Manifest({})
     for name, queue in recording.queues.items():
-        known = manifest.queues.setdefault(name, archive.ExportedQueue(*queue))
+        known = manifest.queues.setdefault(
+            name, archive.ExportedQueue(queue.id, queue.partitions, queue.config)
+        )
         known.partitions = max(known.partitions, queue.partitions)
         if known.id != queue.id:
             raise ClusterMismatch(
                 f"{root} holds another queue named {name!r}: it was recreated, or this is another "
                 "cluster; export it to a new directory"
             )
-        known.config = queue.config
+        known.config, known.discarded = queue.config, dict(queue.discarded)
     archive.write_manifest(root, manifest)
     return manifest
 

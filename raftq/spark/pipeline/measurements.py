@@ -98,8 +98,10 @@ class ReplayReport:
         seconds: From the first publish to the last acknowledgement.
         latency_ms: Percentiles of the time from publish to quorum acknowledgement.
         lag_ms: Percentiles of how late messages were published; None at speed "max".
-        verified: Whether the target holds what the source held; None if that was not checked.
+        verified: Whether the target holds what the source held, and its consumers have got the
+            messages or can get them; None if that was not checked.
         mismatches: What the check found.
+        notes: Settings of target queues that change when, or in which order, they deliver.
 
     """
 
@@ -122,6 +124,7 @@ class ReplayReport:
     verified: bool | None
     mismatches: list[str]
     timeline: list[dict[str, float]]
+    notes: list[str] = field(default_factory=list)
 
     def to_map(self) -> dict[str, Any]:
         return asdict(self)

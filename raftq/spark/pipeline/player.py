@@ -3,26 +3,36 @@
 Each source partition has a named producer of its own. A recording is always read in the same order, so
 a repeated task skips as many messages as that producer has stored. The producer id in each stored
 batch also lets verification tell replayed messages from the target's other traffic.
+
+What the source's consumers saw depends on when messages arrived, and a replay changes that. So the
+source's decisions are made again here, from the recorded log times: `dedup_ids` and `time_order`.
 """
 
 import asyncio
 import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from xxhash import xxh3_128
 
 from raftq.batch import read_header
 from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, StoredBatch, gather
 from raftq.client.queue_info import QueueInfo
+from raftq.errors import OffsetOutOfRange
 from raftq.limits import SECOND
-from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline import blocks, deliverable
+from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.dedup_ids import IS_REPEAT, Repeats, TargetIds
 from raftq.spark.pipeline.measurements import Measurements
-from raftq.spark.pipeline.recording import Cursor, QueuePartition, Recording, Shard
+from raftq.spark.pipeline.recording import Cursor, QueuePartition, RecordedQueue, Recording, Shard
+from raftq.spark.pipeline.time_order import TimeOrder
 
 _UNPACED_SHARDS: Final = 4
 """Played at a time by one task at full speed. A timed replay plays all of them together."""
@@ -80,13 +90,47 @@ class _Hasher:
 
 @dataclass
 class Played:
-    """What one task did. `expected` is by source queue and target partition, then by producer."""
+    """What one task did. `expected` is by source queue and target partition, then by producer.
+
+    `repeats` has the same keys, and counts the duplicates that the target is to discard. `doubts`
+    lists source partitions whose duplicates could not be told from reused ids.
+    """
 
     measurements: Measurements = field(default_factory=Measurements)
     expected: dict[QueuePartition, dict[int, Fingerprint]] = field(default_factory=dict)
     bytes: int = 0
     skipped: int = 0
     cpu_seconds: float = 0.0
+    repeats: Counter[QueuePartition] = field(default_factory=Counter)
+    doubts: list[QueuePartition] = field(default_factory=list)
+
+
+class _Feed:
+    """Turns the blocks of one source partition into the rows to publish, marked by `Repeats`."""
+
+    def __init__(self, source: RecordedQueue, partition: int, target: QueueInfo) -> None:
+        window_us = source.config.get("dedup_window_us", 0)
+        self.repeats = Repeats(window_us, source.discarded.get(partition))
+        self._sends_repeats = bool(target.config.get("dedup_window_us"))
+        self._order = None
+        if source.config.get("ordering") == "timestamp" != target.config.get("ordering"):
+            self._order = TimeOrder(source.config["reorder_window_us"])
+
+    def rows(
+        self, found: Iterable[pa.RecordBatch], log_time: int | None
+    ) -> Iterator[pa.RecordBatch]:
+        """`log_time` is how far the shard has been read, or None at its end."""
+        for block in map(self.repeats.mark, found):
+            if not self._sends_repeats and block[IS_REPEAT].true_count:
+                block = block.filter(pc.invert(block[IS_REPEAT]))
+            if not len(block):
+                continue
+            if self._order is None:
+                yield block
+            else:
+                self._order.add(block)
+        if self._order is not None:
+            yield from self._order.release(log_time)
 
 
 class _Flow:
@@ -97,13 +141,22 @@ class _Flow:
     ) -> None:
         self.writer = writer
         self.hasher = _Hasher()
+        self.repeats = 0
         self._queue = queue
+        self._ids = TargetIds(queue.config.get("dedup_window_us", 0))
         self._measurements = measurements
         self._last_due = 0.0
 
+    @property
+    def already_stored(self) -> int:
+        """How many of the next rows an earlier attempt has published."""
+        return max(self.writer.first_sequence - self.hasher.messages, 0)
+
     async def play(self, rows: pa.RecordBatch, schedule: Schedule | None) -> None:
-        stored = max(self.writer.first_sequence - self.hasher.messages, 0)
+        if stored := self.already_stored:
+            self._ids.resume(rows[:stored], time.monotonic())
         self.hasher.update(rows)
+        self.repeats += rows[IS_REPEAT].true_count
         for piece in blocks.cut(rows[stored:], self._queue):
             if schedule is None:
                 await self.writer.ready()
@@ -125,6 +178,8 @@ class _Flow:
                 start = stop
 
     def _send(self, rows: pa.RecordBatch) -> None:
+        if self._queue.config.get("dedup_window_us"):
+            rows = self._ids.assign(rows, time.monotonic())
         columns, count, sent = _columns(rows, self._queue), len(rows), time.time()
         self.writer.write(columns, lambda: self._measurements.record_ack(sent, time.time(), count))
 
@@ -148,32 +203,52 @@ class _Player:
         target: Target,
         schedule: Schedule | None,
         recording: Recording,
+        cursor: Cursor,
     ) -> None:
         self._client = client
         self._target = target
         self._schedule = schedule
         self._recording = recording
+        self._cursor = cursor
         self._flows: dict[tuple[QueuePartition, int], _Flow] = {}
         self._played = Played()
 
-    async def run(self, cursor: Cursor) -> Played:
+    async def run(self) -> Played:
         shards = self._recording.shards
         turns = asyncio.Semaphore(len(shards) if self._schedule else _UNPACED_SHARDS)
 
         async def play_shard(shard: Shard) -> None:
-            async with turns, aclosing(cursor.read(shard)) as windows:
-                async for window in windows:
-                    await gather(self._play(key, found) for key, found in window.items())
+            async with turns:
+                await self._play_shard(shard)
 
         await gather(map(play_shard, shards))
         for ((name, _), partition), flow in self._flows.items():
             await flow.writer.flush()
             expected = self._played.expected.setdefault((name, partition), {})
             expected[flow.writer.producer] = flow.hasher.fingerprint()
-        self._played.skipped = cursor.skipped
+            self._played.repeats[name, partition] += flow.repeats
+        self._played.skipped = self._cursor.skipped
         return self._played
 
-    async def _play(self, source: QueuePartition, found: list[pa.RecordBatch]) -> None:
+    async def _play_shard(self, shard: Shard) -> None:
+        feeds = {
+            (name, at): _Feed(self._recording.queues[name], at, self._target.queues[name])
+            for name, at in shard.offsets
+        }
+        begun: dict[QueuePartition, _Feed] = {}
+        async with aclosing(self._cursor.read(shard)) as windows:
+            async for window in windows:
+                begun |= {key: feeds[key] for key in window}
+                last = (found[-1]["log_time"] for found in window.values() if found)
+                log_time = max((int(blocks.micros(times)[-1]) for times in last), default=0)
+                await gather(
+                    self._play(key, feed.rows(window.get(key, ()), log_time))
+                    for key, feed in begun.items()
+                )
+        await gather(self._play(key, feed.rows((), None)) for key, feed in begun.items())
+        self._played.doubts += [key for key, feed in begun.items() if feed.repeats.is_doubtful]
+
+    async def _play(self, source: QueuePartition, found: Iterable[pa.RecordBatch]) -> None:
         name, partition = source
         partitions = len(self._target.queues[name].groups)
         for block in found:
@@ -189,7 +264,13 @@ class _Player:
             queue, name = self._target.queues[source[0]], f"replay/{self._target.run}/{source[1]}"
             writer = await self._client.writer(queue, partition, name)
             self._flows[source, partition] = _Flow(writer, queue, self._played.measurements)
-        await self._flows[source, partition].play(rows, self._schedule)
+        flow = self._flows[source, partition]
+        if flow.already_stored and source in self._cursor.overtaken:
+            raise OffsetOutOfRange(
+                f"a task failed, and retention has since removed messages of queue {source[0]!r}, "
+                f"partition {source[1]}, so it cannot tell where to continue; replay an export instead"
+            )
+        await flow.play(rows, self._schedule)
 
 
 async def warm_up(_: object) -> None:
@@ -214,7 +295,7 @@ async def play(target: Target, schedule: Schedule | None, recording: Recording) 
     await warm_up(None)
     cpu_before = time.process_time()
     async with recording.client() as source, target.connection.client() as client:
-        played = await _Player(client, target, schedule, recording).run(Cursor(recording, source))
+        played = await _Player(client, target, schedule, recording, Cursor(recording, source)).run()
     played.cpu_seconds = time.process_time() - cpu_before
     return played
 
@@ -226,26 +307,36 @@ class Check(NamedTuple):
     partition: int
     offsets: range
     expected: dict[int, Fingerprint]
+    outcomes: deliverable.Outcomes
 
 
 async def verify(connection: Connection, checks: list[Check]) -> list[str]:
-    """Read the target back and describe each difference."""
+    """Read the target back and describe each difference, and what consumers cannot get."""
     async with connection.client() as client:
         return [problem for check in checks if (problem := await _compare(client, check))]
 
 
-async def _compare(client: PartitionClient, check: Check) -> str | None:
+async def _compare(client: PipelineClient, check: Check) -> str | None:
     hashers = {producer: _Hasher() for producer in check.expected}
+    replayed: list[range] = []
     async for response in client.batches(check.queue, check.partition, check.offsets):
         by_producer: dict[int, list[StoredBatch]] = {}
         for stored in response:
-            by_producer.setdefault(read_header(stored.data).producer, []).append(stored)
+            header, start = read_header(stored.data), int(stored.base_offset)
+            by_producer.setdefault(header.producer, []).append(stored)
+            if header.producer in hashers:
+                if replayed and replayed[-1].stop == start:
+                    start = replayed.pop().start
+                replayed.append(range(start, stored.base_offset + header.count))
         for producer in by_producer.keys() & hashers.keys():
             for block in blocks.decode(by_producer[producer]):
                 hashers[producer].update(block)
-    if {producer: each.fingerprint() for producer, each in hashers.items()} == check.expected:
-        return None
     where = f"queue {check.queue.name!r}, partition {check.partition}"
+    if {producer: each.fingerprint() for producer, each in hashers.items()} == check.expected:
+        problem = await deliverable.find_problem(
+            client, check.queue, check.partition, replayed, check.outcomes
+        )
+        return problem and f"{where}: {problem}"
     found = sum(each.messages for each in hashers.values())
     wanted = sum(each.messages for each in check.expected.values())
     if found == wanted:

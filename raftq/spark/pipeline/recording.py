@@ -21,11 +21,16 @@ GAP_ADVICE: Final = "use --allow-gaps to continue without them"
 
 
 class RecordedQueue(NamedTuple):
-    """`id` names the cluster and the queue; `config` is as the metadata stores it."""
+    """`id` names the cluster and the queue; `config` is as the metadata stores it.
+
+    `discarded` has, by partition, an offset and the most messages from there on that the queue has
+    discarded, for any reason. It is known only for some sources.
+    """
 
     id: str
     partitions: int
     config: dict[str, Any]
+    discarded: Mapping[int, tuple[int, int]] = {}
 
 
 class Shard(Protocol):
@@ -79,7 +84,8 @@ class Cursor:
     """Reads shards of a recording and accounts for every offset.
 
     A partition starts at its first retained message, or at its offset in `resume`. Offsets that are
-    missing after that raise OffsetOutOfRange, unless the recording allows gaps.
+    missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
+    the first retained message is the first one that a read returns, since retention goes on.
     """
 
     def __init__(
@@ -91,13 +97,19 @@ class Cursor:
         self.positions = dict(resume or {})
         self.skipped = 0
         """Offsets that the recording no longer has, before its start or in gaps."""
+        self.overtaken: set[QueuePartition] = set()
+        """Partitions of a live cluster that lost messages after the recording was opened."""
+        self._opened: dict[QueuePartition, range] = {}
         self._allow_gaps = recording.allow_gaps
+        self._is_live = recording.connection is not None
         self._client = client
 
     async def read(self, shard: Shard) -> AsyncGenerator[Window, None]:
         known = {key: offsets for key, offsets in shard.offsets.items() if offsets is not None}
+        self._opened |= known
         for key, offsets in known.items():
-            self._advance(key, offsets.start)
+            if key in self.positions or not self._is_live:
+                self._advance(key, offsets.start)
         async with aclosing(shard.read(self._client, dict(self.positions))) as windows:
             async for window in windows:
                 yield {key: list(self._unread(key, found)) for key, found in window.items()}
@@ -116,6 +128,8 @@ class Cursor:
         gap = range(self.positions.get(key, 0), offset)
         if gap and key in self.positions and not self._allow_gaps:
             raise blocks.missing(*key, gap, GAP_ADVICE)
+        if gap and self._is_live and offset > self._opened[key].start:
+            self.overtaken.add(key)
         self.skipped += len(gap)
         self.positions[key] = max(gap.start, offset)
 

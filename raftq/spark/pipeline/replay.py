@@ -4,7 +4,7 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from pyspark.sql import SparkSession
 
+from raftq.client.answers import SubscriptionCounts
 from raftq.client.partitions import PartitionClient
 from raftq.client.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
@@ -19,6 +20,7 @@ from raftq.limits import SECOND
 from raftq.parsing import parse_choice
 from raftq.spark.pipeline import jobs, player
 from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.deliverable import Outcomes
 from raftq.spark.pipeline.measurements import Measurements, ReplayReport
 from raftq.spark.pipeline.player import Check, Played, Schedule, Target
 from raftq.spark.pipeline.recording import QueuePartition, RecordedQueue, Recording
@@ -28,12 +30,15 @@ _NOT_COPIED: Final = frozenset(
     (
         # Without consumers, these would refuse or drop replayed messages.
         *("max_messages", "max_bytes", "overflow", "retain_bytes", "retain_seconds_us"),
+        "message_ttl_us",
         # These describe the source's deployment.
         *("dead_letter_queue", "colocate_with", "dedicated", "protected"),
     )
 )
 _LEAD_SECONDS: Final = 0.5
 """Added to the time that tasks were seen to need for starting."""
+
+_Subscriptions = dict[QueuePartition, Mapping[str, SubscriptionCounts]]
 
 
 def replay(
@@ -60,7 +65,8 @@ def replay(
         queues: The queues to replay; all if empty.
         prefix: Put before each queue's name in the target.
         timing: Pace by "log_time" (when the source appended a message) or "timestamp".
-        verify: Read the target back and compare; the result is in the report's `verified`.
+        verify: Read the target back, compare, and check that its consumers can get the messages.
+            The result is in the report's `verified`.
         allow_gaps: Continue if offsets are missing inside the source.
         tasks: The most Spark tasks to use; by default one for each executor core.
         spark: The session to run on. Without one, a session is started and stopped.
@@ -86,7 +92,7 @@ def replay(
     with jobs.executors(spark, master, "raftq replay") as executors:
         executors.map(player.warm_up, [None] * executors.slots)
         parts = recording.split(tasks or executors.slots)
-        before = _ends(target)
+        counts, before = _subscriptions(target), _ends(target)
         schedule = None if factor is None else _schedule(executors, parts, column, factor)
         with _watching(target, sum(before.values()), recording.messages, progress):
             played = executors.map(partial(player.play, target, schedule), parts)
@@ -94,7 +100,7 @@ def replay(
         if not verify:
             return report
         progress("verifying the target", 0, None)
-        mismatches = _verify(executors, target, played, before)
+        mismatches = _verify(executors, target, played, before, counts)
     return replace(report, verified=not mismatches, mismatches=mismatches)
 
 
@@ -123,6 +129,9 @@ def _options_of(queue: RecordedQueue) -> dict[str, Any]:
             options[name.removesuffix("_us")] = value / SECOND
         else:
             options[name] = value
+    if options.get("ordering") == "timestamp":
+        # Every recorded timestamp would be too late. The messages are published in that order.
+        del options["ordering"], options["reorder_window"]
     return options
 
 
@@ -160,6 +169,17 @@ def _ends(target: Target) -> dict[QueuePartition, int]:
             (name, partition): held.stop
             for name, info in target.queues.items()
             for partition, held in enumerate(await client.bounds(info))
+        }
+
+    return target.connection.call(look)
+
+
+def _subscriptions(target: Target) -> _Subscriptions:
+    async def look(client: PartitionClient) -> _Subscriptions:
+        return {
+            (name, each.partition): each.subscriptions
+            for name, info in target.queues.items()
+            for each in (await client.describe_queue(info.name)).partitions
         }
 
     return target.connection.call(look)
@@ -203,18 +223,49 @@ def _verify(
     target: Target,
     played: list[Played],
     before: dict[QueuePartition, int],
+    counts_before: _Subscriptions,
 ) -> list[str]:
-    checks = []
+    checks, counts = [], _subscriptions(target)
     for (name, partition), end in _ends(target).items():
         expected: dict[int, player.Fingerprint] = {}
         for each in played:
             expected |= each.expected.get((name, partition), {})
         offsets = range(before[name, partition], end)
-        checks.append(Check(target.queues[name], partition, offsets, expected))
+        repeats = sum(each.repeats[name, partition] for each in played)
+        outcomes = Outcomes(counts_before[name, partition], counts[name, partition], repeats)
+        checks.append(Check(target.queues[name], partition, offsets, expected, outcomes))
     count = min(executors.slots, len(checks))
     shares = [checks[at::count] for at in range(count)]
     results = executors.map(partial(player.verify, target.connection), shares)
-    return sorted(problem for problems in results for problem in problems)
+    doubts = [
+        f"queue {name!r}, partition {partition} of the source had a shorter dedup_window earlier, "
+        "so messages that it delivered may have been replayed as duplicates"
+        for each in played
+        for name, partition in each.doubts
+    ]
+    return sorted(problem for problems in [*results, doubts] for problem in problems)
+
+
+def _notes(recording: Recording, target: Target) -> Iterator[str]:
+    """Settings that make a target queue deliver otherwise than its source."""
+    for name, source in recording.queues.items():
+        info = target.queues[name]
+        ours, theirs = info.config, source.config
+        if theirs.get("ordering") == "timestamp" and "ordering" not in ours:
+            yield (
+                f"queue {info.name!r} is ordered by arrival, because recorded timestamps would be "
+                "late; its messages were published in timestamp order"
+            )
+        elif theirs.get("ordering") != ours.get("ordering"):
+            yield f"queue {info.name!r} has another ordering than its source"
+        if ours.get("priorities", 1) < theirs.get("priorities", 1):
+            yield f"queue {info.name!r} has fewer priorities than its source"
+        if delay := ours.get("delay_us"):
+            yield f"queue {info.name!r} delivers each message {delay / SECOND:g} s after its replay"
+        if ttl := ours.get("message_ttl_us"):
+            yield f"queue {info.name!r} expires each message {ttl / SECOND:g} s after its replay"
+        elif theirs.get("message_ttl_us"):
+            yield f"queue {info.name!r} has no message_ttl, unlike its source"
 
 
 def _report(
@@ -253,4 +304,5 @@ def _report(
         verified=None,
         mismatches=[],
         timeline=total.timeline(),
+        notes=list(_notes(recording, target)),
     )

@@ -78,7 +78,7 @@ class _LivePartition(NamedTuple):
     ) -> AsyncGenerator[Window, None]:
         assert client is not None
         key = (self.queue.name, self.partition)
-        wanted = range(resume[key], self.held.stop)
+        wanted = range(resume.get(key, self.held.start), self.held.stop)
         async with aclosing(blocks.fetch(client, self.queue, self.partition, wanted)) as fetched:
             async for block in fetched:
                 yield {key: [block]}
@@ -90,7 +90,22 @@ async def _open_cluster(
     cluster, queues, shards = await client.cluster_id(), {}, []
     for name in sorted(set(names) or {each.name for each in await client.list_queues()}):
         info = await client.queue_info(name)
-        queues[name] = RecordedQueue(f"{cluster}/{info.id}", len(info.groups), info.config)
         for partition, held in enumerate(await client.bounds(info)):
             shards.append(_LivePartition(info, partition, held))
+        discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
+        queues[name] = RecordedQueue(
+            f"{cluster}/{info.id}", len(info.groups), info.config, discarded
+        )
     return Recording(str(connection), queues, shards, connection)
+
+
+async def _discarded(client: PartitionClient, name: str) -> dict[int, tuple[int, int]]:
+    """By partition, where the oldest subscription starts and how many messages it has discarded."""
+    return {
+        each.partition: min(
+            (each.next_offset - one.depth - one.settled - one.dead - one.discarded, one.discarded)
+            for one in each.subscriptions.values()
+        )
+        for each in (await client.describe_queue(name)).partitions
+        if each.subscriptions
+    }

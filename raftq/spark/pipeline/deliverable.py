@@ -1,0 +1,88 @@
+"""Checks that consumers can get the messages that a replay has stored.
+
+A queue can store a message and never deliver it: as a duplicate, or because it is late, has expired
+or overflows. A subscription counts each of those as dead or discarded. If the counts grew only by
+the duplicates that the replay intended, nothing was lost. Otherwise the check looks for proof that
+the others were delivered first, or were not replayed messages.
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from raftq.client.answers import SubscriptionCounts
+from raftq.client.queue_info import QueueInfo
+from raftq.spark.pipeline.client import PipelineClient
+
+
+class Outcomes(NamedTuple):
+    """A target partition's subscriptions before and after a replay that sent `repeats` duplicates."""
+
+    before: Mapping[str, SubscriptionCounts]
+    after: Mapping[str, SubscriptionCounts]
+    repeats: int
+
+
+class _Offsets:
+    """Ascending ranges that do not overlap."""
+
+    def __init__(self, ranges: list[range]) -> None:
+        self._ranges = ranges
+        self._stops = [each.stop for each in ranges]
+
+    def count(self, within: range) -> int:
+        found = 0
+        for at in range(bisect_right(self._stops, within.start), len(self._ranges)):
+            each = self._ranges[at]
+            if each.start >= within.stop:
+                break
+            found += min(each.stop, within.stop) - max(each.start, within.start)
+        return found
+
+
+async def find_problem(
+    client: PipelineClient,
+    queue: QueueInfo,
+    partition: int,
+    replayed: list[range],
+    outcomes: Outcomes,
+) -> str | None:
+    """Why consumers may not get the messages at the offsets `replayed`, or None."""
+    if not replayed:
+        return None
+    config, (before, after, repeats) = queue.config, outcomes
+    waiting_us = config.get("delay_us") or config.get("reorder_window_us", 0)
+    if 0 < config.get("message_ttl_us", 0) <= waiting_us:
+        return "its message_ttl ends before its messages become ready"
+    if not after and config.get("retain") != "log":
+        return "it has no subscription, so it keeps no message for consumers"
+    ours, start = _Offsets(replayed), replayed[0].start
+    # A subscription that began meanwhile also counts as discarded what the others had settled.
+    for name in sorted(before.keys() & after.keys() or after):
+        then, now = before.get(name, SubscriptionCounts()), after[name]
+        unexplained = now.dead + now.discarded - then.dead - then.discarded - repeats
+        if unexplained < 0 < repeats:
+            return f"subscription {name!r} got duplicates that the source had discarded"
+        if unexplained <= 0:
+            continue
+        reasons = Counter[str]()
+        async for offset, deliveries, reason in client.dead_offsets(queue, partition, name, start):
+            if deliveries or not ours.count(range(offset, offset + 1)):
+                unexplained -= 1
+            else:
+                reasons[reason] += 1
+        if reasons:
+            return (
+                f"subscription {name!r} dead-lettered {reasons.total():,} replayed messages "
+                f"without delivering them ({', '.join(sorted(reasons))})"
+            )
+        if unexplained > 0 and len(after) == 1:
+            pending = [ours.count(each) async for each in client.unsettled(queue, partition, start)]
+            unexplained = min(unexplained, sum(map(len, replayed)) - repeats - sum(pending))
+        if unexplained > 0:
+            return (
+                f"subscription {name!r} discarded or dead-lettered up to {unexplained:,} replayed "
+                "messages, for example for a known dedup id, a TTL or a size limit"
+            )
+    return None

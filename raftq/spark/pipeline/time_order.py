@@ -1,0 +1,55 @@
+"""Sorts a recorded partition into the order in which `ordering="timestamp"` delivers it."""
+
+from collections.abc import Iterator
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+
+from raftq.limits import MIB
+from raftq.spark.pipeline import blocks
+
+_SMALL_BYTES: Final = 4 * MIB
+
+
+class TimeOrder:
+    """Holds each message until no earlier one can follow. The order is the same for any blocks."""
+
+    def __init__(self, window_us: int) -> None:
+        self._window_us = window_us
+        self._held: list[pa.Table] = []
+        self._times: list[np.ndarray] = []
+        self._schema = blocks.BLOCK
+        self._bytes = self._sorted_bytes = 0
+
+    def add(self, block: pa.RecordBatch) -> None:
+        # The queue caps a timestamp from the future. A late message goes where it arrived.
+        arrived, window = blocks.micros(block["log_time"]), self._window_us
+        times = blocks.micros(block["timestamp"])
+        self._times.append(np.clip(times, arrived - window, arrived + window))
+        # A long window can hold more than the 2 GiB of a binary array.
+        self._schema = block.schema
+        large = [
+            each.with_type(pa.large_binary()) if each.type == pa.binary() else each
+            for each in block.schema
+        ]
+        self._held.append(pa.Table.from_batches([block]).cast(pa.schema(large)))
+        self._bytes += block.nbytes
+
+    def release(self, log_time: int | None) -> Iterator[pa.RecordBatch]:
+        """What is in order for good once the log has reached `log_time`; with None, everything."""
+        # Sorting a large backlog again for every block would take quadratic time.
+        is_early = self._sorted_bytes > _SMALL_BYTES and self._bytes < 2 * self._sorted_bytes
+        if not self._held or (is_early and log_time is not None):
+            return
+        held, times = pa.concat_tables(self._held).combine_chunks(), np.concatenate(self._times)
+        order = np.argsort(times, kind="stable")
+        count = len(order)
+        if log_time is not None:
+            count = int(np.searchsorted(times[order], log_time - self._window_us))
+        kept = held.take(order[count:])
+        self._held, self._times = ([kept], [times[order[count:]]]) if len(kept) else ([], [])
+        self._bytes = self._sorted_bytes = kept.nbytes
+        step = max(len(held) * _SMALL_BYTES // held.nbytes, 1)
+        for at in range(0, count, step):
+            yield from held.take(order[at : min(at + step, count)]).cast(self._schema).to_batches()
