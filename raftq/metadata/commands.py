@@ -229,9 +229,11 @@ class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True)
     even: bool = False
     """Where its partitions go: as the ring proposes now, or as it did when that was not said."""
     avoid: Avoid | msgspec.UnsetType = msgspec.UNSET
+    forwarding_user: Version | msgspec.UnsetType = msgspec.UNSET
+    """The id of the user who named the `dead_letter_queue` in this request."""
 
     def required_level(self) -> int:
-        if isinstance(self.avoid, Avoid):
+        if isinstance(self.avoid, Avoid) or isinstance(self.forwarding_user, int):
             return 3
         return 2 if "partition_size" in self.config else 1
 
@@ -242,8 +244,12 @@ class UpdateQueue(_Command, frozen=True, tag="update_queue"):
     name: str
     config: dict[str, Any]
     expected_version: Version
+    forwarding_user: Version | msgspec.UnsetType = msgspec.UNSET
+    """The id of the user who named the `dead_letter_queue` in this request."""
 
     def required_level(self) -> int:
+        if isinstance(self.forwarding_user, int):
+            return 3
         return 2 if "partition_size" in self.config else 1
 
 
@@ -256,9 +262,14 @@ class GrowQueue(_Command, frozen=True, tag="grow_queue"):
     same_groups: bool = False
     """Use only the groups that already host the queue."""
     avoid: Avoid | msgspec.UnsetType = msgspec.UNSET
+    forwarding_user: Version | msgspec.UnsetType = msgspec.UNSET
+    """The id of the user who named the `dead_letter_queue` in this request."""
+    ignored: tuple[AnyQueue, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Colocated queues that do not keep this one from growing."""
 
     def required_level(self) -> int:
-        return 3 if isinstance(self.avoid, Avoid) else 2
+        added = (self.avoid, self.forwarding_user, self.ignored)
+        return 2 if all(each is msgspec.UNSET for each in added) else 3
 
 
 class PartitionsAdded(_Command, frozen=True, tag="partitions_added"):

@@ -3,14 +3,14 @@
 import re
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
-from raftq.metadata import plain
+from raftq.metadata import forwarding, plain
 from raftq.metadata.commands import (
     MAX_ID,
     Avoid,
@@ -25,7 +25,7 @@ from raftq.metadata.commands import (
     UpdateQueue,
 )
 from raftq.metadata.groups import dedicated
-from raftq.metadata.records import Queue, Refusal
+from raftq.metadata.records import Forwarder, Queue, Refusal
 from raftq.metadata.replies import QueueReply
 from raftq.metadata.tables import Tables
 from raftq.placement import Ring
@@ -76,6 +76,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
         state="creating",
         groups=_placed(tables, command, partitions),
         reported=(0,) * partitions,
+        forwarder=_forwarder(command, "manage"),
     )
     tables.next_queue = QueueId(tables.next_queue + 1)
     tables.put_queue(queue)
@@ -85,8 +86,15 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
 def update(tables: Tables, command: UpdateQueue | GrowQueue) -> QueueReply:
     """Raises: QueueNotFound, InvalidArgument, Busy."""
     queue = _named(tables, command.name)
+    is_same = _same(queue.config, command.config)
+    forwarder = _forwarder(command, "receive")
+    if is_same and forwarder is not None:
+        # Also while it is being deleted, which waits for its dead letters to be forwarded.
+        if forwarder != queue.forwarder:
+            tables.put_queue(replace(queue, forwarder=forwarder))
+        return _reply(tables, queue)
     _check_stays(queue)
-    if _same(queue.config, command.config):
+    if is_same:
         return _reply(tables, queue)
     if queue.version != command.expected_version:
         raise Busy(
@@ -111,16 +119,29 @@ def update(tables: Tables, command: UpdateQueue | GrowQueue) -> QueueReply:
             f"queue {queue.name!r} stays where it is: colocate_with and dedicated are said when a queue is "
             "created"
         )
-    if command.config.get(_TO) != queue.config.get(_TO):
+    is_redirected = command.config.get(_TO) != queue.config.get(_TO)
+    if is_redirected:
         _check_dead_letter_queue(tables, queue.name, command.config)
     if isinstance(command, GrowQueue):
-        _check_can_grow(tables, queue, more)
+        ignored = frozenset(command.ignored if isinstance(command.ignored, tuple) else ())
+        _check_can_grow(tables, queue, more, ignored)
         adding = _more_groups(tables, queue, more, _avoid(command), same_groups=command.same_groups)
         queue = replace(queue, adding=adding, has_grown=True)
+    if is_redirected:
+        forwarding.remember_source(tables, queue)
+    if is_redirected or forwarder is not None:
+        queue = replace(queue, forwarder=forwarder)
     state = _FOLLOWING[queue.state]
     queue = replace(queue, config=command.config, version=queue.version + 1, state=state)
     tables.put_queue(queue)
     return _reply(tables, queue)
+
+
+def _forwarder(
+    command: CreateQueue | UpdateQueue | GrowQueue, permission: Literal["manage", "receive"]
+) -> Forwarder | None:
+    user = command.forwarding_user
+    return Forwarder(user, permission) if isinstance(user, int) else None
 
 
 def added(tables: Tables, command: PartitionsAdded) -> QueueReply:
@@ -147,16 +168,17 @@ def _check_not_growing(queue: Queue) -> None:
         )
 
 
-def _check_can_grow(tables: Tables, queue: Queue, more: int) -> None:
+def _check_can_grow(tables: Tables, queue: Queue, more: int, ignored: frozenset[QueueId]) -> None:
     """Raises: InvalidArgument, Busy."""
     for other in tables.queues.values():
-        if other.groups != queue.groups or other is queue:
+        if other.groups != queue.groups or other is queue or other.queue in ignored:
             continue
         beside, others_beside = _place(queue.config)[0], _place(other.config)[0]
         if queue.name == others_beside or (beside and beside in (other.name, others_beside)):
+            # The server replaces an id with the name if the caller may see that queue.
             raise InvalidArgument(
                 f"partitions cannot be raised: queue {queue.name!r} is colocated with "
-                f"{other.name!r} (colocate_with), and transactions need matching partitions"
+                f"queue {other.queue} (colocate_with), and transactions need matching partitions"
             )
     if sum(tables.load.values()) + more > MAX_ALL_PARTITIONS:
         raise Busy(f"a cluster has at most {MAX_ALL_PARTITIONS} partitions; delete queues")
@@ -272,6 +294,7 @@ def _fulfilled(tables: Tables, queue: Queue, partition: Partition) -> QueueReply
     queue = replace(queue, reported=tuple(reported))
     if not queue.adding and all(version == queue.version for version in queue.reported):
         if queue.state == "deleting":
+            forwarding.remember_source(tables, queue)
             tables.remove_queue(queue)
             return _gone(tables, queue.queue)
         if queue.state == "sealing":
@@ -309,10 +332,11 @@ def _reported(
     return queue
 
 
-def _check_stays(queue: Queue) -> None:
+def _check_stays(queue: Queue, *, may_be_hidden: bool = False) -> None:
     if queue.state in {"sealing", "deleting"}:
+        shown = queue.queue if may_be_hidden else queue.name
         raise Busy(
-            f"queue {queue.name!r} is being deleted; retry when it is gone",
+            f"queue {shown!r} is being deleted; retry when it is gone",
             retry_after=RETRY_AFTER_SECONDS,
         )
 
@@ -386,7 +410,9 @@ def _check_still_beside(tables: Tables, queue: Queue) -> None:
     Raises: QueueExists.
     """
     other = tables.queue_named(queue.config.get("colocate_with") or "")
-    if other is not None and other.groups != queue.groups:
+    if other is None or (other.has_grown and other.queue < queue.queue):
+        return  # It is still the same queue, if any.
+    if other.groups != queue.groups:
         raise QueueExists(
             f"queue {queue.name!r} exists, and lies where an earlier queue {other.name!r} was; that one was made "
             f"anew elsewhere: delete {queue.name!r} and create it again, or do without transactions over both"
@@ -404,7 +430,7 @@ def _check_dead_letter_queue(tables: Tables, name: str, config: dict[str, Any]) 
     way = [wanted if type(wanted) is str else ""]
     # No queue that exists leads back to itself, so the way has an end.
     while (queue := tables.queue_named(way[-1])) is not None:
-        _check_stays(queue)
+        _check_stays(queue, may_be_hidden=len(way) > 1)
         way.append(queue.config.get(_TO) or "")
     if name in way:
         raise InvalidArgument(f"{_TO}={wanted!r}: dead letters of {name!r} would come back to it")

@@ -135,6 +135,20 @@ class Refusal(Struct, frozen=True, array_like=True):
     reason: str
 
 
+class Forwarder(Struct, frozen=True, array_like=True):
+    """The user who set a queue's `dead_letter_queue`, and what that needed on the queue itself."""
+
+    user: int
+    permission: Literal["manage", "receive"]
+
+
+class Source(Struct, frozen=True, array_like=True):
+    """A queue that forwards its dead letters to another, or used to."""
+
+    name: str
+    forwarder: Forwarder | None
+
+
 class Queue(Struct, frozen=True, array_like=True):
     """One queue. Invariant: len(groups) == len(reported) == its number of partitions."""
 
@@ -155,6 +169,10 @@ class Queue(Struct, frozen=True, array_like=True):
     adding: tuple[GroupId, ...] = ()
     """While it grows: the groups of the new partitions, which clients do not see yet."""
     has_grown: bool = False
+    forwarder: Forwarder | None = None
+    """None if forwarding was set up in an open cluster or below feature level 3."""
+    former_sources: tuple[Source, ...] = ()
+    """Of an encrypted queue: those that no longer forward to it, oldest first."""
 
 
 class QueueHistory(Struct, frozen=True, array_like=True):

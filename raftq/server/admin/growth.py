@@ -57,7 +57,7 @@ class QueueGrowth:
         request: Request,
         queue: Queue,
         config: Map,
-        propose: Callable[[bytes], None],
+        propose: Callable[[GrowQueue], None],
         avoid: Avoid | UnsetType,
     ) -> None:
         """Ask every node for clients that would never visit another group, then propose.
@@ -74,8 +74,7 @@ class QueueGrowth:
                 return
             if any(counts):
                 _log.warning("old clients keep a growing queue in its groups", queue=queue.name)
-            command = GrowQueue(queue.name, config, queue.version, any(counts), avoid)
-            propose(encode(command))
+            propose(GrowQueue(queue.name, config, queue.version, any(counts), avoid))
 
         def received(kind: int, body: Buffer | RaftqError) -> None:
             if kind == FrameKind.CONTROLLED and not isinstance(body, RaftqError):

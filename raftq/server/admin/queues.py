@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument, QueueNotEmpty, RaftqError
 from raftq.ids import METADATA_GROUP
@@ -16,8 +17,9 @@ from raftq.metadata import (
     QueueReply,
     UpdateQueue,
     encode,
+    forwarding,
 )
-from raftq.metadata.commands import Avoid
+from raftq.metadata.commands import Avoid, GrowQueue
 from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin.growth import QueueGrowth
@@ -70,10 +72,19 @@ class QueueOperations:
             return
 
         def propose(avoid: Avoid | UnsetType) -> None:
-            command = CreateQueue(name=name, config=config, even=True, avoid=avoid)
+            user = self._forwarding_user(request, wanted)
+            command = CreateQueue(
+                name=name, config=config, even=True, avoid=avoid, forwarding_user=user
+            )
             self._proposer.propose_queue(request, encode(command), self._once_active(request, name))
 
         self._place(request, propose)
+
+    def _forwarding_user(self, request: Request, wanted: dict[str, Any]) -> int | UnsetType:
+        """The caller, if the request names a dead-letter queue and the cluster can record that."""
+        is_recorded = self._router.metadata().level >= forwarding.LEVEL
+        is_named = bool(wanted["config"].get("dead_letter_queue"))
+        return request.user_id if is_recorded and is_named and request.user_id else UNSET
 
     def _place(self, request: Request, propose: Callable[[Avoid | UnsetType], None]) -> None:
         """Find out what new partitions must avoid, then call `propose`."""
@@ -96,15 +107,26 @@ class QueueOperations:
         name = control.check_queue_name(wanted["name"])
         present = self._context.metadata.queue(name)
         config = QueueConfig.from_map(present.config).updated(wanted["config"]).to_map()
-        update = encode(UpdateQueue(name=name, config=config, expected_version=present.version))
+        user = self._forwarding_user(request, wanted)
+        update = UpdateQueue(name, config, present.version, user)
+        once_active = self._once_active(request, name)
 
-        def propose(header: bytes) -> None:
-            self._proposer.propose_queue(request, header, self._once_active(request, name))
+        def settled(reply: QueueReply) -> bool:
+            if reply.state not in {"sealing", "deleting"}:
+                return once_active(reply)
+            request.answer_map({"queue": queue_map(present)})  # Only its forwarder has changed.
+            return True
+
+        def propose(command: UpdateQueue | GrowQueue) -> None:
+            self._proposer.propose_queue(request, encode(command), settled)
+
+        def grow(command: GrowQueue) -> None:
+            propose(replace(command, forwarding_user=user))
 
         if config.get("partitions") == present.config.get("partitions"):
             propose(update)
         else:
-            self._place(request, partial(self._growth.plan, request, present, config, propose))
+            self._place(request, partial(self._growth.plan, request, present, config, grow))
 
     def _update_labels(self, request: Request, wanted: dict[str, Any]) -> None:
         labels = QueueConfig.from_map(self._context.metadata.queue(wanted["name"]).config).labels

@@ -1,0 +1,63 @@
+"""On whose behalf dead letters are forwarded, and which queues have forwarded to a queue."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftq.metadata.records import Forwarder, Queue, Source
+from raftq.metadata.tables import Tables
+from raftq.security.permissions import User
+
+LEVEL: Final = 3
+FORMER_SOURCES_MAX: Final = 100
+"""For each target queue and user, so that one user's sources never displace another's."""
+
+
+def target_of(queue: Queue) -> str:
+    """The name of its dead-letter queue, or ""."""
+    return queue.config.get("dead_letter_queue") or ""
+
+
+def missing_on_source(user: User, source: str, forwarder: Forwarder) -> str | None:
+    """The permission that `user` lacks to take messages out of `source`, if any."""
+    if user.may("receive", source) or user.may(forwarder.permission, source):
+        return None
+    return forwarder.permission
+
+
+def remember_source(tables: Tables, source: Queue) -> None:
+    """`source` stops forwarding. Its target may still hold messages encrypted with its key."""
+    target = tables.queue_named(target_of(source))
+    if tables.level < LEVEL or target is None or not target.config.get("encrypted"):
+        return
+    added = Source(source.name, source.forwarder)
+    former = [each for each in target.former_sources if each != added]
+    same_user = [each for each in former if _user_of(each) == _user_of(added)]
+    if len(same_user) >= FORMER_SOURCES_MAX:
+        former.remove(same_user[0])
+    tables.put_queue(replace(target, former_sources=(*former, added)))
+
+
+def _user_of(source: Source) -> int:
+    return source.forwarder.user if source.forwarder else 0
+
+
+def sources_of(
+    target: Queue, queues: Iterable[Queue], is_allowed: Callable[[Source], bool]
+) -> set[str]:
+    """The queues whose dead letters reach or have reached `target`, directly or through others."""
+    by_target: defaultdict[str, list[Queue]] = defaultdict(list)
+    for queue in queues:
+        by_target[target_of(queue)].append(queue)
+    found: set[str] = set()
+    pending = [target]
+    while pending:  # The state machine refuses cycles.
+        queue = pending.pop()
+        found.update(each.name for each in queue.former_sources if is_allowed(each))
+        for each in by_target.pop(queue.name, ()):
+            if is_allowed(Source(each.name, each.forwarder)):
+                found.add(each.name)
+                pending.append(each)
+    return found
