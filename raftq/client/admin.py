@@ -376,14 +376,14 @@ class Administration:
         }
         letters: list[DeadLetter] = []
         is_encrypted = (await self._router.queue(name, self._seconds, refresh=True)).is_encrypted
-        keyring = self._router.keyring if is_encrypted else None
+        open_body = await self._router.keyring.opener(name, self._call) if is_encrypted else None
         # What does not fit one answer is asked for in the next.
         places: list[Any] = [(partition, after_offset)]
         while places and len(letters) < limit:
             number, after = places.pop(0)
             place = _given(partition=number, after_offset=after)
             reply = await self._call(request | place | {"limit": limit - len(letters)})
-            letters += [letter_of(name, letter, keyring) for letter in reply["letters"]]
+            letters += [letter_of(name, letter, open_body) for letter in reply["letters"]]
             places = reply["more"] + places
         return letters
 

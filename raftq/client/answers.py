@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq.batch import Batch, HeaderValue
-from raftq.client.encryption import Keyring
+from raftq.client.encryption import Open
 from raftq.client.ports import SECOND_US
 from raftq.errors import AccessDenied, ProtocolError
 
@@ -236,15 +236,15 @@ def outlook_of(row: dict[str, Any] | None) -> Outlook:
     )
 
 
-def letter_of(queue: str, letter: dict[str, Any], keyring: Keyring | None) -> DeadLetter:
+def letter_of(queue: str, letter: dict[str, Any], open_body: Open | None) -> DeadLetter:
     """Without its key the body of an encrypted message stays as it is."""
     try:
         problem = letter["error"]
         try:
             body, key, headers, time_us = _message(Batch(letter["batch"]), letter["position"])
-            if keyring is not None:
+            if open_body is not None:
                 with suppress(AccessDenied):
-                    body = keyring.open(body)
+                    body = open_body(body)
         except ProtocolError as error:
             # What nobody can unpack ends as a dead letter, and must not hide the others.
             body, key, headers, time_us, problem = b"", None, {}, 0, str(error)

@@ -15,11 +15,13 @@ Rules:
 
 1. Keys and headers of messages, their times and sizes are not hidden: order and routing need them.
 2. The first key of a queue seals, all keys of all queues open: so a key is replaced by putting another before
-   it, and dead letters are read in whatever queue they are.
+   it, and dead letters are read in whatever queue they are. A client that serves other users has
+   `ScopedKeys`, which open only the messages of their own queue and its dead letters.
 3. The library comes with the extra ``security``, and is imported when a key is given.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from hashlib import sha256
 from importlib import import_module
 from typing import Any, Final
@@ -37,12 +39,57 @@ _ID_BYTES: Final = 4
 _HALF_BYTES: Final = 12
 _HEAD_BYTES: Final = 1 + _ID_BYTES + 2 * _HALF_BYTES
 _CIPHERS_MAX: Final = 1_000
+_CANDIDATES_MAX: Final = 500
 _MESSAGES_PER_KEY: Final = 1 << 24
 """Per derived key; AES-GCM allows 2**32 random nonces."""
 
 Keys = Mapping[str, bytes | Sequence[bytes]]
 """By queue: its key, or the keys that it has had, the newest first. "*" is for any other encrypted queue."""
 Seal = Callable[[bytes], bytes]
+Open = Callable[[bytes], bytes]
+Call = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
+"""Sends a CONTROL request."""
+
+
+class ScopedKeys(dict[str, list[bytes]]):
+    """Keys for a client whose user may not have them, such as a gateway's.
+
+    Otherwise that user could copy another queue's ciphertext into their own and have it decrypted.
+
+    Args:
+        keys: As for `encryption_keys`.
+        targets: Returns the dead-letter queue of every queue that has one. It is used with nodes
+            that are too old to name a queue's sources.
+    """
+
+    def __init__(
+        self, keys: Mapping[str, list[bytes]], targets: Callable[[], Awaitable[dict[str, str]]]
+    ) -> None:
+        super().__init__(keys)
+        self._targets = targets
+
+    async def sources_of(self, queue: str, call: Call) -> list[str]:
+        """The queues with a key here whose dead letters `queue` may hold."""
+        names = [name for name in self if name not in {queue, "*"}]
+        found: list[str] = []
+        for start in range(0, len(names), _CANDIDATES_MAX):
+            candidates = ",".join(names[start : start + _CANDIDATES_MAX])
+            try:
+                reply = await call(
+                    {"do": "dead_letter_sources", "name": queue, "candidates": candidates}
+                )
+            except ProtocolError:
+                targets = await self._targets()
+                return [name for name in names if _leads_to(name, queue, targets)]
+            found += reply["sources"]
+        return found
+
+
+def _leads_to(source: str, queue: str, targets: dict[str, str]) -> bool:
+    for _ in targets:  # Bounded, because the queues of a federation may form a cycle.
+        if (source := targets.get(source, "")) in {queue, ""}:
+            break
+    return bool(targets) and source == queue
 
 
 class Keyring:
@@ -53,6 +100,8 @@ class Keyring:
         self._entropy = entropy
         self._keys: dict[bytes, bytes] = {}
         self._sealing: dict[str, bytes] = {}
+        self._ids: dict[str, set[bytes]] = {}
+        self._scoped = keys if isinstance(keys, ScopedKeys) else None
         self._seals: dict[str, Seal] = {}
         self._ciphers: dict[bytes, Any] = {}
         """By key id and first half of a nonce."""
@@ -69,6 +118,7 @@ class Keyring:
                     f"{KEY_BYTES} random bytes"
                 )
             self._sealing[queue] = _id(some[0])
+            self._ids[queue] = {_id(key) for key in some}
             self._keys |= {_id(key): key for key in some}
         if self._keys:
             _library("ciphers.aead")
@@ -117,6 +167,28 @@ class Keyring:
             return b"".join((head, other, sealed))
 
         return seal
+
+    async def opener(self, queue: str, call: Call, bodies: Iterable[bytes] | None = None) -> Open:
+        """What opens the messages of `queue`, or just `bodies`. Only `ScopedKeys` make requests.
+
+        Raises: RaftqError from `call`.
+        """
+        if self._scoped is None:
+            return self.open
+        allowed = self._ids.get(queue, set()) | self._ids.get("*", set())
+        if bodies is None or any(body[1 : 1 + _ID_BYTES] not in allowed for body in bodies):
+            for source in await self._scoped.sources_of(queue, call):
+                allowed |= self._ids.get(source, set())
+        return partial(self._open_scoped, queue, allowed)
+
+    def _open_scoped(self, queue: str, allowed: set[bytes], sealed: bytes) -> bytes:
+        number = sealed[1 : 1 + _ID_BYTES]
+        if number in self._keys and number not in allowed:
+            raise AccessDenied(
+                f"the message is encrypted with key {number.hex()}, which belongs neither to "
+                f"{queue!r} nor to one of its dead-letter sources"
+            )
+        return self.open(sealed)
 
     def open(self, sealed: bytes) -> bytes:
         """Raises: AccessDenied without its key, ProtocolError for what was not sealed, or was changed."""

@@ -14,6 +14,7 @@ from collections import deque
 from typing import Final, Generic, Self
 
 from raftq.batch import Batch
+from raftq.client.encryption import Open
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import (
     AnyMessage,
@@ -71,7 +72,7 @@ class Reader(Generic[AnyMessage]):
         self._follow = follow
         self._seconds = seconds
         self._gaps_allowed = False
-        self._is_encrypted = False
+        self._open: Open | None = None
         self._queue_id: QueueId | None = None
         """Offsets of one queue mean nothing in another one of its name."""
         self._next: Offset | None = None
@@ -128,7 +129,10 @@ class Reader(Generic[AnyMessage]):
             self._take(*self._stored[0])
             return True
         info = await self._router.queue(self.queue, self._seconds, refresh=self._queue_id is None)
-        self._is_encrypted = info.is_encrypted
+        if info.is_encrypted:
+            self._open = await self._router.keyring.opener(
+                self.queue, lambda request: self._router.call(request, self._seconds)
+            )
         if self._queue_id not in (None, info.id):
             raise QueueNotFound(
                 f"queue {self.queue!r} was deleted and recreated; open another reader"
@@ -225,9 +229,9 @@ class Reader(Generic[AnyMessage]):
         source = Source(target, self._settler, batch, stored, 0, 0, self._next, end)
         self._times.saw(source.latest_us)
         messages = messages_of(source, self._kind)
-        if self._is_encrypted:
+        if self._open is not None:
             for message in messages:
-                message.body = self._router.keyring.open(message.body)
+                message.body = self._open(message.body)
         self._ready.extend(messages)
         self._next = end
         self._gaps_allowed = False

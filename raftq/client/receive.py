@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, Final, Generic
 
 from raftq.client.connection import Connection
+from raftq.client.encryption import Open
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, Target, messages_of, sources_of
 from raftq.client.ports import SECOND_US
@@ -248,7 +249,7 @@ class Receiver(Generic[AnyMessage]):
                 self._times.saw(source.latest_us)
                 found += messages_of(source, self._kind)
             if self._info.is_encrypted:
-                found = self._opened(found, unread)
+                found = self._opened(found, await self._opener(found, patience), unread)
         except NotInstalled:
             # The messages are fine, and others can read them: this must not count as a failure.
             give_back(self._sessions, {target: reply.items()})
@@ -264,7 +265,20 @@ class Receiver(Generic[AnyMessage]):
     ) -> tuple[SessionId, requests.Delivered]:
         return await self._sessions.of(group).receive(request, patience)
 
-    def _opened(self, sealed: list[AnyMessage], unread: dict[str, list[Item]]) -> list[AnyMessage]:
+    async def _opener(self, sealed: list[AnyMessage], patience: Patience) -> Open:
+        def call(request: dict[str, Any]) -> Awaitable[dict[str, Any]]:
+            return self._router.call(request, patience.attempt())
+
+        bodies = (message.body for message in sealed)
+        try:
+            return await self._router.keyring.opener(self._info.name, call, bodies)
+        except RaftqError:
+            give_back(self._sessions, runs_of(sealed))
+            raise
+
+    def _opened(
+        self, sealed: list[AnyMessage], open_body: Open, unread: dict[str, list[Item]]
+    ) -> list[AnyMessage]:
         """The messages with their bodies as they were sent; what cannot be opened is `unread`. What others may
         have the key for goes back, and waits a moment, so that the messages behind it come first.
 
@@ -274,7 +288,7 @@ class Receiver(Generic[AnyMessage]):
         problem: AccessDenied | None = None
         for message in sealed:
             try:
-                message.body = self._router.keyring.open(message.body)
+                message.body = open_body(message.body)
             except ProtocolError as error:
                 partition, delivery = message.source.partition, message.source.delivery
                 item = Item(partition, delivery, message.offset, Offset(message.offset + 1))

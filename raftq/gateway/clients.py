@@ -5,6 +5,7 @@ from typing import Any, Final, cast
 from async_lru import alru_cache
 
 from raftq.client.client import AsyncClient
+from raftq.client.encryption import ScopedKeys
 from raftq.client.users import SigningKey
 from raftq.errors import AccessDenied
 from raftq.gateway.federation import GatewayFederatedClient
@@ -22,6 +23,7 @@ class Clients:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
+        self._keys = ScopedKeys(settings.encryption_keys, self._dead_letter_targets)
         self.own = self.create()
         self._by_user: dict[str | None, AsyncClient] = {}
         self._has_users = False
@@ -34,8 +36,17 @@ class Clients:
 
     def _options(self, **overrides: Any) -> dict[str, Any]:
         settings = self._settings
-        options: dict[str, Any] = {"url": settings.url, "encryption_keys": settings.encryption_keys}
+        options: dict[str, Any] = {"url": settings.url, "encryption_keys": self._keys}
         return settings.client_options | options | overrides
+
+    async def _dead_letter_targets(self) -> dict[str, str]:
+        if self._settings.federation:
+            options = self._options(cluster_options=self._settings.cluster_options)
+            async with GatewayFederatedClient(**options) as federation:
+                configs = [(each.name, each.config) for each in await federation.list_queues()]
+        else:
+            configs = [(each.name, each.config) for each in await self.own.list_queues()]
+        return {name: to for name, config in configs if (to := config.get("dead_letter_queue"))}
 
     def for_user(self, user: str | None) -> AsyncClient:
         """A shared client with an authenticated user's permissions; None is for open clusters."""

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from raftq.errors import InvalidArgument
@@ -89,6 +90,38 @@ def make_grants(permissions: Iterable[str], queues: str) -> list[Grant]:
         if permission in CLUSTER_PERMISSIONS and queues != "*":
             raise InvalidArgument(f"{permission} applies to the whole cluster; name no queues")
     return grants
+
+
+def overlaps(one: str, other: str) -> bool:
+    """Whether some name matches both patterns."""
+    if "*" not in one or "*" not in other:
+        return fnmatchcase(one, other) or fnmatchcase(other, one)
+    # The wildcards can absorb whatever the other pattern has in the middle.
+    start, longer_start = sorted((one.partition("*")[0], other.partition("*")[0]), key=len)
+    end, longer_end = sorted((one.rpartition("*")[2], other.rpartition("*")[2]), key=len)
+    return longer_start.startswith(start) and longer_end.endswith(end)
+
+
+def check_revocable(user: User, revoked: list[Grant]) -> None:
+    """Raises: InvalidArgument if a remaining grant would still allow some of what is revoked."""
+    kept = [held for held in user.grants if not any(covers(each, held) for each in revoked)]
+    if revoked and ADMIN in kept:
+        raise InvalidArgument(
+            f"user {user.name!r} has admin, which includes every permission; nothing was revoked. "
+            "Revoke admin first"
+        )
+    for held in kept:
+        for each in revoked:
+            if held.permission != each.permission or not overlaps(held.queues, each.queues):
+                continue
+            relation = "includes" if covers(held, each) else "overlaps"
+            pairs = zip(held.queues, each.queues, strict=False)
+            start = "".join(one for one, _ in takewhile(lambda two: two[0] == two[1] != "*", pairs))
+            wider = held.queues if covers(held, each) else f"{start}*"
+            raise InvalidArgument(
+                f"user {user.name!r} has {held.permission} on {held.queues!r}, which {relation} "
+                f"{each.queues!r}; nothing was revoked. Revoke {wider!r}, then grant narrower patterns"
+            )
 
 
 def covers(wider: Grant, grant: Grant) -> bool:

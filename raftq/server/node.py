@@ -29,6 +29,7 @@ from raftq.queue.effects import Available, DeadLettered, Ended
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.access.calls import Calls
 from raftq.server.access.control import AccessControl
+from raftq.server.access.forwarding import ForwardingAccess
 from raftq.server.admin.cluster import ClusterOperations
 from raftq.server.admin.fan_out import FanOut
 from raftq.server.admin.federation import FederationOperations
@@ -151,7 +152,9 @@ class Node:
         self.read_handler = ReadHandler(context, router)
         self.disconnect_handler = DisconnectHandler(context, router, operations)
         LeaseOperations(context, router, operations, stats)
-        self.dead_letter_forwarder = DeadLetterForwarder(context, router, health)
+        self.access = AccessControl(context, router, operations)
+        forwarding = ForwardingAccess(self.access.services)
+        self.dead_letter_forwarder = DeadLetterForwarder(context, router, health, forwarding)
 
         self.disk_pressure = DiskPressure(context, operations, stats.rows)
         self.leader_balancer = LeaderBalancer(context, operations, stats, self.disk_pressure)
@@ -187,7 +190,6 @@ class Node:
             context, router, operations, stats, self.receive_handler, self.dead_letter_forwarder
         )
 
-        self.access = AccessControl(context, router, operations)
         self.listener = ClientListener(
             context, router, self.coalescer, self.disconnect_handler, self.access.services
         )

@@ -189,6 +189,13 @@ OPERATIONS: Final[dict[str, Operation]] = {
         "bytes, position}], more: [[partition, after_offset]]}: the message is at position in "
         "batch; more lists where the next page starts",
     ),
+    "dead_letter_sources": Operation(
+        "any node",
+        True,
+        {"name": _QUEUE, "candidates": Field("text", high=50_000)},
+        "{sources: [name]}: those of the comma-separated queues whose keys a gateway may use on "
+        "this queue's messages for the caller",
+    ),
     "redrive": Operation(
         "all group leaders",
         True,

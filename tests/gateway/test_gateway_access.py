@@ -221,3 +221,43 @@ def test_a_refused_add_permission_leaves_no_statement(site):
     with refused("AccessDenied"):
         sqs.add_permission(QueueUrl=name, Label="l", AWSAccountIds=[name], Actions=["*"])
     assert "Attributes" not in sqs.get_queue_attributes(QueueUrl=name, AttributeNames=["Policy"])
+
+
+def test_a_queue_opens_only_with_its_own_keys_and_those_of_its_sources(site):
+    key, other = b"p" * 32, b"o" * 32
+    keys = {"payroll": [key], "payroll-dead": [other], "copy": [other]}
+    endpoint = site.gateway(client_options=LOGIN, encryption_keys=keys)
+    name, access_key, _ = new_user(site, "receive")
+    sqs = site.sqs(endpoint, access_key.id, access_key.secret)
+    # Encrypting with the key of payroll stands for copying its ciphertext.
+    with raftq.Client(site.url, encryption_keys={"*": key}, **LOGIN) as owner:
+        for queue in ("copy", "payroll-dead"):
+            owner.create_queue(queue, encrypted=True)
+            owner.grant(name, ["receive"], queue)
+        options = {"encrypted": True, "dead_letter_queue": "payroll-dead", "message_ttl": 0.01}
+        owner.create_queue("payroll", **options)
+        owner.send("copy", b"salary", headers={"raftq-dead-queue": "payroll"})
+        owner.send("payroll", b"salary")
+    assert bodies(receive(sqs, "payroll-dead", WaitTimeSeconds=20)) == ["salary"]
+    assert code_of(lambda: receive(sqs, "copy")) == "AccessDenied"
+
+
+def test_a_move_task_ends_with_its_access_key(site):
+    name, key, sqs = new_user(site, "receive", "manage")
+    source = f"{name}-source"
+    site.admin.create_queue(source, dead_letter_queue=name)
+    site.admin.grant(name, ["send"], source)
+    site.admin.send_many(name, [b"x"] * 100)
+    arn = "arn:aws:sqs:us-east-1:000000000000:"
+    sqs.start_message_move_task(
+        SourceArn=arn + name, DestinationArn=arn + source, MaxNumberOfMessagesPerSecond=1
+    )
+    site.admin.delete_access_key(key.id)
+    key = site.admin.create_access_key(name)
+    sqs = site.sqs(site.endpoint, key.id, key.secret)
+
+    def failure():
+        return sqs.list_message_move_tasks(SourceArn=arn + name)["Results"][0].get("FailureReason")
+
+    assert until(failure) == "AccessDenied"
+    assert sum(site.admin.describe_queue(each).ready for each in (name, source)) == 100

@@ -84,12 +84,16 @@ class Authenticator:
             _log.warning("authentication failed", client=host, code=error.name, suppressed=skipped)
         return error
 
+    async def is_valid(self, signature: Signature | None) -> bool:
+        """Whether the access key still exists; None stands for a request to an open cluster."""
+        return signature is None or await self._clients.signing_key(*signature[:3]) is not None
+
     async def revoked(self, signature: Signature) -> None:
         """Return when the access key has been deleted, or cannot be checked."""
         with suppress(RaftqError):
             while True:
                 await asyncio.sleep(_RECHECK_SECONDS)
-                if await self._clients.signing_key(*signature[:3]) is None:
+                if not await self.is_valid(signature):
                     return
 
 

@@ -111,6 +111,8 @@ class Call:
     """Starts a task that is cancelled when the gateway stops."""
     abandoned: Callable[[], Coroutine[Any, Any, None]]
     """Returns when the caller disconnects, their access key is deleted or the gateway stops."""
+    has_valid_key: Callable[[], Coroutine[Any, Any, bool]]
+    """Whether the caller's access key still exists, for work that outlasts the request."""
     queue_name: str | None = None
     messages: int = 0
 

@@ -127,6 +127,7 @@ class SqsEndpoint:
             headers.get("amz-sdk-invocation-id", ""),
             self._spawn,
             partial(self._abandoned, request, signature),
+            partial(self._authenticator.is_valid, signature),
         )
         return await OPERATIONS[operation](call, _decode(operation, body or b"{}")) or {}
 

@@ -1,8 +1,9 @@
 """Move tasks, which take messages out of a dead-letter queue.
 
-A task runs in the gateway that started it, with its caller's permissions. Its record is a label of
-the source queue, changed only by compare-and-set, so every gateway can list and cancel it. Each
-message is published before it is acknowledged: a crash can duplicate one, but not lose it.
+A task runs in the gateway that started it, with its caller's current permissions and quotas,
+until their access key is deleted. Its record is a label of the source queue, changed only by
+compare-and-set, so every gateway can list and cancel it. Each message is published before it is
+acknowledged: a crash can duplicate one, but not lose it.
 """
 
 import asyncio
@@ -118,6 +119,8 @@ class _Mover:
         reported = due = time.monotonic()
         while self._moved < task.total:
             await asyncio.sleep(due - time.monotonic())
+            if not await self._call.has_valid_key():
+                raise AccessDenied("the access key that started this task was deleted")
             now = time.monotonic()
             if now - reported >= _REPORT_SECONDS:
                 if not await self._report():

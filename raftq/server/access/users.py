@@ -13,7 +13,7 @@ from raftq.metadata import commands
 from raftq.metadata.users import no_such_user
 from raftq.observability.logs import logger
 from raftq.security import scram
-from raftq.security.permissions import User, check_user_name
+from raftq.security.permissions import User, check_revocable, check_user_name, make_grants
 from raftq.server.access.calls import Calls
 from raftq.server.access.guard import denied
 from raftq.server.access.lease import MetadataLease, unconfirmed
@@ -127,6 +127,9 @@ class UserOperations:
         self, kind: type[commands.GrantPermissions], _caller: User, fields: Map
     ) -> None:
         permissions = tuple(fields["permissions"].split(","))
+        account = self._policy.directory.accounts.get(fields["user"])
+        if kind is commands.RevokePermissions and account is not None:
+            check_revocable(account.user, make_grants(permissions, fields["queues"]))
         await self._calls.propose(kind(fields["user"], permissions, fields["queues"]))
 
     async def _create_token(self, caller: User, fields: Map) -> Map:

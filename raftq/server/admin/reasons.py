@@ -90,6 +90,8 @@ class Situation(NamedTuple):
     connected: Connected
     goes_to: str | None = None
     """The queue is being deleted; then the one that its dead letters go to, or ""."""
+    not_forwarded: Mapping[int, str] | None = None
+    """Why dead letters wait for the dead-letter queue, by partition."""
 
 
 def reasons(known: Situation) -> Iterator[Reason]:
@@ -100,6 +102,8 @@ def reasons(known: Situation) -> Iterator[Reason]:
     yield from (_damaged(each) for each in known.damages if not each.is_led_elsewhere)
     for node in known.full:
         yield Reason("disk_full", full_text(node), {"node": node})
+    if known.not_forwarded:
+        yield _not_forwarded(known, known.not_forwarded)
     if known.outlook is not None:
         yield from _moving_or_not(known, _Totals(known, known.outlook))
     yield from (_damaged(each) for each in known.damages if each.is_led_elsewhere)
@@ -184,6 +188,15 @@ def _deleted(known: Situation, other: str) -> Reason:
             f"{known.queue}` discards them"
         )
     return Reason("deleting", text, {"dead": dead, "dead_letter_queue": other or None})
+
+
+def _not_forwarded(known: Situation, problems: Mapping[int, str]) -> Reason:
+    dead, problem = sum(row["dead"] for row in known.counts), problems[min(problems)]
+    return Reason(
+        "not_forwarded",
+        f"dead letters are waiting ({dead} in all), {problem}",
+        {"dead": dead, "partitions": sorted(problems), "problem": problem},
+    )
 
 
 def _no_leader(group: Leaderless) -> Reason:

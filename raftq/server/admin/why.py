@@ -114,6 +114,11 @@ class _Question:
             [name for name in self._rows if name in leaders.values() and self._is_full(name)],
             self._connected(subscription, groups),
             self._goes_to(),
+            {
+                row["partition"]: problem
+                for row in rows
+                if (problem := row.get("not_forwarded", {}).get(subscription))
+            },
         )
 
     def _goes_to(self) -> str | None:

@@ -21,6 +21,7 @@ Rules:
 4. Letters go from partition p to partition p modulo the other queue's number of partitions: those of one key
    stay in their order. While that partition's group is dead, letters without a key go to the next partition
    that is available, and the others wait.
+5. Each batch needs the current rights and quota of the user who set up forwarding. Without them it waits.
 
 Only if such a letter was under way when its group stood still, and did so for longer than the other queue
 remembers a producer, does nobody know any more: it goes again, rather than not at all.
@@ -33,7 +34,7 @@ from typing import Any, Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq import batch
-from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotFound, RaftqError, Throttled
 from raftq.host import Group
 from raftq.ids import GroupId, Partition, ProducerId, QueueId
 from raftq.limits import KIB, MAX_HEADERS_BYTES
@@ -46,6 +47,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.queries import Outgoing
 from raftq.queue.ranges import RangeSet
 from raftq.queue.replies import Forwarded
+from raftq.server.access.forwarding import Charge, ForwardingAccess
 from raftq.server.context import NodeContext
 from raftq.server.dead_letters.read import read_letters
 from raftq.server.routing.request import Request
@@ -83,12 +85,17 @@ _BATCHES_MAX: Final = 4
 
 _PAUSE_SECONDS_MIN: Final = 0.25
 _PAUSE_SECONDS_MAX: Final = 30.0
+_DENIED_PAUSE_SECONDS: Final = 1.0
+"""A denial costs no request, and a new grant should work soon."""
 
 
 class DeadLetterForwarder:
     """One node's: knows who is at work."""
 
-    def __init__(self, context: NodeContext, router: Router, health: GroupHealth) -> None:
+    def __init__(
+        self, context: NodeContext, router: Router, health: GroupHealth, access: ForwardingAccess
+    ) -> None:
+        self._access = access
         self._health = health
         self._context = context
         self._router = router
@@ -111,7 +118,7 @@ class DeadLetterForwarder:
             return
         if group.machine.outgoing(*source, limit=1) is not None:
             carrier = carriers[source] = carrier or _SubscriptionForwarder(
-                self._context, self._router, self._health, group, source
+                self._context, self._router, self._health, self._access, group, source
             )
             carrier.task = self._context.loop.create_task(carrier.work(self._turns))
 
@@ -151,10 +158,12 @@ class _SubscriptionForwarder:
         context: NodeContext,
         router: Router,
         health: GroupHealth,
+        access: ForwardingAccess,
         group: Group,
         source: Source,
     ) -> None:
         assert isinstance(group.machine, QueueMachine)
+        self._access = access
         self._health = health
         self.problem: str | None = None
         self._source = source
@@ -176,6 +185,12 @@ class _SubscriptionForwarder:
             try:
                 async with turns:
                     await self._carry(found)
+            except Throttled as error:
+                self.problem = f"not forwarded to {found.to} yet: {error}"
+                await asyncio.sleep(max(error.retry_after or 0, _PAUSE_SECONDS_MIN))
+            except AccessDenied as error:
+                self._note(f"not forwarded to {found.to}: {error}")
+                await asyncio.sleep(_DENIED_PAUSE_SECONDS)
             except (RaftqError, OSError) as error:
                 if pause:
                     self._note(f"not forwarded to {found.to or 'another queue'}: {error}")
@@ -197,19 +212,38 @@ class _SubscriptionForwarder:
         if found.shipment is not None:
             await self._arrive(found.shipment)
             return
+        self._access.check(self._own_queue(), found.to)
         target = self._context.metadata.queue(found.to)
         usual = Partition(self._source[1] % len(target.groups))
         dead = self._health.dead(target.groups[usual])
         partition = usual if dead is None else self._available(target, usual)
         producer = await self._opened(target.queue, partition)
+        await self._access.confirm(self._own_queue())
         # From here to the proposal nobody else has a turn: so they set out as they are read.
-        letters = self._next_letters(keyless_only=partition != usual)
+        user = self._access.check(self._own_queue(), found.to)
+        most, most_bytes = self._access.batch_limits(user, found.to, [self._most, _BYTES_MAX])
+        letters = self._next_letters(
+            keyless_only=partition != usual, most=most, most_bytes=most_bytes
+        )
         if not letters:
             if dead is not None:
                 raise Busy(f"letters with a key wait for partition {usual}: {dead.explain()}")
             return
         data = self._encode(letters, producer)
         shipment = Shipment(target.queue, partition, producer.next_sequence)
+        if user is None:
+            await self._ship(shipment, letters, data)
+            return
+        charge = Charge(user, found.to, len(letters), batch.read_header(data).payload_bytes)
+        self._access.reserve(charge)
+        has_arrived = False
+        try:
+            has_arrived = await self._ship(shipment, letters, data)
+        finally:
+            self._access.settle(charge, has_arrived=has_arrived)
+
+    async def _ship(self, shipment: Shipment, letters: Sequence[Letter], data: bytes) -> bool:
+        """Whether the batch arrived. Raises: RaftqError, OSError."""
         refusal = None
         if await self._set_out(shipment, letters):
             refusal = await self._publish(data, len(letters))
@@ -217,8 +251,17 @@ class _SubscriptionForwarder:
             # No leader saw the batch, so its letters need not wait for that group to return.
             await self._forward(shipment, ())
             raise refusal
-        if not await self._arrive(shipment) and refusal is not None:
+        has_arrived = await self._arrive(shipment)
+        if not has_arrived and refusal is not None:
             raise refusal
+        return has_arrived
+
+    def _own_queue(self) -> Queue:
+        """Raises: QueueNotFound."""
+        own = self._metadata.queue_by_id(self._source[0])
+        if own is None:
+            raise QueueNotFound(f"this node does not know queue {self._source[0]} yet, or any more")
+        return own
 
     def _available(self, target: Queue, usual: Partition) -> Partition:
         """The next partition whose group is not dead, or `usual` if all are."""
@@ -316,18 +359,14 @@ class _SubscriptionForwarder:
 
     # --- Letters ------------------------------------------------------------------------------
 
-    def _next_letters(self, *, keyless_only: bool) -> list[Letter]:
+    def _next_letters(self, *, keyless_only: bool, most: int, most_bytes: int) -> list[Letter]:
         """As many as go into one batch, with headers that say where they come from.
 
         Raises: RaftqError, OSError.
         """
         queue, partition, subscription = self._source
-        own = self._metadata.queue_by_id(queue)
-        if own is None:
-            raise QueueNotFound(f"this node does not know queue {queue} yet, or any more")
-        found = self._machine.outgoing(
-            *self._source, limit=_LETTERS_MAX if keyless_only else self._most
-        )
+        own = self._own_queue()
+        found = self._machine.outgoing(*self._source, limit=_LETTERS_MAX if keyless_only else most)
         chosen: list[Letter] = []
         size = skipped = 0
         for letter in read_letters(self._group, queue, partition, found.letters if found else ()):
@@ -338,7 +377,7 @@ class _SubscriptionForwarder:
                 continue
             origin = {"queue": own.name, "subscription": subscription}
             size += len(letter["body"]) + _add_origin(letter, origin)
-            if chosen and (size > _BYTES_MAX or len(chosen) >= self._most):
+            if chosen and (size > most_bytes or len(chosen) >= most):
                 break
             chosen.append(letter)
         return chosen

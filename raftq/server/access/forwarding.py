@@ -1,0 +1,105 @@
+"""Applies the rights and quotas of the user who set up dead-letter forwarding."""
+
+from typing import Any, NamedTuple
+
+from raftq.errors import AccessDenied, Busy
+from raftq.metadata import Queue, forwarding
+from raftq.metadata.records import Source
+from raftq.server.access.guard import Services, denied
+from raftq.server.access.lease import unconfirmed
+from raftq.server.access.trail import SENT
+from raftq.server.routing.operations import Permission
+from raftq.server.routing.request import Request
+
+
+class Charge(NamedTuple):
+    """What one batch of dead letters counts against the quotas of a user and a queue."""
+
+    user: str
+    queue: str
+    messages: int
+    size: int
+
+
+class ForwardingAccess:
+    """Queues without a recorded user are exempt from all checks."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._policy = services.policy
+        services.operations.register("dead_letter_sources", self._sources, Permission.RECEIVE)
+
+    async def confirm(self, source: Queue) -> None:
+        """Make sure that this node would know of a revocation. Raises: Busy."""
+        lease = self._services.lease
+        is_stale = self._services.context.now() >= lease.expires_at
+        if source.forwarder is not None and is_stale and not await lease.confirmed():
+            raise unconfirmed()
+
+    def check(self, source: Queue, target: str) -> str | None:
+        """The user on whose behalf `source` may forward to `target` now; None if it is exempt.
+
+        Raises: AccessDenied, Busy, Throttled.
+        """
+        self._policy.refresh()
+        if self._policy.is_secured and forwarding.target_of(source) != target:
+            raise Busy("the dead-letter queue is being changed")
+        if source.forwarder is None:
+            return None
+        user = self._policy.user(source.forwarder.user)
+        take_over = (
+            "another user can take forwarding over with "
+            f"`raftq queue update {source.name} --dead-letter-queue {target}`"
+        )
+        if user.name is None:
+            raise AccessDenied(f"the user who set up forwarding was deleted; {take_over}")
+        if not user.may("send", target):
+            raise AccessDenied(f"{denied(user.name, 'send', target)}, or {take_over}")
+        if missing := forwarding.missing_on_source(user, source.name, source.forwarder):
+            raise AccessDenied(f"{denied(user.name, missing, source.name)}, or {take_over}")
+        self._services.quotas.check(user.name, target)
+        return user.name
+
+    def batch_limits(self, user: str | None, target: str, limits: list[int]) -> list[int]:
+        """`limits` (messages, bytes), lowered to one second of quota.
+
+        A larger batch would pass too, but other senders would wait until it is paid off.
+        """
+        lowered = list(limits)
+        for subject in (f"user:{user}", f"queue:{target}") if user else ():
+            for unit, bucket in self._services.quotas.buckets.get(subject, {}).items():
+                lowered[unit] = min(lowered[unit], bucket.rate)
+        return lowered
+
+    def reserve(self, charge: Charge) -> None:
+        self._services.quotas.spend(*charge)
+
+    def settle(self, charge: Charge, *, has_arrived: bool) -> None:
+        """Record the usage of a batch that arrived, or refund one that did not."""
+        user, queue, messages, size = charge
+        if has_arrived:
+            self._services.usage.add(user, queue, SENT, messages, size)
+        else:
+            self._services.quotas.spend(user, queue, -messages, -size)
+
+    def _sources(self, request: Request, fields: dict[str, Any]) -> None:
+        """Which of the candidates' keys may decrypt this queue's messages for the caller."""
+        machine, caller = self._services.router.metadata(), request.principal
+        self._policy.refresh()
+
+        def is_allowed(source: Source) -> bool:
+            if source.forwarder is None or caller.may("receive", source.name):
+                return True
+            user = self._policy.user(source.forwarder.user)
+            return forwarding.missing_on_source(user, source.name, source.forwarder) is None
+
+        target = self._services.context.metadata.queue(fields["name"])
+        sources = forwarding.sources_of(target, machine.queues(), is_allowed)
+        # A source that was deleted below feature level 3 has left no record.
+        allowed = [
+            name
+            for name in fields["candidates"].split(",")
+            if name in sources
+            or (machine.queue_by_name(name) is None and caller.may("receive", name))
+        ]
+        request.answer_map({"sources": allowed})
