@@ -8,13 +8,16 @@ Rules:
 2. `outcome` says what is known of the request: ``"not_applied"`` (nothing happened, and nothing
    will) or ``"unknown"`` (it may or may not have happened). The instance's value is what counts;
    client retries are driven by it.
-3. A message says what happened, to which queue, and what to do next.
+3. A message says what happened, to which queue, and what to do next. Tokens and the passwords of
+   URLs are masked in it, because it may quote a misplaced argument.
 4. Where a built-in fits (TimeoutError, ConnectionError, ValueError), the class derives from it too.
 
 `docs/reference/errors.md` is generated from this file.
 """
 
 from typing import ClassVar, Literal
+
+from raftq.redaction import redact
 
 Outcome = Literal["not_applied", "unknown"]
 
@@ -41,7 +44,8 @@ class RaftqError(Exception):
         retry_after: float = 0.0,
         failed: tuple[object, ...] = (),
     ) -> None:
-        super().__init__(message or (type(self).__doc__ or "").partition("\n")[0])
+        message = message or (type(self).__doc__ or "").partition("\n")[0]
+        super().__init__(redact(message) if isinstance(message, str) else message)
         self.outcome: Outcome = outcome or self.default_outcome
         self.retry_after = retry_after
         self.failed = failed
@@ -182,6 +186,13 @@ class AuthenticationFailed(RaftqError):
     """The credentials are missing or wrong, or the token was revoked or has expired."""
 
     code = 40
+
+
+class CredentialsExpired(AuthenticationFailed):
+    """A token file or `credentials` function that worked before no longer does; renew what it gives."""
+
+    code = 49
+    retriable = True
 
 
 class AccessDenied(RaftqError):

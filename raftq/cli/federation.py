@@ -37,7 +37,8 @@ app = typer.Typer(
     help="""Use several clusters behind one name.
 
     --url names the home cluster, which keeps the registry. Its credentials are used on every cluster,
-    except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD` or `NAME=TOKEN`, separated by commas.
+    except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD`, `NAME=TOKEN` or `NAME=/PATH` of a token
+    file, separated by commas.
     """,
 )
 
@@ -58,7 +59,10 @@ def cluster_logins() -> dict[str, dict[str, str]]:
                 f"entry {position} of {LOGINS_VARIABLE} is not NAME=USER:PASSWORD or NAME=TOKEN"
             )
         user, colon, password = map(unquote, login.partition(":"))
-        logins[name] = {"user": user, "password": password} if colon else {"token": login}
+        if login.startswith("/"):
+            logins[name] = {"token_file": login}
+        else:
+            logins[name] = {"user": user, "password": password} if colon else {"token": login}
     return logins
 
 

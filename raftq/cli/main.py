@@ -1,6 +1,8 @@
 """The commands together, and how an error ends one: a line on standard error, and a status."""
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import typer
@@ -30,6 +32,7 @@ from raftq.cli import (
     simulate,
     subscriptions,
     tls,
+    token_file,
     top,
     usage,
     users,
@@ -38,9 +41,29 @@ from raftq.cli import (
 from raftq.cli.options import wants_json
 from raftq.cli.output import print_failure
 from raftq.errors import RaftqError
+from raftq.redaction import redact
 
 FAILED = 1
 INTERRUPTED = 130
+
+
+@contextmanager
+def _redacted_usage_errors() -> Iterator[None]:
+    """Usage errors quote arguments. Their base class differs between versions of typer."""
+    try:
+        yield
+    except Exception as error:
+        usage_error: Any = error
+        if hasattr(error, "format_message"):
+            usage_error.message = redact(usage_error.message)
+            context = getattr(error, "ctx", None)
+            is_about_users = context is not None and context.command_path.split()[1:2] == ["user"]
+            if is_about_users and "unexpected extra argument" in usage_error.message:
+                usage_error.message = (
+                    "Got unexpected extra arguments. A password is never an argument: "
+                    "use --password-file or standard input."
+                )
+        raise
 
 
 class Commands(TyperGroup):
@@ -49,11 +72,17 @@ class Commands(TyperGroup):
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         tls.add_ca_option(self)
+        token_file.add_option(self)
         ignored.watch(self)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        with _redacted_usage_errors():
+            return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            return super().invoke(ctx)
+            with _redacted_usage_errors():
+                return super().invoke(ctx)
         except BrokenPipeError:
             raise  # Whoever read the output has left: typer ends the process silently.
         except (RaftqError, OSError) as error:

@@ -16,6 +16,7 @@ from raftq.parsing import (
     parse_size,
     parse_timestamp,
 )
+from raftq.redaction import redact
 
 DEFAULT_URL = "raftq://127.0.0.1:7400"
 DEFAULT_SUBSCRIPTION = "default"
@@ -23,6 +24,7 @@ DEFAULT_TIMEOUT = 10.0
 
 _JSON = "raftq.json"
 TLS_CA_GIVEN = "raftq.tls_ca"
+TOKEN_FILE_GIVEN = "raftq.token_file"  # noqa: S105
 
 
 def _parser(parse: Callable[[Any], Any], metavar: str) -> dict[str, Any]:
@@ -74,6 +76,8 @@ def _check_url(context: typer.Context, url: str) -> str:
         raise typer.BadParameter(f"{error}; for example {DEFAULT_URL}") from error
     if context.meta.get(TLS_CA_GIVEN) and not servers.tls:
         raise typer.BadParameter("--tls-ca is given, but the url is plain text; use raftqs://")
+    if context.meta.get(TOKEN_FILE_GIVEN) and servers.user is not None:
+        raise typer.BadParameter("--token-file is given, but the url has a login too; remove one")
     return url
 
 
@@ -129,6 +133,9 @@ class Servers(NamedTuple):
 
     url: str
     timeout: float
+
+    def __repr__(self) -> str:
+        return f"Servers({redact(self.url)!r}, {self.timeout})"
 
 
 def read_start(text: str) -> Any:

@@ -18,6 +18,7 @@ from rich.text import Text
 
 from raftq.batch import HeaderValue
 from raftq.errors import RaftqError
+from raftq.redaction import redact
 
 PIPE_WIDTH = 1_000
 
@@ -74,6 +75,7 @@ def print_note(text: str) -> None:
 
 def print_warning(text: str, *, as_json: bool) -> None:
     """A line on standard error about something that the command does not use."""
+    text = redact(text)
     if as_json:
         sys.stderr.write(json.dumps({"warning": text}) + "\n")
     else:
@@ -82,7 +84,7 @@ def print_warning(text: str, *, as_json: bool) -> None:
 
 def print_error(name: str, message: str) -> None:
     """The one line that a failed command ends with, for people."""
-    line = " ".join(f"{name}: {message}".split())
+    line = " ".join(f"{name}: {redact(message)}".split())
     error_console().print(_visible(line, style="bold red"))
 
 
@@ -94,7 +96,7 @@ def print_failure(
     `sent` counts the messages that the same command had sent: whoever repeats it sends them again.
     `line` is the first line of its input that was not stored.
     """
-    name, message = type(error).__name__, str(error)
+    name, message = type(error).__name__, redact(str(error))
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         message = f"{error.strerror} for the output; free some space, or write it elsewhere"
     # An OSError is of this machine: of a file that cannot be read, before anything was asked for.

@@ -19,6 +19,7 @@ from raftq.batch import Headers
 from raftq.client.admin import Administration
 from raftq.client.answers import DEFAULT_SUBSCRIPTION
 from raftq.client.consumer import Consumer
+from raftq.client.credentials import Credentials
 from raftq.client.encryption import Keys
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.leases import Leasing
@@ -78,6 +79,8 @@ class BaseClient(Administration, AtOnce, Leasing, UserAdministration, Generic[An
         user: str | None = None,
         password: str | None = None,
         token: str | None = None,
+        credentials: Credentials | None = None,
+        token_file: str | Path | None = None,
         act_as: str | None = None,
         ledger: str | Path | None = None,
     ) -> None:
@@ -93,7 +96,9 @@ class BaseClient(Administration, AtOnce, Leasing, UserAdministration, Generic[An
         self._dead_letter_queue = dead_letter_queue
         if tls_ca is not None and ssl_context is not None:
             raise InvalidArgument("give either tls_ca or ssl_context, not both")
-        servers = parse_url(url).with_login(user, password, token, act_as)
+        servers = parse_url(url).with_login(
+            user, password, token, act_as, credentials=credentials, token_file=token_file
+        )
         network = network_for(self._outside.network, servers, ssl_context or tls_ca)
         self._new_router = partial(
             Router,
@@ -552,6 +557,10 @@ class AsyncClient(BaseClient[Message]):
             RAFTQ_USER.
         password: That user's password; by default from the URL or RAFTQ_PASSWORD.
         token: A token in place of `user` and `password`; by default RAFTQ_TOKEN.
+        credentials: A function, plain or async, that returns a token or `(user, password)`. It is
+            called at each login, a plain one on another thread. A path stands for `token_file`.
+        token_file: A file that holds a token and is read at each login; by default
+            RAFTQ_TOKEN_FILE.
         act_as: For an administrator, take on the permissions and quotas of this user.
         ledger: A file to which every acknowledged publish is appended, for `raftq audit --ledger`.
 
@@ -572,6 +581,8 @@ class AsyncClient(BaseClient[Message]):
         user: str | None = None,
         password: str | None = None,
         token: str | None = None,
+        credentials: Credentials | None = None,
+        token_file: str | Path | None = None,
         act_as: str | None = None,
         ledger: str | Path | None = None,
     ) -> None:
@@ -587,6 +598,8 @@ class AsyncClient(BaseClient[Message]):
             user=user,
             password=password,
             token=token,
+            credentials=credentials,
+            token_file=token_file,
             act_as=act_as,
             ledger=ledger,
         )

@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 
 from raftq.client.agreement import GRACE_SECONDS, check_agreement
 from raftq.client.connection import Connection, open_connection
+from raftq.client.credentials import Logins
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
@@ -156,6 +157,11 @@ class Router:
         """The one that the connections belong to, once there was any."""
         self._servers = servers = servers.with_login()
         self._hello = Hello(VERSIONS, (DETOURS, GROWTH), name, servers.user, servers.act_as)
+        self._logins = (
+            None
+            if servers.provider is None
+            else Logins(servers.provider, servers.user, outside.clock)
+        )
         self._connections: dict[Address, Connection] = {}
         self._opening: dict[Address, asyncio.Task[Connection]] = {}
         self._avoid_until: dict[Address, int] = {}
@@ -398,15 +404,22 @@ class Router:
         if known is not None and known.is_open:
             return known
         mismatches, is_new = self._mismatches.pop(address, 0), not self._is_agreed
-        try:
-            connection = await open_connection(
+
+        async def connect(user: str | None, secret: str | None) -> Connection:
+            return await open_connection(
                 self._network,
                 address,
-                self._hello,
+                self._hello._replace(user=user),
                 lambda: self._lost(address),
                 lambda cluster: self._pin(address, cluster, is_new=is_new),
-                self._servers.secret,
+                secret,
             )
+
+        try:
+            if self._logins is None:
+                connection = await connect(self._servers.user, self._servers.secret)
+            else:
+                connection = await self._logins.log_in(connect)
         except RaftqError as error:
             if isinstance(error, ClusterMismatch | TlsError):
                 self._mismatches[address] = mismatches + 1

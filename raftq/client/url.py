@@ -10,12 +10,15 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
+from raftq.client.credentials import Credentials, Provider, TokenFile, provider_for
 from raftq.errors import InvalidArgument
+from raftq.redaction import redact
 from raftq.security.permissions import check_user_name
 from raftq.security.scram import TOKEN
 
 VARIABLE: Final = "RAFTQ_URL"
 CA_VARIABLE: Final = "RAFTQ_TLS_CA"
+TOKEN_FILE_VARIABLE: Final = "RAFTQ_TOKEN_FILE"  # noqa: S105
 DEFAULT_PORT: Final = 7400
 _SCHEME: Final = re.compile(r"([a-z][a-z0-9+.-]*)://", re.IGNORECASE)
 _NEXT_URL: Final = re.compile(r"[,;\s](?=[a-z]+://)", re.IGNORECASE)
@@ -44,6 +47,8 @@ class Servers(NamedTuple):
     secret: str | None = None
     tls: bool = False
     act_as: str | None = None
+    provider: Provider | None = None
+    """Asked at each login, in place of `secret`."""
 
     def with_login(
         self,
@@ -51,11 +56,14 @@ class Servers(NamedTuple):
         password: str | None = None,
         token: str | None = None,
         act_as: str | None = None,
+        *,
+        credentials: Credentials | None = None,
+        token_file: str | os.PathLike[str] | None = None,
     ) -> "Servers":
         """Credentials from the arguments, else the URL, else the environment.
 
-        The variables are RAFTQ_TOKEN, which counts only if no user is named here, or RAFTQ_USER and
-        RAFTQ_PASSWORD. A token may stand wherever a password does.
+        The variables are RAFTQ_TOKEN_FILE or RAFTQ_TOKEN, which count only if no user is named here,
+        or else RAFTQ_USER and RAFTQ_PASSWORD. A token may stand wherever a password does.
 
         Raises: InvalidArgument.
         """
@@ -63,19 +71,31 @@ class Servers(NamedTuple):
             raise InvalidArgument("user, password and token are strings")
         if password is not None and token is not None:
             raise InvalidArgument("give either a password or a token, not both")
+        provider = provider_for(credentials, token_file)
+        if provider is not None and (password is not None or token is not None):
+            raise InvalidArgument("give only one of password, token, token_file and credentials")
+        if provider is None and password is None and token is None:
+            provider = self.provider
         user = self.user if user is None else user
         token = token and token.strip()
         # An empty secret is a wrong one: it must not fall back to somebody else's.
         secret = next((each for each in (token, password, self.secret) if each is not None), None)
         if not secret and user and TOKEN.fullmatch(user):
             user, secret = None, user
-        if secret is None:
+        if provider is None and secret is None and not user:
+            path = os.environ.get(TOKEN_FILE_VARIABLE)
+            provider = TokenFile.at(path) if path else None
+        if provider is not None:
+            secret = None
+        elif secret is None:
             own_token = "" if user else os.environ.get("RAFTQ_TOKEN", "").strip()
             secret = own_token or os.environ.get("RAFTQ_PASSWORD", "").rstrip("\r\n") or None
         user = os.environ.get("RAFTQ_USER") if user is None else user
         return self._replace(
-            user=user and TOKEN.sub(r"\1", user),  # User names are sent and recorded as they are.
+            # User names are sent and recorded as they are.
+            user=user and redact(TOKEN.sub(r"\1", user)),
             secret=secret,
+            provider=provider,
             act_as=self.act_as if act_as is None else check_user_name(act_as),
         )
 
@@ -158,4 +178,6 @@ def _address(text: str, position: int) -> Address:
             f"host {position} of the url is not an address like host:{DEFAULT_PORT} or "
             f"[::1]:{DEFAULT_PORT}, with a port from 1 to 65535 and no path"
         )
+    if redact(text) != text:  # It would be sent to a name server.
+        raise InvalidArgument(f"host {position} of the url is a token; write raftq://TOKEN@HOST")
     return Address(match["bracketed"] or match["host"], port)

@@ -44,7 +44,8 @@ class Lifecycle(ABC, Generic[Blocking]):
 
         `options` are passed to its constructor.
         """
-        if self._admin_password and options.keys().isdisjoint(("user", "password", "token")):
+        login = ("user", "password", "token", "credentials", "token_file")
+        if self._admin_password and options.keys().isdisjoint(login):
             options |= {"user": "admin", "password": self._admin_password}
         kind = Client if self._is_blocking else AsyncClient
         return cast("AsyncClient", kind(self.url, **self._client_options() | options))

@@ -12,7 +12,7 @@ import msgspec
 
 from raftq.client.ports import SECOND_US, Outside, real_outside
 from raftq.client.routing import closed_error
-from raftq.client.url import parse_url
+from raftq.client.url import Servers, parse_url
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.member import ClusterClient, Member, MessageStyle
 from raftq.placement.federation import ClusterRecord, Layout, QueueRecord, unknown_cluster
@@ -22,8 +22,13 @@ STALE_SECONDS: Final = 1.5
 """An older layout is used only if the home cluster does not respond."""
 
 ClusterOptions = Mapping[str, Mapping[str, Any]]
-_LOGIN: Final = ("user", "password", "token")
+_LOGIN: Final = ("user", "password", "token", "credentials", "token_file")
 _TLS: Final = ("tls_ca", "ssl_context")
+
+
+def _login_options(login: Servers) -> dict[str, Any]:
+    given = {"user": login.user, "password": login.secret, "credentials": login.provider}
+    return dict.fromkeys(_LOGIN) | given
 
 
 class Registry:
@@ -38,8 +43,8 @@ class Registry:
         self.outside: Outside = options.get("outside") or real_outside()
         self.style = MessageStyle()
         self.clusters: dict[str, ClusterRecord] = {}
-        login = parse_url(url).with_login(*map(options.get, _LOGIN))
-        self._options = options | {"user": login.user, "password": login.secret, "token": None}
+        login = parse_url(url).with_login(**{name: options.get(name) for name in _LOGIN})
+        self._options = options | _login_options(login)
         self._overrides = {name: dict(given) for name, given in overrides.items()}
         self._members: dict[tuple[str, str, str], Member] = {}
         self._queues: dict[str, tuple[QueueRecord, float]] = {}
@@ -60,8 +65,7 @@ class Registry:
             options |= dict.fromkeys(_TLS)
         options |= own
         if servers.user is not None:
-            login = servers.with_login()
-            options |= {"user": login.user, "password": login.secret, "token": None}
+            options |= _login_options(servers.with_login())
         return options
 
     def remember_login(self, name: str, options: Mapping[str, Any]) -> None:

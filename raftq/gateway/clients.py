@@ -13,7 +13,13 @@ from raftq.gateway.settings import Settings
 
 _CACHE_SECONDS: Final = 1.0
 """How long a deleted access key, or an open cluster's first user, can go unnoticed."""
-_NO_LOGIN: Final[dict[str, Any]] = {"user": "", "password": "", "token": None}
+_NO_LOGIN: Final[dict[str, Any]] = {
+    "user": "",
+    "password": "",
+    "token": None,
+    "credentials": None,
+    "token_file": None,
+}
 """For anonymous callers. With the gateway's login they would be administrators of a cluster that has
 just been secured, or of a secured member of a federation."""
 
@@ -37,6 +43,8 @@ class Clients:
     def _options(self, **overrides: Any) -> dict[str, Any]:
         settings = self._settings
         options: dict[str, Any] = {"url": settings.url, "encryption_keys": self._keys}
+        if "password" in overrides:  # Another's login replaces the gateway's own.
+            options |= {"credentials": None, "token_file": None}
         return settings.client_options | options | overrides
 
     async def _dead_letter_targets(self) -> dict[str, str]:

@@ -74,8 +74,16 @@ class RaftqDataSource(DataSource):
             )
 
 
+_REDACTION = "spark.sql.redaction.options.regex"
+_HIDDEN_OPTIONS = r"(?is:^(?:servers|encryption_?keys|password|token)$|rqt_\w{16}\.|raftqs?://.*@)"
+"""Spark hides an option whose name or value matches."""
+
+
 def register(spark: SparkSession) -> None:
-    """Make `format("raftq")` available in the session `spark`."""
+    """Make `format("raftq")` available in the session `spark`, and hide its secrets in plans."""
+    hidden = str(spark.conf.get(_REDACTION))
+    if _HIDDEN_OPTIONS not in hidden:
+        spark.conf.set(_REDACTION, f"(?:{hidden})|{_HIDDEN_OPTIONS}")
     spark.dataSource.register(RaftqDataSource)
 
 

@@ -30,6 +30,7 @@ from raftq.client.blocking.scaling import BlockingClusterAdmin
 from raftq.client.blocking.transaction import BlockingTransaction
 from raftq.client.blocking.users import BlockingUserAdministration
 from raftq.client.client import DEFAULT_TIMEOUT, BaseClient
+from raftq.client.credentials import Credentials
 from raftq.client.encryption import Keys
 from raftq.client.leases import Lease, LeaseResult
 from raftq.client.message import BaseMessage, Settler
@@ -93,6 +94,8 @@ class Client(BlockingUserAdministration):
         user: str | None = None,
         password: str | None = None,
         token: str | None = None,
+        credentials: Credentials | None = None,
+        token_file: str | Path | None = None,
         act_as: str | None = None,
         ledger: str | Path | None = None,
     ) -> None:
@@ -108,6 +111,8 @@ class Client(BlockingUserAdministration):
             user=user,
             password=password,
             token=token,
+            credentials=credentials,
+            token_file=token_file,
             act_as=act_as,
             ledger=ledger,
         )

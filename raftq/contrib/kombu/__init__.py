@@ -6,6 +6,7 @@ broker      one connection's client, on a private thread, with these three parts
 deliveries  consumers, acks and keep-alive
 queues      declaring, publishing, and expiry of temporary queues
 topology    exchanges and bindings, shared through a log
+masking     keeps secrets out of what kombu and Celery report
 mapping     pure translation of names, arguments and messages
 """
 
@@ -18,8 +19,10 @@ except ImportError as missing:
         'the Celery transport needs kombu: run pip install ".[celery]" in a checkout of raftq'
     ) from missing
 
+from raftq.contrib.kombu import masking
 from raftq.contrib.kombu.transport import Transport
 
 TRANSPORT_ALIASES.update(dict.fromkeys(["raftq", "raftqs"], "raftq.contrib.kombu:Transport"))
+masking.install()
 
 __all__ = ["Transport"]

@@ -18,7 +18,10 @@ from raftq.parsing import parse_duration
 Result = TypeVar("Result")
 
 CLOSE_SECONDS: Final = 10.0
-_CLIENT_OPTIONS: Final = ("timeout", "tls_ca", "ssl_context", "user", "password", "token")
+_CLIENT_OPTIONS: Final = (
+    *("timeout", "tls_ca", "ssl_context"),
+    *("user", "password", "token", "token_file", "credentials"),
+)
 
 
 class _BridgedClient(AsyncClient):

@@ -14,6 +14,7 @@ from raftq.client.url import DEFAULT_PORT, Address, parse_url
 from raftq.contrib.kombu.broker import Broker
 from raftq.contrib.kombu.channel import EXCHANGE_TYPES, Channel
 from raftq.errors import InvalidArgument
+from raftq.redaction import redact
 from raftq.version import VERSION
 
 _DISPATCH_SECONDS: Final = 0.01
@@ -28,7 +29,7 @@ class Transport(base.Transport):
         queue_options: Options of `create_queue` for new permanent queues.
         visibility_timeout: Seconds until the messages of an unreachable worker are redelivered
             (30). It does not limit how long a task may run.
-        timeout, tls_ca, ssl_context, token: As for `raftq.Client`.
+        timeout, tls_ca, ssl_context, token, token_file, credentials: As for `raftq.Client`.
     """
 
     can_parse_url = True
@@ -63,7 +64,10 @@ class Transport(base.Transport):
         if include_password:
             return self._url()
         servers = parse_url(self._url())
-        login = f"{quote(servers.user, safe='')}:{mask}@" if servers.user else ""
+        # A user without a password may be a token, or a misplaced password.
+        user = redact(servers.user) if servers.user and servers.secret else ""
+        login = f"{quote(user, safe='*')}:{mask}@" if user else f"{mask}@"
+        login = "" if servers.user is None else login
         return servers.public_url.replace("://", f"://{login}")
 
     def _connect(self) -> Broker:

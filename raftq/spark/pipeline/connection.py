@@ -14,6 +14,7 @@ from typing import Any, Self, TypeVar
 
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.client import DEFAULT_TIMEOUT
+from raftq.client.credentials import Credentials, ask
 from raftq.client.encryption import Keys, read_keys
 from raftq.client.url import VARIABLE, default_tls_ca, parse_url
 from raftq.errors import InvalidArgument
@@ -45,6 +46,8 @@ class Connection:
         user: str | None = None,
         password: str | None = None,
         token: str | None = None,
+        credentials: Credentials | None = None,
+        token_file: str | Path | None = None,
     ) -> Self:
         """Complete the arguments from the environment variables that the command line reads.
 
@@ -55,7 +58,13 @@ class Connection:
             raise InvalidArgument(
                 f'no cluster is named: set .option("servers", "raftq://HOST:7400") or {VARIABLE}'
             )
-        servers = parse_url(url).with_login(user, password, token)
+        servers = parse_url(url).with_login(
+            user, password, token, credentials=credentials, token_file=token_file
+        )
+        if servers.provider is not None:  # Executors may not have the file.
+            with loop_thread() as thread:
+                user, secret = thread.run(ask(servers.provider, servers.user))
+            servers = servers._replace(user=user, secret=secret)
         if servers.tls and tls_ca is None:
             tls_ca = default_tls_ca()
         try:

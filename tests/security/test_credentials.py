@@ -1,0 +1,255 @@
+"""Credentials that change while clients run."""
+
+import asyncio
+import itertools
+import os
+import pickle
+import threading
+import traceback
+from functools import partial
+
+import pytest
+from kombu import Connection
+from typer.testing import CliRunner
+
+import raftq
+import raftq.contrib.kombu
+from raftq import AuthenticationFailed, CredentialsExpired, InvalidArgument
+from raftq.cli.federation import cluster_logins
+from raftq.cli.main import app
+from raftq.client import credentials
+from raftq.client.url import parse_url
+from raftq.embedded import Node
+from raftq.gateway.clients import Clients
+from raftq.gateway.settings import Settings
+from raftq.spark.pipeline.connection import Connection as SparkConnection
+
+PASSWORD = "planted-Zq9-password"
+UNKNOWN = f"rqt_{'1' * 16}.{'2' * 64}"
+_names = (f"user{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def admin(tmp_path_factory):
+    data = tmp_path_factory.mktemp("node")
+    with Node(data=data, admin_password=PASSWORD) as node, node.client() as client:
+        client.url = node.url
+        yield client
+
+
+class Account:
+    """An administrator with a queue of the same name, and a token in a file."""
+
+    def __init__(self, admin, path):
+        self.admin, self.path, self.name = admin, path, next(_names)
+        admin.create_user(self.name)
+        admin.grant(self.name, ["admin"])
+        admin.create_queue(self.name)
+        self.renew()
+
+    def renew(self):
+        self.token = self.admin.create_token(self.name).secret
+        self.path.write_text(f"{self.token}\n")
+
+    def rotate(self):
+        old = self.token
+        self.renew()
+        self.admin.revoke_token(old)
+
+
+@pytest.fixture
+def account(admin, tmp_path):
+    return Account(admin, tmp_path / "token")
+
+
+@pytest.mark.parametrize("way", ["function", "async", "path", "text", "token_file", "variable"])
+def test_a_client_outlives_its_token(admin, account, monkeypatch, way):
+    async def fetch():
+        return account.token
+
+    options = {
+        "function": {"credentials": lambda: account.token},
+        "async": {"credentials": fetch},
+        "path": {"credentials": account.path},
+        "text": {"credentials": str(account.path)},
+        "token_file": {"token_file": account.path},
+        "variable": {},
+    }[way]
+    monkeypatch.setenv("RAFTQ_TOKEN", UNKNOWN)
+    if not options:
+        monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(account.path))
+    with raftq.Client(admin.url, **options) as client:
+        for offset in range(3):
+            assert client.send(account.name, b"x").offset == offset
+            account.rotate()
+        assert client.whoami().name == account.name
+
+
+def test_a_function_may_return_a_password(admin, account):
+    admin.set_password(account.name, password := "first")
+    with raftq.Client(admin.url, credentials=lambda: (account.name, password)) as client:
+        admin.set_password(account.name, password := "second")
+        assert client.whoami().name == account.name
+
+
+@pytest.mark.parametrize("content", [None, "", "rqt_1111", UNKNOWN])
+def test_a_lapse_is_retriable_and_ends_with_a_new_token(admin, account, content):
+    async def main():
+        async with raftq.AsyncClient(admin.url, token_file=account.path) as client:
+            account.path.unlink() if content is None else account.path.write_text(content)
+            admin.revoke_token(account.token)
+            client.timeout = 0.5
+            error = None
+            while not isinstance(error, AuthenticationFailed):  # A slow machine times out first.
+                [error] = await asyncio.gather(client.whoami(), return_exceptions=True)
+            assert isinstance(error, CredentialsExpired)
+            client.timeout = 30
+            account.renew()
+            assert (await client.whoami()).name == account.name
+
+    asyncio.run(main())
+
+
+def test_a_worker_waits_for_a_late_token(admin, account):
+    handled, refused = threading.Semaphore(0), threading.Semaphore(0)
+
+    def current():
+        if account.token == UNKNOWN:
+            refused.release()
+        return account.token
+
+    worker = raftq.Worker(
+        lambda _: handled.release(), account.name, url=admin.url, credentials=current, timeout=0.5
+    )
+    thread = threading.Thread(target=lambda: asyncio.run(worker.serve()))
+    thread.start()
+    try:
+        admin.send(account.name, b"before")
+        assert handled.acquire(timeout=30)
+        old, account.token = account.token, UNKNOWN
+        admin.revoke_token(old)
+        assert all(refused.acquire(timeout=30) for _ in range(12))
+        account.renew()
+        while handled.acquire(blocking=False):
+            pass
+        admin.send(account.name, b"after")
+        assert handled.acquire(timeout=30)
+    finally:
+        worker.stop()
+        thread.join()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_reads_the_file_again(admin, account):
+    with raftq.Client(admin.url, token_file=account.path) as client:
+        account.rotate()
+        if not (child := os.fork()):
+            try:
+                os._exit(client.send(account.name, b"child").offset)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
+
+
+def test_federated_clients_rotate_on_every_cluster(admin, account):
+    with raftq.FederatedClient(admin.url, token_file=account.path) as client:
+        client.add_cluster("home", admin.url)
+        client.create_queue("federated")
+        client.send("federated", b"before")
+        account.rotate()
+        assert client.send("federated", b"after").offset == 1
+
+
+def test_kombu_rotates(admin, account):
+    options = {"token_file": str(account.path), "queue_name_prefix": f"{account.name}."}
+    with Connection(admin.url, transport_options=options) as link, link.SimpleQueue("q") as queue:
+        for number in range(2):
+            queue.put(number)
+            while (message := queue.get(timeout=30)).payload != number:
+                message.ack()
+            message.ack()
+            account.rotate()
+
+
+def test_a_gateway_rotates_and_never_lends_its_login(admin, account):
+    async def main():
+        clients = Clients(Settings(url=admin.url, client_options={"token_file": account.path}))
+        try:
+            assert (await clients.for_user("admin").whoami()).name == "admin"
+            account.rotate()
+            assert (await clients.for_user("admin").whoami()).name == "admin"
+            with pytest.raises(AuthenticationFailed):
+                await clients.for_user(None).connect()
+            with pytest.raises(AuthenticationFailed):
+                await clients.create(user="", password=UNKNOWN, token=None).connect()
+        finally:
+            await clients.close()
+
+    asyncio.run(main())
+
+
+def test_commands_and_spark_read_a_token_file(admin, account, monkeypatch):
+    run = partial(CliRunner().invoke, app)
+    arguments = ["queue", "list", "--token-file", str(account.path), "--url"]
+    assert account.name in run([*arguments, admin.url]).stdout
+    assert "RAFTQ_TOKEN_FILE" not in os.environ
+    assert run([*arguments, admin.url.replace("://", "://a:b@")]).exit_code == 2
+    monkeypatch.setenv("RAFTQ_CLUSTER_LOGINS", f"east={account.path}")
+    assert cluster_logins() == {"east": {"token_file": str(account.path)}}
+    monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(account.path))
+    assert SparkConnection.resolve(admin.url).login["password"] == account.token
+
+
+def _raises():
+    raise KeyError(PASSWORD)
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        (_raises, "raised KeyError at .*test_credentials.py"),
+        (iter(()).__next__, "raised"),
+        (lambda: PASSWORD, "must return"),
+        (lambda: None, "must return"),
+        (lambda: UNKNOWN, "authentication failed"),
+        (PASSWORD, "cannot read the token file"),
+        (__file__, "must hold one token"),
+        ("/", "cannot read"),
+    ],
+)
+def test_a_first_login_fails_at_once_without_the_secret(admin, given, message):
+    with pytest.raises(AuthenticationFailed, match=message) as raised:
+        raftq.Client(admin.url, credentials=given).__enter__()
+    assert not raised.value.retriable
+    assert PASSWORD not in "".join(traceback.format_exception(raised.value))
+
+
+def test_a_function_that_hangs_is_given_up(monkeypatch):
+    monkeypatch.setattr(credentials, "PROVIDER_SECONDS", 0.01)
+    with pytest.raises(AuthenticationFailed, match="did not return"):
+        asyncio.run(credentials.ask(partial(asyncio.sleep, 60), None))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"credentials": 1},
+        {"credentials": UNKNOWN},
+        {"credentials": str, "token": UNKNOWN},
+        {"credentials": str, "token_file": "file"},
+        {"token_file": ""},
+        {"token_file": "file", "password": ""},
+    ],
+)
+def test_wrong_arguments_are_refused(options):
+    with pytest.raises(InvalidArgument):
+        raftq.AsyncClient("raftq://127.0.0.1", **options)
+
+
+def test_the_variable_yields_to_any_other_login(monkeypatch):
+    monkeypatch.setenv("RAFTQ_TOKEN_FILE", "token")
+    bare = parse_url("raftq://host")
+    assert pickle.loads(pickle.dumps(bare.with_login())).with_login().provider.path.is_absolute()
+    assert bare.with_login(user="", password="").provider is None
+    assert bare.with_login(user="shop").provider is None
+    assert parse_url(f"raftq://{UNKNOWN}@host").with_login().provider is None
