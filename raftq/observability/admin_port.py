@@ -18,11 +18,13 @@ from urllib.parse import urlsplit
 
 import h11
 
+from raftq.pending import SMALL_PORT_CONNECTIONS, PendingConnections, Stage
+
 HEAD_BYTES_MAX: Final = 8 * 1024
 """Limit for the request line and headers together."""
 
 HEAD_SECONDS: Final = 5.0
-CONNECTIONS_MAX: Final = 64
+RESPONSE_SECONDS: Final = 30.0
 
 _METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _READY_PATH: Final = "/health/ready"
@@ -136,9 +138,11 @@ def health_pages(reasons: Callable[[], Sequence[str]]) -> dict[str, Page]:
 
 
 class AdminPort:
-    """A protocol factory that serves `pages` by path."""
+    """A protocol factory that serves `pages` by path. Beyond `limit`, old connections are closed."""
 
-    def __init__(self, pages: Mapping[str, Page]) -> None:
+    def __init__(self, pages: Mapping[str, Page], limit: int = SMALL_PORT_CONNECTIONS) -> None:
+        self.limit = limit
+        self.pending: PendingConnections[AdminConnection] = PendingConnections()
         self.pages = dict(pages)
         self.connections: dict[int, AdminConnection] = {}
 
@@ -172,13 +176,16 @@ class AdminConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        if len(self._port.connections) >= CONNECTIONS_MAX:
-            self._refuse(503, f"more than {CONNECTIONS_MAX} connections")
-            return
+        for other in self._port.pending.evict(keep=self._port.limit - 1):
+            other.abort()
+        self._port.pending.add(self, transport.get_extra_info("peername"))
         self._port.connections[id(self)] = self
         late = (408, "timed out waiting for the request headers")
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(HEAD_SECONDS, self._refuse, *late)
+
+    def tls_started(self) -> None:
+        self._port.pending.advance(self, Stage.TLS)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - asyncio's signature.
         # What follows the one request is read into the void: a port that stops reading would
@@ -190,6 +197,7 @@ class AdminConnection(asyncio.BufferedProtocol):
         if self._answered or self._is_parsed:
             return
         self._filled += nbytes
+        self._port.pending.advance(self, Stage.REQUEST)
         try:
             request = parse_head(bytes(self._buffer[: self._filled]))
         except BadRequest as error:
@@ -198,8 +206,10 @@ class AdminConnection(asyncio.BufferedProtocol):
         if request is None:
             return
         self._is_parsed = True
+        self._port.pending.advance(self, Stage.ANSWERED)
         if self._timer is not None:
             self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(RESPONSE_SECONDS, self.abort)
         answer, head_only = self._port.answer(request), request.method == "HEAD"
         if isinstance(answer, Answer):
             self._send(answer, head_only=head_only)
@@ -215,6 +225,8 @@ class AdminConnection(asyncio.BufferedProtocol):
             self._send(answer, head_only=head_only)
 
     def _refuse(self, status: int, message: str) -> None:
+        if not self._answered:
+            self._port.pending.refused["timeout" if status == 408 else "invalid"] += 1
         self._send(json_answer(status, {"error": message}), head_only=False)
 
     def _send(self, answer: Answer, *, head_only: bool) -> None:
@@ -238,3 +250,4 @@ class AdminConnection(asyncio.BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
         self._port.connections.pop(id(self), None)
+        self._port.pending.discard(self)

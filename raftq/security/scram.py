@@ -1,11 +1,15 @@
 """SCRAM-SHA-256 (RFC 7677) through scramp, for passwords and tokens.
 
 Only clients hash secrets. Nodes store a verifier, in the format of RFC 5803, and a login costs them a
-few HMACs. scramp is imported on first use, because open clusters never need it.
+few HMACs. scramp is imported on first use, because open clusters never need it. It cannot reuse a
+derived key, so the client's proof is computed here (RFC 5802, section 3).
 """
 
+import hashlib
 import hmac
 import re
+import stringprep
+import unicodedata
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -25,6 +29,13 @@ TOKEN_ID: Final = re.compile(r"rqt_[0-9a-f]{16}")
 TOKEN: Final = re.compile(rf"({TOKEN_ID.pattern})\.[0-9a-f]{{64}}")
 TOKEN_LOGIN: Final = "token:"  # noqa: S105
 """Followed by a token's id, the SCRAM user name of a token login."""
+
+MAX_FIRST_MESSAGE: Final = 256
+MAX_FINAL_MESSAGE: Final = 512
+"""In ASCII characters. User names are ASCII, and SASLprep can make other text 18 times as long."""
+_DERIVED_KEYS_MAX: Final = 1_024
+_derived_keys: dict[tuple[bytes, int], bytes] = {}
+"""Shared by the clients of a process, and keyed by a salted digest instead of the secret."""
 
 _KEY: Final = "([A-Za-z0-9+/]{43}=)"
 _VERIFIER: Final = re.compile(
@@ -83,34 +94,70 @@ def wrong_credentials() -> AuthenticationFailed:
     )
 
 
+def _salted_password(secret: str, salt: bytes, iterations: int) -> bytes:
+    """The slow step of a login. Its result is cached until the password or its salt changes."""
+    key = (hmac.digest(salt, secret.encode(errors="surrogatepass"), "sha256"), iterations)
+    salted = _derived_keys.get(key)
+    if salted is None:
+        # SASLprep without its slow search for forbidden characters, which match no verifier anyway.
+        kept = (each for each in secret if not stringprep.in_table_b1(each))
+        mapped = "".join(" " if stringprep.in_table_c12(each) else each for each in kept)
+        prepared = unicodedata.ucd_3_2_0.normalize("NFKC", mapped).encode(errors="surrogatepass")
+        salted = hashlib.pbkdf2_hmac("sha256", prepared, salt, iterations)
+        if len(_derived_keys) >= _DERIVED_KEYS_MAX:
+            _derived_keys.clear()  # One step, so threads need no lock.
+        _derived_keys[key] = salted
+    return salted
+
+
 class ClientExchange:
     """The client's side of one login. Every method raises AuthenticationFailed."""
 
     def __init__(self, user: str, secret: str) -> None:
         if token := TOKEN.fullmatch(secret):
             user = TOKEN_LOGIN + token[1]
+        if len(user) > MAX_FIRST_MESSAGE or len(secret) > MAX_PASSWORD:
+            raise wrong_credentials()
+        self._secret = secret
+        self._signature = b""
         with _scramp(wrong_credentials()) as scramp:
-            self._client = scramp.ScramClient([MECHANISM], user, secret)
+            self._client = scramp.ScramClient([MECHANISM], user, "unused")
             self.first: str = self._client.get_client_first()
 
     def prove(self, challenge: str) -> str:
-        """Hashes the secret, so call it off the event loop."""
+        """May hash the secret, so call it off the event loop."""
         invalid = AuthenticationFailed("the node sent an invalid login challenge")
         with _scramp(invalid):
-            self._client.set_server_first(challenge)
-            if not TOKEN_ITERATIONS <= int(self._client.iterations) <= MAX_ITERATIONS:
-                raise invalid
-            return str(self._client.get_client_final())
+            self._client.set_server_first(challenge)  # Checks the syntax and the nonce.
+            fields = dict(part.split("=", 1) for part in challenge.split(","))
+            salt, iterations = b64decode(fields["s"]), int(fields["i"])
+        if not TOKEN_ITERATIONS <= iterations <= MAX_ITERATIONS:
+            raise invalid
+        salted = _salted_password(self._secret, salt, iterations)
+        final = f"c=biws,r={fields['r']}"  # "biws" encodes the header "n,,": no channel binding.
+        message = f"{self.first.removeprefix('n,,')},{challenge},{final}".encode()
+        client_key = hmac.digest(salted, b"Client Key", "sha256")
+        signature = hmac.digest(hashlib.sha256(client_key).digest(), message, "sha256")
+        proof = bytes(left ^ right for left, right in zip(client_key, signature, strict=True))
+        server_key = hmac.digest(salted, b"Server Key", "sha256")
+        self._signature = b"v=" + b64encode(hmac.digest(server_key, message, "sha256"))
+        return f"{final},p={b64encode(proof).decode()}"
 
     def verify(self, signature: str) -> None:
-        with _scramp(AuthenticationFailed("the node could not prove that it knows this user")):
-            self._client.set_server_final(signature)
+        if not self._signature or not hmac.compare_digest(signature.encode(), self._signature):
+            raise AuthenticationFailed("the node could not prove that it knows this user")
+
+
+def _check_size(message: str, limit: int) -> None:
+    if len(message) > limit or not message.isascii():
+        raise wrong_credentials()
 
 
 class ServerExchange:
     """The node's side of one login. Every method raises AuthenticationFailed."""
 
     def __init__(self, first: str, verifier_of: Callable[[str], str]) -> None:
+        _check_size(first, MAX_FIRST_MESSAGE)
         self.name = self.verifier = ""
 
         def look_up(name: str) -> tuple[bytes, bytes, bytes, int]:
@@ -124,6 +171,7 @@ class ServerExchange:
 
     def verify(self, proof: str) -> str:
         """Check the client's proof and return the node's signature."""
+        _check_size(proof, MAX_FINAL_MESSAGE)
         with _scramp(wrong_credentials()):
             self._server.set_client_final(proof)
             return str(self._server.get_server_final())

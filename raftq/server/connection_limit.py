@@ -3,6 +3,7 @@
 from typing import Final
 
 from raftq.limits import MAX_CONNECTIONS
+from raftq.pending import SMALL_PORT_CONNECTIONS, small_port_limit
 
 BASE_DESCRIPTORS: Final = 192
 """For admin connections, the storage reserve, listeners, the event loop and refused clients."""
@@ -12,9 +13,13 @@ GROUP_DESCRIPTORS: Final = 12
 
 MEMBER_DESCRIPTORS: Final = 4
 
+MAX_PENDING: Final = 2_048
+"""Client connections that have not finished their handshake."""
+
 
 def connection_limit(open_files: int, *, groups: int, members: int) -> int:
     """What storage, peers and probes leave over, but at least an eighth of `open_files`."""
     reserved = BASE_DESCRIPTORS + GROUP_DESCRIPTORS * groups + MEMBER_DESCRIPTORS * members
     reserved += open_files // 32  # Deleted files stay open until their blocks are freed.
+    reserved += 2 * (small_port_limit(open_files) - SMALL_PORT_CONNECTIONS)
     return min(MAX_CONNECTIONS, max(open_files - reserved, open_files // 8))

@@ -3,7 +3,8 @@
 One `ClientConnection` per socket, a protocol over `wire.connection.ServerConnection`. Replies of one
 pass of the loop leave as one write. What a stranger can cost is bounded: a handshake must come
 within 5 s and in a small frame, a frame that has begun must end within 30 s, unread replies may
-pile up to a limit, connections to another.
+pile up to a limit, connections to another. At that limit, connections that have not logged in make
+room for new ones.
 """
 
 import asyncio
@@ -24,8 +25,10 @@ from raftq.limits import (
 )
 from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
+from raftq.pending import PendingConnections, Stage
 from raftq.server.access.guard import Guard, NeedsConfirmation, Services
-from raftq.server.connection_limit import connection_limit
+from raftq.server.access.login_turns import AwaitsTurn, Turn
+from raftq.server.connection_limit import MAX_PENDING, connection_limit
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.disconnect import DisconnectHandler
@@ -58,6 +61,9 @@ class ConnectionRegistry:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self.connections: dict[int, ClientConnection] = {}
+        self.pending: PendingConnections[ClientConnection] = PendingConnections()
+        self.pending.refused.update(limit=0, login=0)
+        self.established = 0
         self.refused = 0
         self._refusals = Repeats()
         self._unflushed: list[ClientConnection] = []
@@ -117,6 +123,7 @@ class ClientListener:
         self._listener: Listener | None = None
         self._registry = ConnectionRegistry(context)
         self.connections = self._registry.connections
+        self.pending = self._registry.pending
 
     @property
     def refused(self) -> int:
@@ -189,6 +196,8 @@ class ClientConnection(BufferedProtocol):
         self._held: dict[int, bool] = {}
         """Streams that wait for confirmed metadata, and whether each was cancelled meanwhile."""
         self._held_bytes = 0
+        self._turn: Turn | None = None
+        self._is_established = False
         self._close_at: int | None = None
         self._context = context
         self._router = router
@@ -219,15 +228,27 @@ class ClientConnection(BufferedProtocol):
         self._transport = cast("Transport", transport)
         self._guard = Guard(self._access, self._peer())
         self._number = self._registry.joined(self)
-        if len(self._registry.connections) > (limit := self._registry.limit):
+        limit, pending = self._registry.limit, self._registry.pending
+        room = min(limit - self._registry.established, MAX_PENDING)
+        if room <= 0:
+            pending.refused["limit"] += 1
             advice = "close unused clients"
             if limit < MAX_CONNECTIONS:
                 advice += ", or raise the node's limit on open files (ulimit -n)"
             message = f"this node has reached its limit of {limit} connections; {advice}"
             self._refuse(Busy(message, retry_after=1.0))
             return
+        for other in pending.evict(keep=room - 1):
+            other.make_room()
+        pending.add(self, transport.get_extra_info("peername"))
         self._begun_at = self._context.now()
         self._wait_for_rest(HANDSHAKE_MICROS)
+
+    def tls_started(self) -> None:
+        self._registry.pending.advance(self, Stage.TLS)
+
+    def make_room(self) -> None:
+        self._refuse(Busy("too many connections are logging in to this node", retry_after=0.1))
 
     def _wait_for_rest(self, micros: int) -> None:
         """Whatever has begun must be over in time; looked at by one timer, re-armed lazily."""
@@ -243,9 +264,13 @@ class ClientConnection(BufferedProtocol):
         if left > 0:
             self._wait_for_rest(left)
         elif self._guard.is_logging_in:
-            self._refuse(Busy("the login was not finished in time"))  # A stalled client retries.
+            self._refuse(
+                Busy("the login was not finished in time"), "timeout"
+            )  # The client retries.
         else:
-            self._refuse(ProtocolError("a handshake or a frame was not finished in time"))
+            self._refuse(
+                ProtocolError("a handshake or a frame was not finished in time"), "timeout"
+            )
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -268,6 +293,7 @@ class ClientConnection(BufferedProtocol):
             self._refuse(error)
             return
         if self._wire.state != OPEN:
+            self._registry.pending.advance(self, Stage.LOGIN if frames else Stage.REQUEST)
             return
         if not self._wire.reader.mid_frame:
             self._begun_at = None
@@ -382,6 +408,15 @@ class ClientConnection(BufferedProtocol):
         except NeedsConfirmation:
             self._hold(frame)
             return
+        except AwaitsTurn as waiting:
+            self._held[frame.stream] = False
+            self._held_bytes += len(frame.body)
+            self._turn = waiting.turn
+            self._turn.resume = partial(self._resume, frame, confirmed=True)
+            return
+        except RaftqError as error:
+            self._refuse(error, "login")
+            return
         if not is_complete:
             challenge = handshake.encode_challenge(scram)
             self._send(self._wire.reply(FrameKind.CHALLENGE, frame.stream, challenge))
@@ -398,6 +433,9 @@ class ClientConnection(BufferedProtocol):
         )
         reply = self._wire.reply(FrameKind.WELCOME, frame.stream, handshake.encode_welcome(welcome))
         self._wire.welcomed()
+        self._is_established = True
+        self._registry.established += 1
+        self._registry.pending.discard(self)
         self._send(reply)
 
     def request(self, stream: int, kind: int, *parts: Buffer) -> None:
@@ -525,9 +563,12 @@ class ClientConnection(BufferedProtocol):
         found = self._transport.get_extra_info("peername") if self._transport else None
         return f"{found[0]}:{found[1]}" if isinstance(found, tuple) else str(found)
 
-    def _refuse(self, error: RaftqError) -> None:
+    def _refuse(self, error: RaftqError, reason: str = "invalid") -> None:
         """One ERROR frame, one log line, and the end."""
         self._registry.refused += 1
+        if self in self._registry.pending:
+            self._registry.pending.discard(self)
+            self._registry.pending.refused[reason] += 1
         if self._transport is None or self._transport.is_closing():
             return
         self._registry.say_refused(self._transport, error)
@@ -558,6 +599,10 @@ class ClientConnection(BufferedProtocol):
         self._transport = None
         self._stop_timer()
         self._registry.connections.pop(self._number, None)
+        self._registry.pending.discard(self)
+        self._registry.established -= self._is_established
+        if self._turn is not None:
+            self._turn.resume = None
         self._controls.clear()
         self._guard.close()
         waiting, self._requests = self._requests, {}

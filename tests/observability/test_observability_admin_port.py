@@ -26,6 +26,9 @@ class RememberingTransport:
     def abort(self):
         self.is_closed = True
 
+    def get_extra_info(self, name):
+        return None
+
 
 def feed(connection, data):
     while data:
@@ -128,20 +131,18 @@ def test_a_slow_head_is_refused(monkeypatch):
     assert b" 408 " in asyncio.run(main())
 
 
-def test_one_connection_too_many_is_refused(monkeypatch):
-    monkeypatch.setattr(admin_port, "CONNECTIONS_MAX", 1)
-
+def test_one_connection_too_many_closes_the_oldest():
     async def main():
-        port = AdminPort({})
+        port = AdminPort({}, limit=1)
         first, second = RememberingTransport(), RememberingTransport()
         connections = [port(), port()]
         for connection, transport in zip(connections, (first, second), strict=True):
             connection.connection_made(transport)
-        assert not first.is_closed
-        assert b" 503 " in second.written
+        assert (first.is_closed, second.is_closed) == (True, False)
         for connection in connections:
             connection.connection_lost(None)
         assert not port.connections
+        assert not port.pending
 
     asyncio.run(main())
 

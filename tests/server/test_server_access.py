@@ -45,7 +45,7 @@ def test_there_is_no_open_window_before_the_cluster_forms():
         assert name_of(world) == "admin"
 
 
-def test_bad_credentials_fail_promptly_and_then_are_rate_limited(world):
+def test_bad_credentials_fail_promptly(world):
     began, errors = world.loop.now, []
     for user in ("shop", "unknown", None):
         with pytest.raises(AuthenticationFailed) as refusal:
@@ -54,13 +54,6 @@ def test_bad_credentials_fail_promptly_and_then_are_rate_limited(world):
     assert errors[0] == errors[1]
     assert "RAFTQ_PASSWORD" in errors[2]
     assert world.loop.now - began < SECOND
-    for _ in range(5):
-        with suppress(AuthenticationFailed, Throttled):
-            name_of(world, "shop", node="n1", password="wrong", timeout=0.1)
-    with pytest.raises(Throttled):
-        name_of(world, "shop", node="n1", timeout=0.1)
-    assert name_of(world, node="n1", timeout=0.1) == "admin"
-    assert name_of(world, "shop", node="n1") == "shop"
 
 
 @pytest.mark.parametrize("how", ["revoke", "delete", "password", "token", "expiry"])

@@ -3,11 +3,13 @@
 asyncio's TLS transport cannot accept TLS and plain text on one port, which a rolling migration and a
 clear error for plain clients both need. Here the inner protocol starts with the TCP connection, so its
 connection limit and handshake deadline cover the TLS handshake too. What it writes is held back until
-the handshake has succeeded, and a failure reaches it through `connection_lost`.
+the handshake has succeeded, and a failure reaches it through `connection_lost`. If it has a method
+`tls_started`, that is called when a caller's first TLS bytes arrive.
 """
 
 import asyncio
 import ssl
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +19,10 @@ from raftq.env import Buffer, Listener, Network, ProtocolFactory, Transport
 from raftq.errors import TlsError
 
 _CHUNK_BYTES: Final = 256 * 1024
+MAX_HANDSHAKE_BYTES: Final = 64 * 1024
+"""What a caller may send before its handshake is complete, its certificates included."""
+HANDSHAKES_PER_PASS: Final = 4
+"""Each costs a signature. A port starts only so many in one iteration of the event loop."""
 _CLIENT_HELLOS: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
 """The first bytes of a TLS handshake. No raftq handshake or HTTP request begins with them."""
 
@@ -43,41 +49,65 @@ class TlsPolicy:
     on_failure: Callable[[str, str], None] = lambda _host, _reason: None
 
 
+class TlsAcceptor:
+    """What the connections of one port share. Use it from one event loop."""
+
+    def __init__(self, policy: TlsPolicy) -> None:
+        self.policy = policy
+        self.buffer = memoryview(bytearray(_CHUNK_BYTES))
+        self._waiting: deque[Callable[[], bool]] = deque()
+
+    def wrap(self, inner: asyncio.BufferedProtocol) -> asyncio.BufferedProtocol:
+        """The protocol of an accepted TCP connection, which runs `inner` over TLS."""
+        return _Stream(inner, self, None)
+
+    def schedule(self, step: Callable[[], bool]) -> None:
+        """Run a step of a handshake soon. It returns whether it did any work."""
+        if not self._waiting:
+            asyncio.get_running_loop().call_soon(self._run)
+        self._waiting.append(step)
+
+    def _run(self) -> None:
+        done = 0
+        try:
+            while self._waiting and done < HANDSHAKES_PER_PASS:
+                done += self._waiting.popleft()()
+        finally:
+            if self._waiting:
+                asyncio.get_running_loop().call_soon(self._run)
+
+
 class TlsNetwork:
     """`network` with TLS. Use it from one event loop: its connections share a receive buffer."""
 
     def __init__(self, network: Network, policy: TlsPolicy) -> None:
         self._network = network
-        self._policy = policy
-        self._buffer = memoryview(bytearray(_CHUNK_BYTES))
+        self._acceptor = TlsAcceptor(policy)
 
     async def connect(self, host: str, port: int, factory: ProtocolFactory) -> None:
-        if self._policy.dial is None:
+        if self._acceptor.policy.dial is None:
             await self._network.connect(host, port, factory)
         else:
             await self._network.connect(
-                host, port, lambda: _Stream(factory(), self._policy, self._buffer, host)
+                host, port, lambda: _Stream(factory(), self._acceptor, host)
             )
 
     async def listen(self, host: str, port: int, factory: ProtocolFactory) -> Listener:
-        return await self._network.listen(
-            host, port, lambda: _Stream(factory(), self._policy, self._buffer, None)
-        )
+        return await self._network.listen(host, port, lambda: self._acceptor.wrap(factory()))
 
 
 class _Stream(asyncio.BufferedProtocol):
     """The protocol of a TCP transport, and the transport of the inner protocol."""
 
     def __init__(
-        self,
-        inner: asyncio.BufferedProtocol,
-        policy: TlsPolicy,
-        buffer: memoryview,
-        dialled: str | None,
+        self, inner: asyncio.BufferedProtocol, shared: TlsAcceptor, dialled: str | None
     ) -> None:
         self._inner = inner
-        self._policy = policy
-        self._buffer = buffer
+        self._policy = shared.policy
+        self._buffer = shared.buffer
+        self._schedule = shared.schedule
+        self._is_scheduled = False
+        self._handshake_bytes = 0
         self._dialled = dialled
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = None
@@ -100,7 +130,33 @@ class _Stream(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._incoming.write(self._buffer[:nbytes])
-        self._receive()
+        if self._is_established or self._dialled is not None:
+            self._receive()
+            return
+        is_first = not self._handshake_bytes
+        self._handshake_bytes += nbytes
+        if is_first and hasattr(self._inner, "tls_started"):
+            self._inner.tls_started()
+        if not self._is_scheduled:
+            # The rest waits in the kernel, so a queued connection holds one read at most.
+            self._is_scheduled = True
+            self._tcp.pause_reading()
+            self._schedule(self._continue_handshake)
+
+    def _continue_handshake(self) -> bool:
+        self._is_scheduled = False
+        if self._tcp.is_closing():
+            return False
+        self._tcp.resume_reading()
+        try:
+            self._receive()
+        except BaseException:
+            self._tcp.abort()  # As the loop does when a protocol's callback fails.
+            raise
+        if not self._is_established and self._handshake_bytes > MAX_HANDSHAKE_BYTES:
+            self._policy.on_failure(self._remote_host(), "the handshake is too large")
+            self._tcp.abort()
+        return True
 
     def eof_received(self) -> bool:
         return False
@@ -225,6 +281,9 @@ class _Stream(asyncio.BufferedProtocol):
     def abort(self) -> None:
         self._tcp.abort()
 
+    def can_write_eof(self) -> bool:
+        return False
+
     def is_closing(self) -> bool:
         return self._tcp.is_closing()
 
@@ -240,6 +299,9 @@ class _Stream(asyncio.BufferedProtocol):
     def get_extra_info(self, name: str, default: object = None) -> object:
         if name == "ssl_object":
             return self._tls or default
+        if name == "sslcontext":
+            # HTTP servers ask before the handshake whether the connection is secure.
+            return self._tls.context if self._tls else not self._policy.allow_plain
         return self._tcp.get_extra_info(name, default)
 
 

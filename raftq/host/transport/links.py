@@ -35,6 +35,7 @@ from raftq.ids import GroupId, Micros, NodeIncarnation
 from raftq.limits import FEATURE_LEVEL, HANDSHAKE_MICROS, MIB
 from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
+from raftq.pending import SMALL_PORT_CONNECTIONS, PendingConnections, Stage
 from raftq.raft import Message
 from raftq.raft.messages import Heartbeat, HeartbeatReply
 from raftq.wire import errors, forwarding, handshake, raft_messages, repair_messages
@@ -283,11 +284,20 @@ class PeerConnection(BufferedProtocol):
         self._transport = cast("Transport", transport)
         self._links.connections[self] = None
         loop = self._links.loop
-        self._deadline = loop.call_later(
-            HANDSHAKE_MICROS / 1_000_000, self.abort, "no handshake in time"
-        )
+        self._deadline = loop.call_later(HANDSHAKE_MICROS / 1_000_000, self._time_out)
         if self._dialled is not None:
             self._greet_with(FrameKind.PEER_HELLO, self._links.hello(self._dialled))
+            return
+        for other in self._links.pending.evict(keep=self._links.pending_limit - 1):
+            other.abort("too many connections have not finished their handshake")
+        self._links.pending.add(self, self._host())
+
+    def tls_started(self) -> None:
+        self._links.pending.advance(self, Stage.TLS)
+
+    def _time_out(self) -> None:
+        self._links.pending.refused["timeout"] += self in self._links.pending
+        self.abort("no handshake in time")
 
     def _greet_with(self, frame_kind: int, greeting: bytes) -> None:
         assert self._transport is not None
@@ -300,6 +310,7 @@ class PeerConnection(BufferedProtocol):
         self._has_heard = True
         try:
             if self._link is None:
+                self._links.pending.advance(self, Stage.REQUEST)
                 # What follows a greeting in the same read has its full size already.
                 for frame in self._reader.received(nbytes, one=True):
                     self._take(frame)
@@ -312,6 +323,7 @@ class PeerConnection(BufferedProtocol):
             self._reject(error)
 
     def _reject(self, error: RaftqError) -> None:
+        self._links.pending.refused["invalid"] += self in self._links.pending
         self._links.say_refused(self._name(), self._host(), str(error))
         if isinstance(error, ClusterMismatch):
             self._links.events.refused(str(error))
@@ -419,6 +431,7 @@ class PeerConnection(BufferedProtocol):
     def _establish(self, hello: Greeting) -> None:
         self._links.events.admit(hello)
         self._reader.authenticated()
+        self._links.pending.discard(self)
         assert self._deadline is not None
         self._deadline.cancel()
         link = self._links.link(hello.node)
@@ -489,6 +502,7 @@ class PeerConnection(BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._links.connections.pop(self, None)
+        self._links.pending.discard(self)
         if isinstance(exc, TlsError) and self._dialled is not None:
             self._links.events.refused(f"TLS handshake with node {self._dialled} failed: {exc}")
         if self._deadline is not None:
@@ -533,6 +547,8 @@ class Links:
         self._listener: Listener | None = None
         self.connections: dict[PeerConnection, None] = {}
         """All open connections, including those still in their handshake."""
+        self.pending: PendingConnections[PeerConnection] = PendingConnections()
+        self.pending_limit = SMALL_PORT_CONNECTIONS // 2
         self._dialling: set[str] = set()
         self._probes: dict[ProbeConnection, None] = {}
         self.is_open = False

@@ -1,10 +1,14 @@
 """The node's side of a login."""
 
+from collections import Counter
+from weakref import WeakKeyDictionary
+
 from raftq.errors import AccessDenied, AuthenticationFailed, Busy, RaftqError, Throttled
 from raftq.security import scram
 from raftq.security.permissions import ADMIN
 from raftq.security.rate import FailureLimit
 from raftq.server.access.lease import unconfirmed
+from raftq.server.access.login_turns import ROUND_SECONDS, AwaitsTurn, LoginTurns, Turn
 from raftq.server.access.policy import Login, Policy
 from raftq.server.access.securing import Securing
 from raftq.server.access.trail import AuditTrail
@@ -22,13 +26,17 @@ class Authenticator:
         self._policy = policy
         self._securing = securing
         self._trail = trail
-        # Nothing is counted by user alone, or anybody could lock a user out.
-        self._by_host_and_user = FailureLimit(rate=1, burst=5)
-        self._by_host = FailureLimit(rate=10, burst=100)
+        # Counted by address and user together, so that failures slow down nobody else.
+        self._limit = FailureLimit(rate=1, burst=5)
+        self._turns = LoginTurns(context)
+        self._turn_of: WeakKeyDictionary[scram.ServerExchange, Turn] = WeakKeyDictionary()
+        self.failures: Counter[str] = Counter(no_credentials=0, malformed=0, denied=0, throttled=0)
+        """Failed logins since the node started, by reason."""
 
     def check_hello(self, hello: handshake.Hello, peer: str) -> None:
         """Raises: AuthenticationFailed without credentials, Busy while there is no user yet."""
         if handshake.LOGIN not in hello.features:
+            self.failures["no_credentials"] += 1
             self._trail.record_limited(
                 None, "login", "denied", client=peer, reason="no credentials"
             )
@@ -48,32 +56,46 @@ class Authenticator:
             decoy = scram.decoy_verifier(self._policy.directory.security.seed, name)
             return self._policy.credential(name)[1] or decoy
 
-        return scram.ServerExchange(first, verifier_of)
+        try:
+            return scram.ServerExchange(first, verifier_of)
+        except AuthenticationFailed:
+            self.failures["malformed"] += 1
+            self._trail.record_limited(
+                None, "login", "denied", reason="malformed user name or message"
+            )
+            raise
 
     def finish(
         self, exchange: scram.ServerExchange, hello: handshake.Hello, peer: str, *, confirmed: bool
     ) -> tuple[Login, str]:
         """The login and the node's signature.
 
-        Raises: AuthenticationFailed, AccessDenied, Throttled; Busy where newer metadata might
-        accept the login.
+        Raises: AwaitsTurn, AuthenticationFailed, AccessDenied, Throttled; Busy where newer metadata
+        might accept the login.
         """
-        host, name, now = peer.rpartition(":")[0], exchange.name[:64], self._context.now()
-        if wait := max(
-            self._by_host.wait(host, now), self._by_host_and_user.wait((host, name), now)
-        ):
+        name, now = exchange.name[:64], self._context.now()
+        key = (peer.rpartition(":")[0], name)
+        turn = self._turn_of.get(exchange)
+        # A token is random and cannot be guessed.
+        if turn is None and not name.startswith(scram.TOKEN_LOGIN) and self._limit.wait(key, now):
+            turn = self._turn_of[exchange] = self._turns.take(key)
+            raise AwaitsTurn(turn)
+        if turn is not None and not turn.is_drawn:
+            self.failures["throttled"] += 1
             self._trail.record_limited(None, "login", "throttled", user=name, client=peer)
             raise Throttled(
-                "too many failed logins from this address; check the password", retry_after=wait
+                "too many failed logins as this user from this address; check the password, or "
+                "use a token",
+                retry_after=ROUND_SECONDS,
             )
         signature = None
         try:
             signature = exchange.verify(hello.scram or "")
             return self._login(exchange, hello.act_as), signature
         except RaftqError as error:
-            if signature is None:
-                self._by_host.failed(host, now)
-                self._by_host_and_user.failed((host, name), now)
+            self.failures["denied"] += 1
+            if signature is None and not self._limit.wait(key, now):
+                self._limit.failed(key, now)
             self._trail.record_limited(
                 None, "login", "denied", user=name, client=peer, reason=str(error)
             )
