@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raftq.queue.administration import PURGED_DEAD
 from raftq.queue.config import BY_TIME, DEAD_LETTER
-from raftq.queue.dead_letters import DELIVERY_LIMIT, FORWARDED, REJECTED
+from raftq.queue.dead_letters import DELIVERY_LIMIT, FORWARDED, OVERFLOW, REJECTED
 from raftq.queue.origins import CANCELLED, REPEATED, publish_options
 from raftq.queue.partition import Partition
 from raftq.queue.ranges import RangeSet
@@ -95,7 +95,8 @@ def undelivered(partition: Partition, start: int) -> dict[str, Any]:
     for subscription in partition.subscriptions.values():
         missed = _missed(partition, subscription)
         parts = [left for part in parts for left in missed.covered(*part)]
-    return {"ranges": parts[:_PAGE_RANGES]}
+    dropped = min(each.discarded.get(OVERFLOW, 0) for each in partition.subscriptions.values())
+    return {"ranges": parts[:_PAGE_RANGES], "dropped": dropped}
 
 
 def _missed(partition: Partition, subscription: Subscription) -> RangeSet:
