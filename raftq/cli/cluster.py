@@ -6,6 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from raftq.cli import scaling
+from raftq.cli.abandon import abandon
 from raftq.cli.connect import with_client
 from raftq.cli.options import (
     DEFAULT_TIMEOUT,
@@ -26,6 +27,7 @@ app = typer.Typer(
     help="Show cluster status; rebalance; drain, remove or replace a node; recover from quorum loss.",
 )
 app.command()(recover)
+app.command()(abandon)
 app.command()(relocate)
 for _command in scaling.COMMANDS:
     app.command()(_command)
@@ -133,10 +135,13 @@ def _show_status(found: dict[str, Any]) -> None:
         print_text(f"group {change['group']}: a new replica on {change['node']} {what}")
     for group in found.get("void", ()):
         print_text(
-            f"the recovery of group {group} on {found['node']} is void: the group continued on other nodes"
+            f"the recovery of group {group} on {found['node']} is void: the group continued on "
+            "other nodes. If those are lost too, replace them"
         )
     for directory in found.get("moved_aside", ()):
-        print_text(f"{found['node']} keeps {directory}: it is obsolete and can be deleted")
+        print_text(
+            f"{found['node']} keeps {directory}: it is not used, but may be the only copy of some messages; archive it"
+        )
     _show_load(found)
     _show_placement(found)
     print_text("")

@@ -1,7 +1,7 @@
 """Cluster administration: rebalancing, draining and removing nodes. Needs the admin permission."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raftq.client.ports import SECOND_US
@@ -78,6 +78,36 @@ class ClusterAdmin:
     async def what_if(self, *names: str) -> Map:
         """Which groups and queues would lose quorum if the nodes `names` failed now."""
         return await self._call("what_if", names=",".join(names))
+
+    async def abandon(
+        self, *groups: int, all_lost: bool = False, lost: Iterable[str] = (), dry_run: bool = False
+    ) -> Map:
+        """Give up `groups`, of which no replica survives, and restart their partitions empty.
+
+        Returns the abandoned `groups` with their `partitions`, the names of the affected `queues`,
+        and under `kept` the other groups without a quorum, each with the reason.
+
+        Args:
+            all_lost: Abandon every such group, instead of naming them.
+            lost: Nodes whose copies count as lost, whether they are down or not.
+            dry_run: Only list what would be lost.
+
+        Raises:
+            InvalidArgument: A replica survives, or is on a node that may only be down.
+            UnsupportedVersion: The cluster is below feature level 3.
+        """
+        if bool(groups) == all_lost:
+            raise InvalidArgument("name the groups to abandon or pass all_lost=True, but not both")
+        if not all(type(group) is int and group >= 0 for group in groups):
+            raise InvalidArgument(f"groups are named by their numbers, not {groups!r:.100}")
+        names = lost if isinstance(lost, str) else ",".join(lost)
+        rows = [[group, 0] for group in groups]
+        plan = await self._call("abandon_groups", groups=rows, lost=names, dry_run=True)
+        if plan["groups"] and not dry_run:
+            # With the generations, a retry cannot abandon a group a second time.
+            rows = [[each["group"], each["generation"]] for each in plan["groups"]]
+            await self._call("abandon_groups", groups=rows, lost=names)
+        return plan
 
     async def configure(
         self,

@@ -5,6 +5,7 @@ nothing.
 """
 
 import asyncio
+from collections.abc import Collection
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -14,11 +15,20 @@ from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.parsing import parse_path
-from raftq.server.replicas import recover
+from raftq.server.replicas import manifest, recover
 from raftq.server.replicas.inspection import ReplicaReport
 from raftq.server.replicas.recover import Decision, whole_node
+from raftq.server.replicas.survivors import Survivor, share_of, survivor
 
-__all__ = ["METADATA_GROUP", "Decision", "Recovery", "ReplicaReport", "whole_node"]
+__all__ = [
+    "METADATA_GROUP",
+    "Decision",
+    "Recovery",
+    "ReplicaReport",
+    "Survivor",
+    "share_of",
+    "whole_node",
+]
 
 
 class Recovery:
@@ -34,6 +44,7 @@ class Recovery:
         disk = RealDisk(str(self.data))
         self._environment = environment_of(disk)
         self._disk = disk
+        self._source = ""
 
     def __enter__(self) -> Self:
         try:
@@ -72,17 +83,44 @@ class Recovery:
             raise InvalidArgument(f"{self.data} is not a data directory: it has no file 'node'")
         return self._identity.name, self._holdings
 
-    def check(self, groups: list[GroupId]) -> None:
-        """Whether these groups may go on from here.
+    def look_aside(self, group: GroupId, directory: str) -> list[ReplicaReport]:
+        """Consider a directory that was moved aside, instead of the node's replicas.
+
+        Raises: InvalidArgument, OSError.
+        """
+        self._holdings = [recover.examine_aside(self._environment, group, directory)]
+        self._source = directory
+        return self._holdings
+
+    def moved_aside(self) -> list[str]:
+        """The names of the directories that were moved aside."""
+        return manifest.moved_aside(self._disk)
+
+    def survivor(self) -> Survivor:
+        """What this directory can contribute, as of `look`."""
+        assert self._identity is not None, "looked at first"
+        return survivor(self._identity.name, self._identity.first_cluster, self._holdings)
+
+    def check(self, groups: list[GroupId], skipped: Collection[GroupId] = ()) -> None:
+        """Whether these groups may go on from here, without those that are `skipped`.
 
         Raises: InvalidArgument.
         """
-        recover.check(self._identity, self._holdings, groups)
+        recover.check(self._identity, self._holdings, groups, skipped)
 
-    def decide(self, groups: list[GroupId]) -> Decision:
+    def decide(self, groups: list[GroupId], *, rejoins: bool = False) -> Decision:
         """Let them go on from here: durable on return, and to be finished.
+
+        With `rejoins`, the directory becomes a replacement for its own node.
 
         Raises: OSError; then nothing was decided.
         """
         assert self._identity is not None, "looked at first"
-        return recover.decide(self._environment, self._identity, self._holdings, groups)
+        return recover.decide(
+            self._environment,
+            self._identity,
+            self._holdings,
+            groups,
+            rejoins=rejoins,
+            source=self._source,
+        )

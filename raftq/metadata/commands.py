@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.errors import InvalidArgument
-from raftq.ids import GroupId, Index, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.ids import MAX_GENERATION, GroupId, Index, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REASON_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import plain
@@ -136,6 +136,20 @@ class GroupRecovered(_Command, frozen=True, tag="recovered"):
     """The members of the group as its log knew them."""
     highest: AnyReplica
     """All ids up to this one may have been given away by the same decision."""
+
+
+class AbandonGroup(_Command, frozen=True, tag="abandon_group"):
+    """No replica of the group survives: it restarts empty, in this generation."""
+
+    group: AnyGroup
+    generation: Annotated[int, Meta(ge=1, le=MAX_GENERATION)]
+    highest: AnyReplica
+    """The group's highest replica id when it was found to be lost."""
+    nodes: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=MAX_REPLICAS)]
+    """The first one starts the log."""
+
+    def required_level(self) -> int:
+        return 3
 
 
 class _ClusterCommand(_Command, frozen=True):
@@ -456,6 +470,7 @@ Command = (
     | ReplaceNode
     | ReplicasLeft
     | GroupRecovered
+    | AbandonGroup
     | ConfigureCluster
     | DrainNode
     | JoinNode

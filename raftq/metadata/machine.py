@@ -51,6 +51,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.ReplaceNode: nodes.replace_node,
     commands.ReplicasLeft: groups.left,
     commands.GroupRecovered: recoveries.recovered,
+    commands.AbandonGroup: recoveries.abandon,
     commands.JoinNode: membership.join,
     commands.RelocateCluster: membership.relocate,
     commands.DrainNode: membership.drain,

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from raftq.ids import GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
 
 ReplicaState = Literal["pending", "created", "lost"]
 Departure = Literal["", "drain", "remove"]
@@ -95,6 +95,16 @@ class Group(Struct, frozen=True, array_like=True):
     """During a move: the nodes that will keep a replica, sorted."""
     joining: tuple[str, ...] = ()
     """During a move: the nodes whose replicas are new and may not vote yet."""
+    since: ReplicaId = NOBODY
+    """The replica that the last recovery or restart began with; all lower ids were given up."""
+    generation: int = 0
+    """How often the group was abandoned."""
+
+    @property
+    def founder(self) -> Replica | None:
+        """The replica that has yet to write the first entries of an abandoned group."""
+        pending = (replica for replica in self.replicas if replica.state == "pending")
+        return next((replica for replica in pending if replica.replica == self.since), None)
 
     @property
     def planned_nodes(self) -> tuple[str, ...]:

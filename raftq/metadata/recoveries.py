@@ -8,19 +8,32 @@ are there and hear of it. What the lost ones hold counts for nothing from then o
 Rule: a group that has gone on without the decision is not overruled by it. That shows by a replica
 that exists and was no member as far as the log of the recovered one goes. Group 0 needs no such proof:
 that its log holds this command is one.
+
+A group without any survivor is abandoned: it keeps its number and partitions, and starts its next
+generation with new replicas. One of them writes the first entries, and the others join as in a move.
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
-from raftq.errors import ClusterMismatch, InvalidArgument
-from raftq.ids import METADATA_GROUP, ReplicaId
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument
+from raftq.ids import METADATA_GROUP, GroupId, QueueId, ReplicaId
 from raftq.metadata import groups
-from raftq.metadata.commands import GroupRecovered
+from raftq.metadata.commands import MAX_ID, AbandonGroup, GroupRecovered
 from raftq.metadata.records import Group, Replica
 from raftq.metadata.replies import GroupReply
 from raftq.metadata.tables import Tables
+
+SKIPPED_QUEUE_IDS: Final = 10_000
+"""After a recovery of group 0, other groups may still hold queues that its lost entries created."""
+
+
+def unpromoted(group: Group) -> tuple[ReplicaId, ...]:
+    """Successors that no leader has reported as voters. They do not show that the group went on."""
+    replacing = {replica.node for replica in group.leaving}
+    return tuple(r for r in group.created if group.nodes[r] in replacing and r != group.since)
 
 
 def gone_on(group: Group, former: Sequence[ReplicaId]) -> tuple[ReplicaId, ...]:
@@ -43,9 +56,9 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
             f"{command.node!r}"
         )
     own = group.replica_on(command.node) or group.departing_from(command.node)
-    if own is None:
+    if own is None and (tables.level < 3 or group.group == METADATA_GROUP):
         raise InvalidArgument(f"group {group.group} has no replica on node {command.node!r}")
-    if own.replica == command.replica:
+    if own is not None and own.replica == command.replica:
         return groups.reply(tables, group)
     if others := gone_on(group, command.former):
         raise InvalidArgument(
@@ -56,19 +69,80 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
         raise InvalidArgument(f"replica {max(group.nodes)} of group {group.group} is newer")
     if any(command.replica in other.nodes for other in tables.groups.values()):
         raise InvalidArgument(f"replica {command.replica} is of another group")
+    if own is None and command.replica < tables.next_replica:
+        # Replaying the metadata, the node would take the replica for one that has moved away.
+        raise InvalidArgument(f"replica {command.replica} is not a new id")
+    if tables.level >= 3 and group.group == METADATA_GROUP:
+        # First, so that the successors' ids stay below those of the other recovered replicas.
+        _lose_other_nodes(tables, command.node)
+        tables.next_queue = QueueId(min(tables.next_queue + SKIPPED_QUEUE_IDS, MAX_ID + 1))
     highest = max(command.replica, command.highest)
     tables.next_replica = max(tables.next_replica, ReplicaId(highest + 1))
-    return groups.reply(tables, groups.put(tables, _alone(group, own, command)))
+    group = _alone(group, own, command)
+    if tables.level < 3:
+        return groups.reply(tables, groups.put(tables, group))
+    group = groups.put(tables, replace(group, since=command.replica))
+    _configure_again(tables, group.group)
+    return groups.reply(tables, group)
 
 
-def _alone(group: Group, own: Replica, command: GroupRecovered) -> Group:
+def _alone(group: Group, own: Replica | None, command: GroupRecovered) -> Group:
     """The group with the recovered replica, and with all others lost."""
     chosen = Replica(command.replica, command.node, command.incarnation, "created")
     replicas = tuple(
         chosen if replica is own else replace(replica, state="lost") for replica in group.replicas
     )
-    if own in group.leaving:
+    if own not in group.replicas:
         replicas += (chosen,)
-    others = (each for each in group.leaving if each is not own)
-    leaving = tuple(replace(each, state="lost") for each in (*others, own))
+    gone = [each for each in group.leaving if each is not own] + ([own] if own else [])
+    leaving = tuple(replace(each, state="lost") for each in gone)
     return replace(group, state="active", replicas=replicas, leaving=leaving, target=(), joining=())
+
+
+def _lose_other_nodes(tables: Tables, name: str) -> None:
+    """The cluster has a new id, so no other node's replica can take part again."""
+    for number in sorted(tables.groups):
+        group = tables.groups[number]
+        if number != METADATA_GROUP:
+            replicas = (r if r.node == name else replace(r, state="lost") for r in group.replicas)
+            groups.put(tables, replace(group, replicas=tuple(replicas)))
+
+
+def _configure_again(tables: Tables, group: GroupId) -> None:
+    """The group's log may lack what it has reported about its partitions."""
+    for number in sorted(tables.queues):
+        queue = tables.queues[number]
+        if group in queue.groups:
+            rows = zip(queue.groups, queue.reported, strict=True)
+            reported = tuple(0 if host == group else version for host, version in rows)
+            state = "updating" if queue.state == "active" else queue.state
+            tables.put_queue(replace(queue, reported=reported, state=state))
+
+
+def abandon(tables: Tables, command: AbandonGroup) -> GroupReply:
+    """Raises: InvalidArgument, Busy."""
+    group = tables.groups.get(command.group)
+    if group is None or command.group == METADATA_GROUP:
+        raise InvalidArgument(f"there is no queue group {command.group}")
+    if group.generation >= command.generation:
+        return groups.reply(tables, group)
+    if max(group.nodes) != command.highest:
+        raise Busy(f"the replicas of group {group.group} have just changed", retry_after=0.1)
+    nodes = tuple(dict.fromkeys(command.nodes))
+    for name in nodes:
+        if name not in tables.nodes or not tables.nodes[name].is_staying:
+            raise InvalidArgument(f"node {name!r} is not a member, or is being drained")
+    replicas = groups.new_replicas(tables, nodes)
+    group = replace(
+        group,
+        state="active",
+        replicas=replicas,
+        leaving=(),
+        target=tuple(sorted(nodes)) if nodes[1:] else (),
+        joining=nodes[1:],
+        since=replicas[0].replica,
+        generation=command.generation,
+    )
+    tables.put_group(group)
+    _configure_again(tables, group.group)
+    return groups.reply(tables, group)

@@ -21,6 +21,8 @@ class ReplicaWork(NamedTuple):
     nodes: dict[ReplicaId, str]
     joins: bool
     """It joins a group that exists; else `nodes` is the group's first list of members."""
+    generation: int = 0
+    """If not 0, the replica restarts an abandoned group in this generation, as its only voter."""
 
 
 class NodeWork(NamedTuple):
@@ -91,7 +93,9 @@ def for_node(tables: Tables, name: str, incarnation: NodeIncarnation) -> NodeWor
         if number == METADATA_GROUP or replica is None or replica.incarnation != incarnation:
             continue
         work = ReplicaWork(number, replica.replica, group.nodes, joins=_is_active(group))
-        if replica.state == "pending":
+        if replica is group.founder:
+            create.append(work._replace(generation=group.generation))
+        elif replica.state == "pending":
             create.append(work)
         elif replica.state == "created":
             (run if _is_active(group) else keep).append(work)

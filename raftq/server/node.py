@@ -29,6 +29,7 @@ from raftq.queue.effects import Available, DeadLettered, Ended
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.access.calls import Calls
 from raftq.server.access.control import AccessControl
+from raftq.server.admin.abandon import AbandonOperation
 from raftq.server.admin.cluster import ClusterOperations
 from raftq.server.admin.fan_out import FanOut
 from raftq.server.admin.federation import FederationOperations
@@ -50,8 +51,11 @@ from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.disk_pressure import DiskPressure
 from raftq.server.controller.leader_balance import LeaderBalancer
 from raftq.server.controller.members import MembershipController
+from raftq.server.controller.offers import RecoveryOffers
 from raftq.server.controller.queue_history import QueueHistoryController
 from raftq.server.controller.reconcile import Reconciler
+from raftq.server.controller.restart import GroupRestarts
+from raftq.server.controller.survey import ReplicaSurvey
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.disconnect import DisconnectHandler
@@ -132,6 +136,7 @@ class Node:
         )
         self.peer_address: Address | None = None
         self._build_components(self.context)
+        self.host.bootstrap_state.is_joining |= self.replicas.is_rejoining
 
     def _build_components(self, context: NodeContext) -> None:
         """Lowest layer first. Handlers and operations register themselves."""
@@ -157,8 +162,11 @@ class Node:
         self.leader_balancer = LeaderBalancer(context, operations, stats, self.disk_pressure)
         self.membership = MembershipController(context, operations)
         self.controller = ClusterController(context, router, stats)
+        survey = ReplicaSurvey(context, operations, self.replicas)
+        offers = RecoveryOffers(context, operations, self.replicas, survey)
+        restarts = GroupRestarts(context, survey)
         self.reconciler = Reconciler(
-            context, router, self.replicas, self.membership, self.controller
+            context, router, self.replicas, self.membership, self.controller, offers, restarts
         )
         self.queue_history = QueueHistoryController(
             context, router, operations, Calls(context, router)
@@ -173,6 +181,9 @@ class Node:
         FederationOperations(context, router, operations, self.metadata_proposer)
         ScalingOperations(
             context, router, operations, self.metadata_proposer, self.controller, health
+        )
+        AbandonOperation(
+            context, router, operations, self.metadata_proposer, self.controller, survey
         )
         self.join = JoinOperation(
             context, router, operations, self.metadata_proposer, self.membership

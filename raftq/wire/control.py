@@ -428,6 +428,18 @@ OPERATIONS: Final[dict[str, Operation]] = {
         "{nodes, down, safe, groups: [{group, voters, left, quorum, cannot_vote: {node: reason}}], "
         "queues}: names are comma-separated",
     ),
+    "abandon_groups": Operation(
+        "metadata leader",
+        True,
+        {
+            "groups": Field("pairs", high=4_096),
+            "lost": Field("text", required=False, high=65_535),
+            "dry_run": _FLAG,
+        },
+        "{groups: [{group, generation, nodes, first_offset, partitions: [{queue, partition}]}], "
+        "queues, kept: [{group, reason}]}: the request has rows of [group, its next generation or "
+        "0], or none for every lost group; lost names nodes, comma-separated",
+    ),
     "transfer_leader": Operation(
         "group leader",
         True,

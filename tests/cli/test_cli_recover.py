@@ -74,6 +74,12 @@ def test_nothing_is_done_without_being_confirmed(survivor, run, monkeypatch):
     ("words", "says"),
     [
         (("--all", "--group", "1"), "cannot be combined with --group"),
+        (("--all", "--rejoin"), "cannot be combined with --rejoin"),
+        (("--all", "--survivors", "x"), "cannot be combined with --all"),
+        (("--all", "--skip", "9"), "no replica here"),
+        (("--skip", "1"), "needs --all or --rejoin"),
+        (("--from", "x"), "exactly one --group"),
+        (("--group", "1", "--from", "../n2"), "not a directory of group 1"),
         (("--group", "9"), "group 9 has no replica here"),
     ],
 )
@@ -137,3 +143,63 @@ def test_what_was_moved_aside_is_not_looked_at(survivor, objects):
     shutil.copytree(survivor / "group-1", aside)
     assert len(objects("log", "inspect", survivor)) == 2
     assert len(objects("log", "inspect", aside)) == 1
+
+
+def reports(run, path, *directories):
+    path.write_text(
+        "".join(run("cluster", "recover", "--data", each, "--json").stdout for each in directories)
+    )
+    return path
+
+
+def test_survivors_get_one_plan_from_their_reports(written, tmp_path, run, objects):
+    directories = [shutil.copytree(written / name, tmp_path / name) for name in ("n1", "n2")]
+    file = reports(run, tmp_path / "survivors.json", *directories)
+    words = ("cluster", "recover", "--survivors", file, "--yes", "--data")
+    done = [objects(*words, each)[0] for each in directories]
+    assert done[0]["sources"] == done[1]["sources"]
+    for each in done:
+        own = [row["group"] for row in each["sources"] if row["node"] == each["node"]]
+        assert [row["group"] for row in each["recovered"]] == own
+        assert each["rejoins"] == (0 not in own) == (not each["cluster"])
+    for each in directories:
+        again = run(*words, each)
+        assert again.exit_code == 1
+        assert "changed since" in again.stderr or "belongs to no cluster" in again.stderr
+
+
+@pytest.mark.parametrize(
+    ("change", "says"),
+    [
+        (lambda text: "", "not among the survivors"),
+        (lambda text: text * 2, "reported twice"),
+        (lambda text: "n1 holds:", "must hold the output"),
+        (lambda text: text.replace('"origin": "', '"origin": "f'), "another cluster"),
+        (lambda text: text.replace('"last_term": ', '"last_term": 9'), "has changed since"),
+    ],
+)
+def test_reports_that_do_not_fit_are_refused(survivor, tmp_path, run, change, says):
+    file = reports(run, tmp_path / "survivors.json", survivor)
+    file.write_text(change(file.read_text()))
+    before = contents(survivor)
+    done = run("cluster", "recover", "--data", survivor, "--survivors", file, "--yes", "--json")
+    assert says in json.loads(done.stderr)["message"]
+    assert contents(survivor) == before
+
+
+def test_a_group_can_be_skipped_or_taken_from_a_directory_moved_aside(survivor, objects):
+    words = ("cluster", "recover", "--data", survivor, "--yes")
+    aside = (survivor / "group-1").rename(survivor / "group-1.forgot-0000000000000001")
+    kept = contents(aside)
+    (done,) = objects(*words, "--group", "1", "--from", aside.name)
+    assert [row["group"] for row in done["recovered"]] == [1]
+    assert contents(aside) == kept
+    (done,) = objects(*words, "--all", "--skip", "1")
+    assert [row["group"] for row in done["recovered"]] == [0]
+    assert [len(row["voters"]) for row in done["groups"]] == [3, 1]
+
+
+@pytest.mark.parametrize("words", [(), ("1", "--all-lost")])
+def test_abandon_needs_groups_or_all_lost(run, words):
+    done = run("cluster", "abandon", *words, "--yes", "--json")
+    assert "but not both" in json.loads(done.stderr)["message"]

@@ -101,6 +101,7 @@ COMMANDS = {
         name="a", id="ab" * 16, url="raftq://a:7400", draining=False
     ),
     "remove_federation_cluster": commands.RemoveFederationCluster(name="a"),
+    "abandon_group": commands.AbandonGroup(group=2, generation=1, highest=9, nodes=("n2", "n1")),
     "put_federation_queue": commands.PutFederationQueue(name="orders", revision=1),
 }
 

@@ -3,8 +3,9 @@
 import pytest
 from metadata_driver import INCARNATIONS, apply, do_node_work, new_machine
 
-from raftq.errors import ClusterMismatch, InvalidArgument
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument, UnsupportedVersion
 from raftq.metadata import (
+    ActivateLevel,
     CreateGroup,
     GroupRecovered,
     ReplaceNode,
@@ -12,6 +13,7 @@ from raftq.metadata import (
     ReplicaLost,
     ReplicasLeft,
 )
+from raftq.metadata.commands import AbandonGroup
 
 CHOSEN = 1_000
 
@@ -117,3 +119,41 @@ def test_what_is_refused_changes_nothing(machine, changes, error, says):
     assert isinstance(reply, error)
     assert says in str(reply)
     assert machine.version == version
+
+
+def abandon(machine, **changes):
+    fields = {"group": 1, "generation": 1, "highest": 6, "nodes": ("n2", "n3", "n1"), **changes}
+    return apply(machine, AbandonGroup(**fields))
+
+
+def test_an_abandoned_group_restarts_on_one_node_and_the_others_join(machine):
+    assert isinstance(abandon(machine), UnsupportedVersion)
+    apply(machine, ActivateLevel(level=3))
+    abandon(machine)
+    work = {name: machine.work_for_node(name, INCARNATIONS[name]).create for name in ("n1", "n2")}
+    assert [(each.replica, each.generation) for each in work["n2"]] == [(10, 1)]
+    assert [(each.replica, each.generation) for each in work["n1"]] == [(12, 0)]
+    version = machine.version
+    assert abandon(machine).group == 1
+    assert machine.version == version
+    apply(machine, ReplicaCreated(group=1, replica=10, incarnation=INCARNATIONS["n2"]))
+    assert "has gone on" in str(recover(machine))
+
+
+@pytest.mark.parametrize(
+    "changes", [{"group": 0}, {"group": 9}, {"nodes": ("n9",)}, {"highest": 5}]
+)
+def test_a_refused_abandonment_changes_nothing(machine, changes):
+    apply(machine, ActivateLevel(level=3))
+    version = machine.version
+    assert isinstance(abandon(machine, **changes), InvalidArgument | Busy)
+    assert machine.version == version
+
+
+def test_from_level_3_a_node_that_the_group_does_not_list_may_bring_it_back(machine):
+    apply(machine, CreateGroup(nodes=("n2",)))
+    do_node_work(machine)
+    assert "has no replica on node" in str(recover(machine, 3, former=(10,)))
+    apply(machine, ActivateLevel(level=3))
+    assert recover(machine, 3, former=(10,)).group == 3
+    assert states(machine, 3)[CHOSEN] == ("n1", "created")

@@ -1,6 +1,6 @@
 """The blocking form of `ClusterAdmin`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.docstrings import documented_by
@@ -30,6 +30,13 @@ class BlockingClusterAdmin:
 
     def what_if(self, *names: str) -> Map:
         return self._bridge.run(self._admin.what_if(*names))
+
+    def abandon(
+        self, *groups: int, all_lost: bool = False, lost: Iterable[str] = (), dry_run: bool = False
+    ) -> Map:
+        return self._bridge.run(
+            self._admin.abandon(*groups, all_lost=all_lost, lost=lost, dry_run=dry_run)
+        )
 
     def configure(
         self,

@@ -181,18 +181,24 @@ def _depart(
     machine: MetadataMachine, view: ClusterView, node: Node, departure: Departure
 ) -> Decision:
     if departure and node.is_staying:
-        _check_drain(machine, view, node.name)
+        is_lost = departure == "remove" and node.name not in view.up
+        _check_drain(machine, view, node.name, is_lost=is_lost)
     steps = _steps(view.draining(node.name, is_draining=bool(departure)), balance=False)
     command = DrainNode(name=node.name, incarnation=node.incarnation, departure=departure)
     return command, {"node": node.name, "steps": steps}
 
 
-def _check_drain(machine: MetadataMachine, view: ClusterView, name: str) -> None:
-    """Raises: InvalidArgument unless every replica of the node can be rebuilt elsewhere."""
+def _check_drain(machine: MetadataMachine, view: ClusterView, name: str, *, is_lost: bool) -> None:
+    """Raises: InvalidArgument unless every replica of the node can be rebuilt elsewhere.
+
+    The removal of a lost node may wait for its groups to be recovered or abandoned.
+    """
     machine.check_drain(name)
     stalled = {each["group"] for each in impact(view, ()) if not each["quorum"]}
     planned = {step.group: step.after for step in plan(view.draining(name), balance=False)}
     for group in _groups_on(view, name):
+        if group in stalled and group and is_lost:
+            continue
         if group in stalled:
             raise InvalidArgument(
                 f"group {group} has no quorum, so its replica on {name!r} cannot be moved; bring "

@@ -158,7 +158,7 @@ class StatusOperations:
                 "changing": changing(machine) if machine is not None else [],
                 "dead_groups": self._dead_groups(request),
                 "lost": sorted(self._replicas.lost),
-                "void": sorted(self._replicas.void),
+                "void": sorted({*self._replicas.void, *self._replicas.voided}),
                 "moved_aside": moved_aside(context.environment.disk),
                 "queues": len(visible_queues(machine, request)) if machine is not None else 0,
                 "busiest": [each for each in busiest if request.principal.sees(each["queue"])],

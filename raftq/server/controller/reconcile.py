@@ -15,7 +15,7 @@ idempotent and any node may resume any of them, so nothing is lost when one dies
 from asyncio import TimerHandle
 from collections.abc import Callable
 
-from raftq.errors import QueueNotEmpty, RaftqError
+from raftq.errors import QueueNotEmpty, QueueNotFound, RaftqError
 from raftq.host import Group, LogPosition
 from raftq.ids import METADATA_GROUP, Partition, QueueId
 from raftq.limits import MAX_REASON_BYTES
@@ -26,7 +26,6 @@ from raftq.metadata import (
     ConfigureCluster,
     Drop,
     EnsureGroups,
-    GroupRecovered,
     JoinNode,
     MetadataMachine,
     PartitionDropped,
@@ -50,6 +49,8 @@ from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.feature_level import activation, active_level
 from raftq.server.controller.members import MembershipController
 from raftq.server.controller.moves import advance_metadata_group, advance_move
+from raftq.server.controller.offers import RecoveryOffers
+from raftq.server.controller.restart import GroupRestarts
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -75,12 +76,16 @@ class Reconciler:
         replicas: ReplicaStore,
         members: MembershipController,
         controller: ClusterController,
+        offers: RecoveryOffers,
+        restarts: GroupRestarts,
     ) -> None:
         self._context = context
         self._router = router
         self._replicas = replicas
         self._members = members
         self._controller = controller
+        self._offers = offers
+        self._restarts = restarts
         self._timer: TimerHandle | None = None
         self._woken = False
         self._in_flight: set[object] = set()
@@ -126,8 +131,10 @@ class Reconciler:
             if machine is not None:
                 self._members.follow(machine)
                 self._require_level()
-                is_changing = self._replicas.drop_moved(machine)
-                self._reconcile_node(machine)
+                is_changing = self._offers.advance(machine, self._report)
+                is_changing |= self._replicas.drop_moved(machine)
+                self._register(machine)
+                is_changing |= self._reconcile_replicas(machine)
                 self._reconcile_cluster(machine)
                 for group in list(self._context.host.groups.values()):
                     if group.leading:
@@ -177,7 +184,7 @@ class Reconciler:
 
     # --- Every node ---------------------------------------------------------------------------
 
-    def _reconcile_node(self, machine: MetadataMachine) -> None:
+    def _register(self, machine: MetadataMachine) -> None:
         context = self._context
         identity = context.host.identity
         address = context.advertised_address()
@@ -198,10 +205,16 @@ class Reconciler:
         if own is not None and (own.host, own.port) != (host, port):
             moved = JoinNode(name=own.name, incarnation=identity.incarnation, host=host, port=port)
             self._report("peer address", moved)
-        self._report_recovered(machine)
+
+    def _reconcile_replicas(self, machine: MetadataMachine) -> bool:
+        """Make and run this node's replicas; whether some are still to be made."""
+        identity = self._context.host.identity
         work = machine.work_for_node(identity.name, identity.incarnation)
         for replica in work.create:
-            made = self._replicas.make(replica)
+            first: list[bytes] | None = []
+            if replica.generation and self._replicas.is_new(replica):
+                first = self._restarts.first_commands(machine, replica)
+            made = None if first is None else self._replicas.make(replica, first)
             if made is None:
                 continue
             if not made:
@@ -221,31 +234,7 @@ class Reconciler:
         for replica in work.run:
             if not self._replicas.run(replica):
                 self._report_lost(replica)
-
-    def _report_recovered(self, machine: MetadataMachine) -> None:
-        """What was decided offline about replicas here, until group 0 knows of it."""
-        identity, recovered = self._context.host.identity, self._replicas.recovered()
-        for group, made in recovered.items():
-            known = machine.group(group)
-            if known is None:
-                continue
-            own = known.replica_on(identity.name) or known.departing_from(identity.name)
-            if own is None or own.replica >= made.replica:
-                continue
-            if others := machine.gone_on(group, made.former):
-                self._replicas.note_void(group, others)
-                continue
-            self._report(
-                ("recovered", group, made.replica),
-                GroupRecovered(
-                    group=group,
-                    replica=made.replica,
-                    node=identity.name,
-                    incarnation=identity.incarnation,
-                    former=made.former,
-                    highest=max(each.replica for each in recovered.values()),
-                ),
-            )
+        return any(replica.generation for replica in work.create)
 
     def _report_lost(self, replica: ReplicaWork) -> None:
         self._report(
@@ -305,7 +294,8 @@ class Reconciler:
                     reason=str(reply)[:MAX_REASON_BYTES],
                 )
                 self._report(("refused", work.queue, work.partition, work.version), refused)
-            elif isinstance(reply, RaftqError | DropWaits):
+            # QueueNotFound: the partition was dropped by a deletion that a recovery of group 0 lost.
+            elif isinstance(reply, RaftqError | DropWaits) and not isinstance(reply, QueueNotFound):
                 self._arm(_AGAIN_SECONDS)
             else:
                 key = ("done", work.queue, work.partition, work.version)

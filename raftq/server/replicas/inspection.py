@@ -1,23 +1,23 @@
 """What a stopped node's directory holds of each group: what has to be known to decide about it.
 
 Everything is read as an audit reads it: every entry, proved by its chain, and nothing is changed. A
-replica may be given its group alone if it was a voter, everything that it ever took from its log is
-still there, and it can name the members; `obstacle` says what of that is missing.
+replica can be recovered if its log has no gap and it knows the members; `obstacle` says what of that is
+missing. A learner qualifies, because its log is a prefix of the group's and may be all that is left.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import NamedTuple
 
 from raftq.env import Disk
 from raftq.errors import Corrupted
 from raftq.host.identity import Identity, group_directory
-from raftq.ids import METADATA_GROUP, GroupId, Index, ReplicaId, Term
+from raftq.ids import METADATA_GROUP, NOBODY, GroupId, Index, ReplicaId, Term
 from raftq.raft import Membership
 from raftq.raft import membership as memberships
 from raftq.raft.entry import MEMBERSHIP
 from raftq.raft.ready import SnapshotMeta
-from raftq.server.replicas.manifest import ManifestEntry
+from raftq.server.replicas.manifest import ManifestEntry, moved_aside
 from raftq.storage import small_file
 from raftq.storage.offline import OfflineFile
 from raftq.storage.reader import Replica, commands, entries_in, read_replica
@@ -64,6 +64,18 @@ def groups_here(disk: Disk) -> list[GroupId]:
     return sorted(GroupId(int(name)) for name in names if name.isdecimal())
 
 
+def stored_copies(disk: Disk, group: GroupId, *, aside_only: bool) -> Iterator[tuple[str, Index]]:
+    """Name and last index of each directory of the group, those moved aside included."""
+    own = group_directory(group)
+    names = [name for name in moved_aside(disk) if name.startswith(f"{own}.")]
+    for name in names if aside_only or not disk.names(own) else [own, *names]:
+        yield name, read_replica(disk.names(name), _opener(disk, name)).last_index
+
+
+def _opener(disk: Disk, directory: str) -> Callable[[str], OfflineFile]:
+    return lambda name: disk.open(f"{directory}/{name}")
+
+
 def look(disk: Disk, identity: Identity, made: dict[GroupId, ManifestEntry]) -> list[ReplicaReport]:
     """Every replica here, by group. Reads all of them to their ends.
 
@@ -76,7 +88,7 @@ def look(disk: Disk, identity: Identity, made: dict[GroupId, ManifestEntry]) -> 
         if group == METADATA_GROUP and row is None:
             replica = identity.metadata_replica()
         is_finished = group == METADATA_GROUP or (row is not None and row.is_finished)
-        held = _look_at(disk, group, replica, is_finished=is_finished)
+        held = look_at(disk, group, replica, is_finished=is_finished and replica != NOBODY)
         if group != METADATA_GROUP and row is not None:
             is_learner = held.condition == "ok" and not held.problems and not held.is_voter
             held = held._replace(is_in_transit=is_learner or not is_finished)
@@ -84,12 +96,12 @@ def look(disk: Disk, identity: Identity, made: dict[GroupId, ManifestEntry]) -> 
     return found
 
 
-def _look_at(disk: Disk, group: GroupId, replica: ReplicaId, *, is_finished: bool) -> ReplicaReport:
-    directory = group_directory(group)
-
-    def open_file(name: str) -> OfflineFile:
-        return disk.open(f"{directory}/{name}")
-
+def look_at(
+    disk: Disk, group: GroupId, replica: ReplicaId, *, is_finished: bool = True, directory: str = ""
+) -> ReplicaReport:
+    """One replica, in the group's directory unless another is named. Raises: OSError."""
+    directory = directory or group_directory(group)
+    open_file = _opener(disk, directory)
     names = disk.names(directory)
     stored = read_replica(names, open_file)
     last_term, membership, gaps = _read_entries(stored, open_file)
@@ -154,7 +166,7 @@ def first_membership(disk: Disk, directory: str) -> Membership:
 
 def _obstacle(held: ReplicaReport, stored: Replica, gaps: list[str], *, is_finished: bool) -> str:
     newest = newest_snapshot(stored)
-    if not is_finished or held.replica == 0:
+    if not is_finished:
         return "its directory was still being created, or was being deleted"
     if not stored.segments:
         return "nothing of its log is left"
@@ -164,6 +176,6 @@ def _obstacle(held: ReplicaReport, stored: Replica, gaps: list[str], *, is_finis
         return gaps[0]
     if not held.membership.voters:
         return "it does not know the members of its group"
-    if not held.is_voter:
-        return "it is not a voter, so its log never counted towards a quorum"
+    if held.group == METADATA_GROUP and held.replica not in held.membership.members():
+        return "its log ends before this node joined"
     return ""

@@ -4,8 +4,8 @@
 
 It is written before a group's directory is begun, and again once that is durable: a directory is
 never run under an id that was another's, and what an id lower than the one here asks for is of an
-earlier time. `former` is there after `raftq cluster recover`: the group's members as its log knew
-them when this replica was made its only voter.
+earlier time. `former` is there from `raftq cluster recover` until group 0 has accepted the replica: the
+group's members as its log knew them when this replica was made its only voter.
 
 A directory whose replica counts no more is moved aside, whole, under a name that nothing opens:
 `group-7.forgot-<incarnation>`. That comes before its successor is noted: cut in between, the group has
@@ -60,6 +60,10 @@ def save(disk: Disk, made: dict[GroupId, ManifestEntry]) -> None:
         [group, *(each if each.is_dropped else each[:-1])] for group, each in sorted(made.items())
     ]
     small_file.save(disk, _PATH, cbor2.dumps(rows))
+
+
+def amnesia_path(group: GroupId) -> str:
+    return f"{group_directory(group)}/amnesiac"
 
 
 def aside(group: GroupId, incarnation: int) -> str:

@@ -21,11 +21,12 @@ What finish does, in this order, each step a no-op where it has been done:
        the log itself tells it for ever, to `raftq log inspect` and to audits
     3. `replicas` says that the group's directory is the new id's (`made`)
     4. for the whole cluster: `node` names the new cluster, and this node's new replica of group 0
+       for a survivor that rejoins: it becomes a replacement (`rejoin.py`)
     5. `recover` is removed
 
-The node then starts. Group 0, if it was among them, elects its only voter. The reconciler reports each
-recovered replica to group 0 (`GroupRecovered`): only then is it run, under its new id, and all others
-of its group are lost and get successors, which join as they always do.
+The node then starts. Group 0, if it was among them, elects its only voter. The reconciler offers each
+recovered replica to group 0 (`controller/offers.py`): only once accepted is it run, under its new id, and
+all others of its group are lost and get successors, which join as they always do.
 
 Why that is safe, as far as it can be
 
@@ -45,11 +46,11 @@ Why that is safe, as far as it can be
 
 What it cannot do: bring back what only the lost ones held. Entries behind the commit mark here may
 never have been acknowledged, and are committed now. And if a majority of the *old* members ever starts
-again by itself, with its old disks, it is a cluster too: nobody here can stop it. The lost directories
-have to be emptied.
+again by itself, with its old disks, it is a cluster too: nobody here can stop it. The old directories
+must not be started as they are.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import closing
 from typing import Final, NamedTuple
 
@@ -59,24 +60,32 @@ from raftq.env import Environment
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.host import identity as identities
 from raftq.host.identity import Identity, group_directory
-from raftq.ids import METADATA_GROUP, NOBODY, ClusterId, GroupId, Index, ReplicaId, Term, WriteSeq
+from raftq.ids import (
+    METADATA_GROUP,
+    NOBODY,
+    RECOVERY_TERMS,
+    ClusterId,
+    GroupId,
+    NodeIncarnation,
+    ReplicaId,
+    Term,
+)
 from raftq.limits import FORMAT_VERSION
 from raftq.raft import Membership
 from raftq.raft import membership as memberships
-from raftq.raft.entry import MEMBERSHIP, Command, build
+from raftq.raft.entry import MEMBERSHIP, Command
 from raftq.raft.log import RaftLog
-from raftq.raft.ready import Write
-from raftq.server.replicas import manifest
+from raftq.server.replicas import manifest, rejoin
+from raftq.server.replicas.appending import append_entry
 from raftq.server.replicas.copying import copy_log
-from raftq.server.replicas.inspection import ReplicaReport, look
-from raftq.server.replicas.manifest import ManifestEntry
-from raftq.server.replicas.store import amnesia_path
+from raftq.server.replicas.inspection import ReplicaReport, look, look_at
+from raftq.server.replicas.manifest import ManifestEntry, amnesia_path
 from raftq.storage import small_file
 from raftq.storage.group_log import Condition, GroupLog
 from raftq.storage.recovered import encode_recovered
 
 PATH: Final = "recover"
-TERM_STEP: Final = 1 << 20
+TERM_STEP: Final = RECOVERY_TERMS
 ID_STEP: Final = 1 << 20
 
 
@@ -90,6 +99,8 @@ class Forced(NamedTuple):
     """Of its directory, if that has to be copied."""
     former: tuple[ReplicaId, ...]
     """The members of the group as its log knows them."""
+    source: str = ""
+    """A directory that was moved aside, if the replica is copied from there."""
 
 
 class Decision(NamedTuple):
@@ -100,6 +111,8 @@ class Decision(NamedTuple):
     decided_at: int
     """Wall clock, microseconds."""
     rows: tuple[Forced, ...]
+    successor: NodeIncarnation = identities.UNKNOWN
+    """The new incarnation of a directory that rejoins."""
 
 
 def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaReport]]:
@@ -113,15 +126,30 @@ def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaRepo
     return identity, look(environment.disk, identity, manifest.load(environment.disk))
 
 
+def examine_aside(environment: Environment, group: GroupId, name: str) -> ReplicaReport:
+    """What a directory holds that was moved aside. Raises: InvalidArgument, OSError."""
+    prefix = f"{group_directory(group)}."
+    names = [each for each in manifest.moved_aside(environment.disk) if each.startswith(prefix)]
+    if name not in names:
+        raise InvalidArgument(
+            f"{name!r} is not a directory of group {group} that was moved aside here; there is "
+            f"{', '.join(names) or 'none'}"
+        )
+    return look_at(environment.disk, group, NOBODY, directory=name)
+
+
 def whole_node(holdings: Iterable[ReplicaReport]) -> list[GroupId]:
     """The groups of a recovery of the whole cluster. An interrupted move does not prevent one."""
     return [each.group for each in holdings if not each.is_in_transit]
 
 
 def check(
-    identity: Identity | None, holdings: Iterable[ReplicaReport], groups: list[GroupId]
+    identity: Identity | None,
+    holdings: Iterable[ReplicaReport],
+    groups: list[GroupId],
+    skipped: Collection[GroupId] = (),
 ) -> None:
-    """Whether this may be decided about these groups, which are all that are here, or single ones.
+    """Whether these groups may be recovered. Group 0 needs all others here that are not `skipped`.
 
     Raises: InvalidArgument.
     """
@@ -132,16 +160,17 @@ def check(
     held = {each.group: each for each in holdings}
     if absent := [group for group in groups if group not in held]:
         raise InvalidArgument(f"group {absent[0]} has no replica here; others may have one")
-    if METADATA_GROUP in groups and not set(whole_node(held.values())) <= set(groups):
+    if METADATA_GROUP in groups and not set(whole_node(held.values())) <= {*groups, *skipped}:
         raise InvalidArgument(
             "group 0 holds the cluster metadata and can only be recovered with all groups of "
             "its node; use --all"
         )
     for group in groups:
         if held[group].obstacle:
+            skip = f", or add --skip {group}" if group and METADATA_GROUP in groups else ""
             raise InvalidArgument(
                 f"group {group} cannot be recovered from this replica: "
-                f"{held[group].obstacle}; use another survivor"
+                f"{held[group].obstacle}; use another survivor{skip}"
             )
 
 
@@ -150,15 +179,22 @@ def decide(
     identity: Identity,
     holdings: Iterable[ReplicaReport],
     groups: list[GroupId],
+    *,
+    rejoins: bool = False,
+    source: str = "",
+    above: int = 0,
 ) -> Decision:
     """Make the decision durable. From now on the node starts with it, or not at all.
+
+    `source` is the directory to copy a single group from. New replica ids are higher than `above`.
 
     Raises: OSError; then nothing was decided.
     """
     entropy = environment.entropy
     chosen = [each for each in holdings if each.group in groups]
-    known = [max(identity.metadata_replicas())]
-    known += [row.replica for row in manifest.load(environment.disk).values()]
+    made = manifest.load(environment.disk)
+    known = [above, max(identity.metadata_replicas())]
+    known += [row.replica for row in made.values()]
     known += [max(each.membership.members()) for each in chosen]
     known += [each.membership.retired for each in chosen]
     first = max(known) + ID_STEP + entropy.below(ID_STEP)
@@ -167,13 +203,19 @@ def decide(
             each.group,
             ReplicaId(first + position),
             entropy.bits(64),
-            each.membership.members(),
+            # A replica that is recovered twice knows only itself as a member.
+            tuple(
+                sorted({*each.membership.members(), *made.get(each.group, manifest.NOTHING).former})
+            ),
+            source,
         )
         for position, each in enumerate(chosen)
     )
     whole = METADATA_GROUP in groups
     cluster = ClusterId(entropy.bits(128) if whole else 0)
-    decision = Decision(cluster, environment.clock.wall(), rows)
+    assert not (whole and rejoins), "the cluster continues from group 0"
+    successor = NodeIncarnation(entropy.bits(64) if rejoins else 0)
+    decision = Decision(cluster, environment.clock.wall(), rows, successor)
     small_file.save(environment.disk, PATH, _encode(decision))
     return decision
 
@@ -184,7 +226,8 @@ def _encode(decision: Decision) -> bytes:
             "version": FORMAT_VERSION,
             "cluster": decision.cluster.to_bytes(16, "little"),
             "decided_at": decision.decided_at,
-            "rows": [list(row) for row in decision.rows],
+            "rows": [list(row if row.source else row[:-1]) for row in decision.rows],
+            "successor": decision.successor,
         }
     )
 
@@ -204,9 +247,10 @@ def decided(environment: Environment) -> Decision | None:
         ClusterId(int.from_bytes(fields["cluster"], "little")),
         fields["decided_at"],
         tuple(
-            Forced(group, replica, incarnation, tuple(former))
-            for group, replica, incarnation, former in fields["rows"]
+            Forced(group, replica, incarnation, tuple(former), *source)
+            for group, replica, incarnation, former, *source in fields["rows"]
         ),
+        fields.get("successor", identities.UNKNOWN),
     )
 
 
@@ -241,6 +285,9 @@ def finish(environment: Environment) -> Decision | None:
     if decision.cluster not in {0, identity.cluster}:
         own = made[METADATA_GROUP].replica
         identities.save(disk, identity.recovered(cluster=decision.cluster, replica=own))
+    if decision.successor not in {0, identity.incarnation}:
+        kept = [row.group for row in decision.rows]
+        rejoin.become_replacement(disk, identity, kept, decision.successor)
     disk.remove(PATH)
     disk.sync_directory("")
     return decision
@@ -254,7 +301,14 @@ def _trusted(
     old = before.incarnation or identity.incarnation
     copy, aside = f"{directory}.copy", manifest.aside(row.group, old)
     top = disk.names("")
-    if aside not in top:
+    if row.source:
+        copy_log(environment, row.source, copy, incarnation=row.incarnation)
+        if directory in top:
+            manifest.move_aside(
+                disk, row.group, old if aside not in top else environment.entropy.bits(64)
+            )
+        top = disk.names("")
+    elif aside not in top:
         with closing(_open(environment, directory, old)) as log:
             is_amnesiac = log.is_amnesiac
         if not is_amnesiac:
@@ -296,7 +350,15 @@ def _force(
                 raise Corrupted(
                     f"group {row.group} cannot be recovered from this replica: {'; '.join(log.damage)}"
                 )
-            _append(log, known, _record(identity, decision, row, before, log), row.replica)
+            retired = ReplicaId(max(*known.membership.members(), known.membership.retired))
+            alone = Command(memberships.encode(Membership((row.replica,), retired=retired)))
+            append_entry(
+                log,
+                (alone, _record(identity, decision, row, before, log)),
+                kind=MEMBERSHIP,
+                term=Term(log.state.term + TERM_STEP),
+                log_time=known.last_log_time,
+            )
     if "amnesiac" in disk.names(directory):
         disk.remove(amnesia_path(row.group))
         disk.sync_directory(directory)
@@ -317,33 +379,4 @@ def _record(
             "commit_index": log.state.commit_index,
             "decided_at": decision.decided_at,
         }
-    )
-
-
-def _append(log: GroupLog, known: RaftLog, record: Command, replica: ReplicaId) -> None:
-    retired = max(*known.membership.members(), known.membership.retired)
-    membership = Membership((replica,), retired=ReplicaId(retired))
-    entry = build(
-        previous_chain=known.last_chain,
-        index=Index(known.last_index + 1),
-        term=Term(log.state.term + TERM_STEP),
-        kind=MEMBERSHIP,
-        log_time=known.last_log_time,
-        commands=(Command(memberships.encode(membership)), record),
-    )
-    log.write(
-        Write(
-            seq=WriteSeq(log.state.last_write + 1),
-            reset=None,
-            truncate_from=Index(0),
-            entries=(entry,),
-            term=entry.term,
-            vote=NOBODY,
-            last_index=entry.index,
-            last_term=entry.term,
-            last_chain=entry.chain,
-            commit_index=log.state.commit_index,
-            commit_chain=known.chain(log.state.commit_index) or bytes(16),
-        ),
-        at_close=True,
     )

@@ -20,20 +20,35 @@ Checksums are seeded with an incarnation. The first directory of a group has the
 made in the place of another gets its own, so that no block which the disk gives back ever verifies.
 """
 
+from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 
 from raftq.errors import ClusterMismatch
 from raftq.host import Identity, Observer
 from raftq.host.identity import group_directory
-from raftq.ids import METADATA_GROUP, NOBODY, GroupId, ReplicaId
+from raftq.ids import (
+    GENERATION_TERMS,
+    METADATA_GROUP,
+    NOBODY,
+    RECOVERY_TERMS,
+    GroupId,
+    Index,
+    ReplicaId,
+    Term,
+)
+from raftq.limits import MAX_COMMANDS, MIB
 from raftq.machine import Machine
 from raftq.metadata import MetadataMachine, ReplicaWork
 from raftq.observability.logs import logger
 from raftq.queue.machine import QueueMachine
 from raftq.raft import Membership
+from raftq.raft.entry import COMMANDS, Command
 from raftq.server.context import NodeContext
-from raftq.server.replicas import manifest
-from raftq.server.replicas.manifest import NOTHING, ManifestEntry
+from raftq.server.replicas import manifest, recover, rejoin
+from raftq.server.replicas.appending import append_entry
+from raftq.server.replicas.inspection import look_at
+from raftq.server.replicas.manifest import NOTHING, ManifestEntry, amnesia_path
 from raftq.server.replicas.progress import recovery_progress
 from raftq.storage import small_file
 from raftq.storage.group_log import GroupLog, Sizes
@@ -42,10 +57,6 @@ _log = logger("raftq.server")
 
 _DELETE_FILES_MAX = 32
 """Per pass, so that deleting a large replica does not stall the event loop."""
-
-
-def amnesia_path(group: GroupId) -> str:
-    return f"{group_directory(group)}/amnesiac"
 
 
 class ReplicaStore:
@@ -57,7 +68,19 @@ class ReplicaStore:
         self.lost: set[GroupId] = set()
         self.void: dict[GroupId, tuple[ReplicaId, ...]] = {}
         """Groups that were recovered here and have gone on with these replicas elsewhere."""
+        self.voided: set[GroupId] = set()
+        """Groups whose void recovery was moved aside since the node started."""
         self._made = manifest.load(context.environment.disk)
+        self._origin = rejoin.origin(context.environment.disk)
+        self._positions: dict[ReplicaId, tuple[int, int]] = {}
+        self._empty: set[ReplicaId] = set()
+        """Stopped replicas that never received an entry, and so are not worth keeping."""
+        self._is_recovering = False
+
+    @property
+    def is_rejoining(self) -> bool:
+        """Whether the directory brings replicas back to a cluster, and so must not found one."""
+        return self._origin is not None
 
     def exists(self, group: GroupId) -> bool:
         """A creation that a crash has cut does not count: it is begun anew."""
@@ -144,8 +167,9 @@ class ReplicaStore:
         if not self.exists(METADATA_GROUP):
             raise ClusterMismatch(
                 "the directory group-0 of this active node is gone, so it cannot vote "
-                "safely; restore it, or start with an empty data directory and run: raftq "
-                f"cluster replace {identity.name}"
+                "safely. Its other groups may be the only copies: keep them with `raftq cluster "
+                "recover --data DIR --rejoin`, start the node, and run: raftq cluster replace "
+                f"{identity.name}"
             )
         machine = MetadataMachine(identity.first_cluster, identity.first_members())
         self._context.metadata.attach(machine)
@@ -154,8 +178,15 @@ class ReplicaStore:
 
     # --- Queue groups -------------------------------------------------------------------------
 
-    def make(self, work: ReplicaWork) -> bool | None:
+    def is_new(self, work: ReplicaWork) -> bool:
+        """Whether `make` would create a log."""
+        made = self._made.get(work.group, NOTHING)
+        return not self._is_past(work) and (work.replica != made.replica or not made.is_finished)
+
+    def make(self, work: ReplicaWork, first_commands: Sequence[bytes] = ()) -> bool | None:
         """Make this node's directory of a replica, unless a crash left it.
+
+        With `first_commands` it is the only voter of an abandoned group, and its log starts with them.
 
         False: it was made before and is gone. None: it belongs to the past, whatever the copy of
         the metadata says that asks for it.
@@ -171,7 +202,9 @@ class ReplicaStore:
                 self._note_lost(group)
                 return False
             return True
-        if group in self._context.host.groups:
+        if running := self._context.host.groups.get(group):
+            if not running.log.last_index and running.raft.may_vote and not running.log.damage:
+                self._empty.add(running.replica)
             # Its log may still be preparing a file. That is over when this is asked for again.
             self._context.host.remove_group(group)
             return None
@@ -184,15 +217,26 @@ class ReplicaStore:
                 group, ManifestEntry(work.replica, is_finished=False, incarnation=incarnation)
             )
             voters = () if work.joins else tuple(sorted(work.nodes))
-            self._make(group, Membership(voters))
+            self._make(group, Membership((work.replica,) if first_commands else voters))
+            self._begin_log(work, first_commands)
         self._note_made(
             group, ManifestEntry(work.replica, is_finished=True, incarnation=incarnation)
         )
         self.lost.discard(group)
+        self.void.pop(group, None)
         return True
 
+    def _begin_log(self, work: ReplicaWork, headers: Sequence[bytes]) -> None:
+        term, now = Term(work.generation * GENERATION_TERMS), self._context.environment.clock.wall()
+        for commands in _entries(headers):
+            with closing(self._open(work.group)) as log:
+                append_entry(log, commands, kind=COMMANDS, term=term, log_time=now)
+
     def _is_past(self, work: ReplicaWork) -> bool:
+        """Also while a recovered replica waits in the group's directory."""
         made = self._made.get(work.group, NOTHING)
+        if made.former:
+            return True
         return work.replica < made.replica or (work.replica == made.replica and made.is_dropped)
 
     def drop_moved(self, machine: MetadataMachine) -> bool:
@@ -205,17 +249,22 @@ class ReplicaStore:
             record = machine.group(group)
             if made.is_dropped or record is None or made.replica >= machine.next_replica:
                 continue
-            if group == METADATA_GROUP or host.identity.name in record.nodes.values():
+            if (
+                group == METADATA_GROUP
+                or made.former
+                or host.identity.name in record.nodes.values()
+            ):
                 continue
             is_busy = True
             if group not in host.groups:
-                if made.former:
-                    self._make_room(group, made)  # What a forced recovery chose is never deleted.
-                self._note_made(group, made._replace(is_finished=False, former=(), is_dropped=True))
+                if made.replica < record.since:
+                    # It was given up, not moved: no other replica need have what it holds.
+                    self._make_room(group, made)
+                self._note_made(group, made._replace(is_finished=False, is_dropped=True))
                 self.lost.discard(group)
                 self.void.pop(group, None)
                 _log.info("replica moved away", group=group, replica=made.replica)
-            elif not host.groups[group].leading:
+            elif made.replica < record.since or not host.groups[group].leading:
                 host.remove_group(group)
         return self._delete_dropped() or is_busy
 
@@ -234,10 +283,6 @@ class ReplicaStore:
             disk.remove(directory)
         return True
 
-    def recovered(self) -> dict[GroupId, ManifestEntry]:
-        """The replicas here that were made the only voters of their groups, by group."""
-        return {group: made for group, made in sorted(self._made.items()) if made.former}
-
     def _note_made(self, group: GroupId, made: ManifestEntry) -> None:
         manifest.save(self._context.environment.disk, {**self._made, group: made})
         self._made[group] = made
@@ -245,7 +290,7 @@ class ReplicaStore:
     def _make_room(self, group: GroupId, before: ManifestEntry) -> None:
         """What an earlier replica left is moved aside; what a creation that was cut left goes."""
         disk = self._context.environment.disk
-        if before.is_finished and self.exists(group):
+        if before.is_finished and self.exists(group) and before.replica not in self._empty:
             incarnation = before.incarnation or self._context.host.identity.incarnation
             manifest.move_aside(disk, group, incarnation)
             _log.warning("directory moved aside", group=group, replica=before.replica)
@@ -256,12 +301,6 @@ class ReplicaStore:
         if group not in self.lost:
             self.lost.add(group)
             _log.error("replica lost", group=group)
-
-    def note_void(self, group: GroupId, others: tuple[ReplicaId, ...]) -> None:
-        """The group has gone on elsewhere: what was recovered here never counts."""
-        if group not in self.void:
-            self.void[group] = others
-            _log.error("recovery is void: the group has gone on", group=group, replicas=others)
 
     def run(self, work: ReplicaWork) -> bool:
         """Run an active group's replica; False if it is lost.
@@ -282,3 +321,97 @@ class ReplicaStore:
         machine = QueueMachine()
         self._run(group, work.replica, work.nodes, machine)
         return True
+
+    # --- Recovered replicas -------------------------------------------------------------------
+
+    def recovered(self) -> dict[GroupId, ManifestEntry]:
+        """The replicas that wait for group 0 to accept them, and group 0's if it was ever recovered."""
+        return {group: made for group, made in sorted(self._made.items()) if made.former}
+
+    def may_offer(self, group: GroupId) -> bool:
+        """Whether the recovered replica is there, and is of this node's cluster."""
+        own = self._context.host.identity.first_cluster
+        return self.exists(group) and self._origin in (None, own)
+
+    def offered_position(self, group: GroupId) -> tuple[int, int] | None:
+        """Last term and index of a waiting replica before its recovery. Raises: OSError."""
+        made = self._made.get(group, NOTHING)
+        if not made.former or group in self._context.host.groups or not self.exists(group):
+            return None
+        if made.replica not in self._positions:
+            with closing(self._open(group)) as log:
+                self._positions[made.replica] = _position_before_recovery(log)
+        return self._positions[made.replica]
+
+    def recover(self, group: GroupId, *, above: ReplicaId) -> None:
+        """Recover a replica that is not running, under an id higher than `above`.
+
+        Raises: InvalidArgument if its log is not usable; OSError.
+        """
+        environment, identity = self._context.environment, self._context.host.identity
+        self.finish_recovery()
+        held = [look_at(environment.disk, group, self._made[group].replica)]
+        recover.check(identity, held, [group])
+        self._is_recovering = True
+        recover.decide(environment, identity, held, [group], above=above)
+        self.finish_recovery()
+        _log.warning("recovered", groups=[group])
+
+    def finish_recovery(self) -> None:
+        """Must succeed before any replica is made or run. Raises: OSError."""
+        if self._is_recovering:
+            recover.finish(self._context.environment)
+            self._made = manifest.load(self._context.environment.disk)
+            self._is_recovering = False
+
+    def accept(self, group: GroupId) -> None:
+        """Group 0 lists the recovered replica: from now on it is like any other. Raises: OSError."""
+        self._note_made(group, self._made[group]._replace(former=()))
+        self.void.pop(group, None)
+        self.lost.discard(group)
+
+    def note_void(self, group: GroupId, others: tuple[ReplicaId, ...]) -> None:
+        """The group has members that the recovered replica does not know, or works without it."""
+        if group not in self.void:
+            self.void[group] = others
+            _log.error("recovery is void: the group has gone on", group=group, replicas=others)
+
+    def discard(self, group: GroupId, machine: MetadataMachine) -> None:
+        """Move a recovered replica aside, so that the node can get a new one. Raises: OSError."""
+        record, name = machine.group(group), self._context.config.name
+        own = record and (record.replica_on(name) or record.departing_from(name))
+        # No id that this node may have voted under is ever made again.
+        used = own.replica - (own.state == "pending") if own else machine.next_replica - 1
+        made = self._made[group]
+        self._make_room(group, made)
+        self._note_made(group, made._replace(replica=ReplicaId(used), former=()))
+        self.voided.add(group)
+
+    def end_rejoin(self) -> None:
+        """No recovered replica waits any more. Raises: OSError."""
+        if self._origin is not None:
+            self._context.environment.disk.remove(rejoin.PATH)
+            self._origin = None
+
+
+def _entries(headers: Sequence[bytes]) -> Iterator[list[Command]]:
+    """The commands, in portions that fit into one entry each."""
+    portion: list[Command] = []
+    size = 0
+    for header in headers:
+        portion.append(Command(header))
+        size += len(header)
+        if size >= MIB or len(portion) == MAX_COMMANDS:
+            yield portion
+            portion, size = [], 0
+    if portion:
+        yield portion
+
+
+def _position_before_recovery(log: GroupLog) -> tuple[int, int]:
+    """Each recovery has appended one entry, in a term far above the previous entry's."""
+    index = log.last_index
+    term = log.term(index) or 0
+    while index and term - (before := log.term(Index(index - 1)) or 0) >= RECOVERY_TERMS:
+        index, term = Index(index - 1), Term(before)
+    return term, index

@@ -1,0 +1,225 @@
+"""`abandon_groups`: gives up queue groups of which no replica survives, and restarts them empty."""
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId
+from raftq.metadata import Group, MetadataMachine, encode
+from raftq.metadata.commands import AbandonGroup
+from raftq.placement.plan import plan_replicas
+from raftq.server.admin.metadata_proposer import MetadataProposer
+from raftq.server.context import NodeContext
+from raftq.server.controller.cluster import ClusterController
+from raftq.server.controller.planning import ClusterView
+from raftq.server.controller.survey import LEVEL, Copy, Findings, ReplicaSurvey
+from raftq.server.routing.answering import answer_map, answer_with
+from raftq.server.routing.operations import Operations, Permission
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+
+Map = dict[str, Any]
+_WORKS = "it has a quorum"
+
+
+class AbandonOperation:
+    """Served by the metadata leader."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        proposer: MetadataProposer,
+        controller: ClusterController,
+        survey: ReplicaSurvey,
+    ) -> None:
+        self._context = context
+        self._router = router
+        self._proposer = proposer
+        self._controller = controller
+        self._survey = survey
+        operations.register("abandon_groups", self._serve, Permission.ADMIN)
+
+    def _serve(self, request: Request, fields: Map) -> None:
+        if self._router.leading(METADATA_GROUP) is None:
+            self._router.forward(request, METADATA_GROUP)
+            return
+        machine = self._router.metadata()
+        self._check_level(machine)
+        lost = _declared_lost(machine, fields.get("lost", ""))
+        named = fields["groups"]
+        if named:
+            records = _named_groups(machine, named)
+        else:
+            leaders = self._router.leaders
+            records = [g for g in machine.groups() if g.group and leaders.of(g.group) is None]
+
+        def surveyed(findings: Findings) -> None:
+            try:
+                view = self._controller.view(machine)
+                chosen, kept = _choose(machine, records, findings, lost, is_named=bool(named))
+                commands = _commands(view, chosen)
+                response = _response(machine, commands, kept)
+                self._commit(request, [] if fields.get("dry_run") else commands, response)
+            except RaftqError as error:
+                request.fail(error)
+
+        self._survey.ask([record.group for record in records], surveyed, closed=True)
+
+    def _check_level(self, machine: MetadataMachine) -> None:
+        if machine.level >= LEVEL:
+            return
+        supported = self._context.host.levels.supported()
+        if behind := [name for name, level in supported.items() if (level or 0) < LEVEL]:
+            raise UnsupportedVersion(
+                f"abandoning a group needs feature level {LEVEL}, which waits for "
+                f"{', '.join(behind)}; upgrade every node, and replace those that are lost"
+            )
+        raise Busy("the feature level is being activated", retry_after=0.1)
+
+    def _commit(self, request: Request, commands: Sequence[AbandonGroup], response: Map) -> None:
+        if commands:
+            rest = answer_with(request, lambda *_: self._commit(request, commands[1:], response))
+            self._proposer.propose(request, encode(commands[0]), rest)
+        else:
+            leader = self._context.host.groups[METADATA_GROUP]
+            leader.read(answer_map(request, lambda _: response))
+
+
+def _declared_lost(machine: MetadataMachine, names: str) -> set[str]:
+    declared = set(filter(None, names.split(",")))
+    known = {each.name for each in machine.nodes()} | {n.name for n in machine.removed_nodes()}
+    if unknown := sorted(declared - known):
+        raise InvalidArgument(f"no member of this cluster is called {unknown[0]!r}")
+    return declared
+
+
+def _named_groups(machine: MetadataMachine, named: Sequence[Sequence[int]]) -> list[Group]:
+    """Without those that a repeated request has already abandoned."""
+    records = {}
+    for number, generation in named:
+        record = machine.group(GroupId(number))
+        if number == METADATA_GROUP:
+            raise InvalidArgument("group 0 holds the metadata and cannot be abandoned")
+        if record is None:
+            raise InvalidArgument(f"there is no group {number}; see `raftq cluster status`")
+        if not generation or record.generation < generation:
+            records[number] = record
+    return list(records.values())
+
+
+def _choose(
+    machine: MetadataMachine,
+    records: list[Group],
+    findings: Findings,
+    lost: Collection[str],
+    *,
+    is_named: bool,
+) -> tuple[list[Group], dict[GroupId, str]]:
+    """The groups to abandon, and why the others without a quorum are kept.
+
+    Raises: InvalidArgument, Busy.
+    """
+    reasons = {record.group: _reason_to_keep(machine, record, findings, lost) for record in records}
+    chosen = [record for record in records if not reasons[record.group]]
+    kept = {group: why for group, why in reasons.items() if why and (is_named or why != _WORKS)}
+    if kept and (is_named or not chosen):
+        details = "; ".join(f"group {group}: {why}" for group, why in list(kept.items())[:10])
+        raise InvalidArgument(f"nothing was abandoned. {details}")
+    return chosen, kept
+
+
+def _reason_to_keep(
+    machine: MetadataMachine, record: Group, findings: Findings, lost: Collection[str]
+) -> str:
+    """Empty if the group can be abandoned. Raises: Busy while that cannot be told yet."""
+    group, founder = record.group, record.founder
+    if findings.is_led(group) or findings.has_quorum(group):
+        return _WORKS
+    if founder is not None and founder.node in findings.nodes:
+        raise Busy(f"group {group} is being restarted", retry_after=0.2)
+    if record.state == "creating":
+        usable = [r for r in record.replicas if r.state != "lost" and r.node not in lost]
+        return _WORKS if 2 * len(usable) > len(record.replicas) else ""
+    copies = [copy for copy in findings.of(group) if copy.last_index and copy.node not in lost]
+    if copies:
+        return _survives(max(copies, key=lambda copy: copy.position))
+    hosts = {r.node for r in (*record.replicas, *record.leaving) if r.state != "lost"}
+    silent = [
+        node
+        for node in machine.nodes()
+        if node.name in hosts and node.name not in findings.nodes
+        if node.name not in lost and node.departure != "remove"
+    ]
+    if replaced := [node.name for node in silent if not node.host]:
+        raise Busy(
+            f"the replacement of {', '.join(replaced)} has not connected yet; start it, or declare "
+            "it lost with --lost",
+            retry_after=0.2,
+        )
+    if silent:
+        names = [node.name for node in silent]
+        return (
+            f"{', '.join(names)} may only be down. Start them, or if their disks are gone for good, "
+            f"replace them or add {' '.join(f'--lost {name}' for name in names)}"
+        )
+    return ""
+
+
+def _survives(copy: Copy) -> str:
+    if copy.state == "offered":
+        return f"a replica was recovered on {copy.node}; see `raftq cluster status` there"
+    source = f" --from {copy.state}" if "." in copy.state else ""
+    return (
+        f"a replica survives on {copy.node}. Stop that node and run: raftq cluster recover "
+        f"--data DIR --group {copy.group}{source}. To give that copy up instead, add --lost {copy.node}"
+    )
+
+
+def _commands(view: ClusterView, records: list[Group]) -> list[AbandonGroup]:
+    """Raises: InvalidArgument if no node can take a replica."""
+    placement = {number: group.planned_nodes for number, group in view.groups.items() if number}
+    placement |= {record.group: () for record in records}
+    placed = plan_replicas(view.nodes, placement, view.settings.replication_factor, balance=False)
+    commands = []
+    for record in records:
+        nodes = placed.get(record.group)
+        if not nodes:
+            raise InvalidArgument(
+                f"no node can host group {record.group}: all are down, full or draining"
+            )
+        first = record.group % len(nodes)
+        commands.append(
+            AbandonGroup(
+                group=record.group,
+                generation=record.generation + 1,
+                highest=max(record.nodes),
+                nodes=nodes[first:] + nodes[:first],
+            )
+        )
+    return commands
+
+
+def _response(
+    machine: MetadataMachine, commands: list[AbandonGroup], kept: dict[GroupId, str]
+) -> Map:
+    partitions: dict[GroupId, list[Map]] = {command.group: [] for command in commands}
+    for queue in machine.queues():
+        for number, group in enumerate(queue.groups):
+            if group in partitions:
+                partitions[group].append({"queue": queue.name, "partition": number})
+    return {
+        "groups": [
+            {
+                "group": command.group,
+                "generation": command.generation,
+                "nodes": sorted(command.nodes),
+                "first_offset": command.generation * GENERATION_OFFSETS,
+                "partitions": partitions[command.group],
+            }
+            for command in commands
+        ],
+        "queues": sorted({row["queue"] for rows in partitions.values() for row in rows}),
+        "kept": [{"group": group, "reason": reason} for group, reason in kept.items()],
+    }

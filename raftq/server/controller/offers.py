@@ -1,0 +1,218 @@
+"""Offers the replicas that were recovered on this node to group 0.
+
+A recovered replica does not run until group 0 has accepted it. From feature level 3 the node first
+surveys the other copies of its group:
+
+    the group works without it        it is moved aside, and the node gets a new replica
+    a running node has a newer log    that node recovers its replica instead
+    otherwise                         it is offered
+
+Group 0 refuses it while the group has members that its log does not know (`metadata/recoveries.py`).
+The offer then stands until those members are replaced, or the group works again.
+"""
+
+from typing import Any, Final
+
+from raftq.errors import Busy, InvalidArgument, RaftqError
+from raftq.ids import METADATA_GROUP, GroupId, ReplicaId
+from raftq.limits import SECOND
+from raftq.machine import Buffer
+from raftq.metadata import Group, GroupRecovered, MetadataMachine
+from raftq.metadata.recoveries import unpromoted
+from raftq.server.context import NodeContext
+from raftq.server.controller.members import Report
+from raftq.server.controller.survey import LEVEL, Copy, Findings, ReplicaSurvey
+from raftq.server.replicas.manifest import ManifestEntry
+from raftq.server.replicas.store import ReplicaStore
+from raftq.server.routing.operations import Operations, Permission
+from raftq.server.routing.request import Request
+from raftq.wire import cbor, errors
+from raftq.wire.frames import FrameKind
+
+SURVEY_PAUSE_MICROS: Final = SECOND // 2
+CONNECT_MICROS: Final = 3 * SECOND
+"""How long a node that has just started waits for the other replicas of the group to respond."""
+
+
+class RecoveryOffers:
+    """Part of the reconciler."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        operations: Operations,
+        store: ReplicaStore,
+        survey: ReplicaSurvey,
+    ) -> None:
+        self._context = context
+        self._store = store
+        self._survey = survey
+        self._survey_at: int | None = 0
+        """When the next survey may start; None while one runs."""
+        self._findings: tuple[list[GroupId], Findings] | None = None
+        self._waiting_since: dict[GroupId, int] = {}
+        self._refused: set[tuple[str, GroupId]] = set()
+        """Nodes whose newer log cannot be recovered."""
+        operations.register("recover_replica", self._recover_replica, Permission.NODE)
+
+    def advance(self, machine: MetadataMachine, report: Report) -> bool:
+        """Take the next step for each recovered replica; whether one still waits. Raises: OSError."""
+        store = self._store
+        store.finish_recovery()
+        offers = store.recovered()
+        if METADATA_GROUP in offers and self._offer_metadata(machine, offers, report):
+            return True
+        for group, made in offers.items():
+            record = machine.group(group)
+            if group and record is not None and made.replica in record.nodes:
+                store.accept(group)
+        offers = {group: made for group, made in store.recovered().items() if group}
+        if not offers:
+            self._findings = None
+            self._waiting_since.clear()
+            store.end_rejoin()
+        elif self._is_current():
+            groups, findings = self._surveyed(list(offers))
+            for group in groups:
+                if group in offers:
+                    self._decide(machine, group, offers[group], findings, report)
+        return bool(offers)
+
+    def _is_current(self) -> bool:
+        """Whether this node's metadata are recent enough to say that an offer is still open."""
+        group = self._context.host.groups[METADATA_GROUP]
+        return group.lag.progress(group) is None
+
+    def _surveyed(self, groups: list[GroupId]) -> tuple[list[GroupId], Findings]:
+        """The groups of which there are new findings."""
+        nothing = Findings([], [], {})
+        if self._context.host.identity.level < LEVEL:
+            return groups, nothing
+
+        def done(findings: Findings) -> None:
+            self._findings = groups, findings
+            self._survey_at = self._context.now() + SURVEY_PAUSE_MICROS
+
+        is_due = self._survey_at is not None and self._survey_at <= self._context.now()
+        if is_due and self._findings is None:
+            self._survey_at = None
+            self._survey.ask(groups, done)
+        found, self._findings = self._findings, None
+        return found or ([], nothing)
+
+    def _offer_metadata(
+        self, machine: MetadataMachine, offers: dict[GroupId, ManifestEntry], report: Report
+    ) -> bool:
+        """Report a recovery of group 0; whether that was still due."""
+        made, record = offers[METADATA_GROUP], machine.group(METADATA_GROUP)
+        own = record.replica_on(self._context.config.name) if record is not None else None
+        if own is not None and own.replica >= made.replica:
+            return False
+        self._offer(METADATA_GROUP, made, made.former, report)
+        return True
+
+    def _decide(
+        self,
+        machine: MetadataMachine,
+        group: GroupId,
+        made: ManifestEntry,
+        findings: Findings,
+        report: Report,
+    ) -> None:
+        store, record = self._store, machine.group(group)
+        if record is None or not store.may_offer(group):
+            store.discard(group, machine)
+            return
+        former = tuple(dict.fromkeys((*made.former, *unpromoted(record))))
+        newer = machine.gone_on(group, former)
+        if self._works_without(machine, record, newer, findings):
+            store.note_void(group, newer or record.created)
+            store.discard(group, machine)
+        elif findings.is_led(group) or findings.has_quorum(group) or self._awaits(record, findings):
+            return
+        elif better := self._better(group, findings):
+            self._delegate(better)
+        elif newer:
+            store.note_void(group, newer)
+        elif not _is_usable(machine, record, self._context.config.name, made.replica):
+            # The id was drawn offline, without knowing those of other nodes' recoveries.
+            store.recover(group, above=machine.next_replica)
+        else:
+            self._offer(group, made, former, report)
+
+    def _works_without(
+        self,
+        machine: MetadataMachine,
+        record: Group,
+        newer: tuple[ReplicaId, ...],
+        findings: Findings,
+    ) -> bool:
+        host = self._context.host
+        if machine.level < LEVEL and host.identity.name not in record.nodes.values():
+            return True
+        if host.identity.level < LEVEL:
+            return any(record.nodes[replica] in host.links.up() for replica in newer)
+        return findings.is_led(record.group) and findings.has_quorum(record.group)
+
+    def _awaits(self, record: Group, findings: Findings) -> bool:
+        """Whether a replica that has not responded may be about to."""
+        context, now = self._context, self._context.now()
+        heard = {context.config.name, *(copy.node for copy in findings.of(record.group))}
+        is_missing = any(record.nodes[replica] not in heard for replica in record.created)
+        waited = now - self._waiting_since.setdefault(record.group, now)
+        is_early = waited < CONNECT_MICROS * context.config.tuning.slowdown
+        return bool(findings.nodes) and is_missing and is_early
+
+    def _better(self, group: GroupId, findings: Findings) -> Copy | None:
+        own = self._store.offered_position(group) or (0, 0)
+        newer = [
+            copy
+            for copy in findings.of(group)
+            if copy.is_intact and copy.position > own and (copy.node, group) not in self._refused
+        ]
+        return max(newer, key=lambda copy: (copy.position, copy.node), default=None)
+
+    def _delegate(self, copy: Copy) -> None:
+        def answered(kind: int, body: Buffer | RaftqError) -> None:
+            if kind == FrameKind.ERROR:
+                error = body if isinstance(body, RaftqError) else errors.decode_error(bytes(body))
+                if isinstance(error, InvalidArgument):
+                    self._refused.add((copy.node, copy.group))
+
+        if copy.state == "running":
+            fields = {"do": "recover_replica", "group": copy.group, "replica": copy.replica}
+            link = self._context.host.links.link(copy.node)
+            link.request(FrameKind.CONTROL, 1, cbor.encode(fields), answered)
+
+    def _recover_replica(self, request: Request, fields: dict[str, Any]) -> None:
+        """The internal operation: an operator has recovered an older copy of this group."""
+        host, machine = self._context.host, self._context.metadata.machine
+        running = host.groups.get(fields["group"])
+        if machine is None or running is None or running.replica != fields["replica"]:
+            raise Busy(f"that replica of group {fields['group']} does not run here")
+        if running.leading:
+            raise Busy(f"group {running.group} has a leader")
+        host.remove_group(running.group)
+        self._store.recover(running.group, above=machine.next_replica)
+        request.answer_map({})
+
+    def _offer(
+        self, group: GroupId, made: ManifestEntry, former: tuple[ReplicaId, ...], report: Report
+    ) -> None:
+        identity = self._context.host.identity
+        command = GroupRecovered(
+            group=group,
+            replica=made.replica,
+            node=identity.name,
+            incarnation=identity.incarnation,
+            former=former,
+            highest=max(each.replica for each in self._store.recovered().values()),
+        )
+        report(("recovered", group, made.replica), command)
+
+
+def _is_usable(machine: MetadataMachine, record: Group, node: str, replica: ReplicaId) -> bool:
+    """Whether group 0 accepts this id for a recovered replica."""
+    is_listed = record.replica_on(node) or record.departing_from(node)
+    lowest = max(record.nodes) + 1 if is_listed else machine.next_replica
+    return replica >= lowest and not any(replica in group.nodes for group in machine.groups())

@@ -1,0 +1,80 @@
+"""The first commands in the log of an abandoned group.
+
+One node writes them before its replica runs, so no client ever finds the group without its partitions.
+They open each partition empty, with the subscriptions that the queue has in other groups.
+"""
+
+from typing import Final
+
+from raftq.ids import GroupId, Partition
+from raftq.limits import SECOND
+from raftq.metadata import MetadataMachine, Queue, ReplicaWork
+from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.core import encode_add_partition
+from raftq.queue.commands.restart import encode_restart_partition
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.server.context import NodeContext
+from raftq.server.controller.survey import Findings, ReplicaSurvey
+
+ELECTION_MICROS: Final = 3 * SECOND
+"""How long to wait for a leader of the other groups that know the subscriptions."""
+
+
+class GroupRestarts:
+    """Part of the reconciler."""
+
+    def __init__(self, context: NodeContext, survey: ReplicaSurvey) -> None:
+        self._context = context
+        self._survey = survey
+        self._since: dict[int, int] = {}
+        self._findings: dict[int, Findings | None] = {}
+        """By replica; None while its survey runs."""
+
+    def first_commands(self, machine: MetadataMachine, work: ReplicaWork) -> list[bytes] | None:
+        """None until the subscriptions are known; call again."""
+        queues = [
+            queue
+            for queue in machine.queues()
+            if work.group in queue.groups and queue.state not in ("creating", "deleting")
+        ]
+        others = _other_groups(machine, queues)
+        if work.replica not in self._findings:
+            self._findings[work.replica] = None
+            self._survey.ask(
+                others,
+                lambda found: self._findings.update({work.replica: found}),
+                queues=[queue.queue for queue in queues],
+            )
+        if (found := self._findings[work.replica]) is None:
+            return None
+        del self._findings[work.replica]
+        now = self._context.now()
+        waited = now - self._since.setdefault(work.replica, now)
+        is_early = waited < ELECTION_MICROS * self._context.config.tuning.slowdown
+        if is_early and not all(map(found.is_led, others)):
+            return None
+        headers = [encode_activate_level(machine.level)]
+        for queue in queues:
+            headers += _partitions(queue, work, found.subscriptions.get(queue.queue))
+        return headers
+
+
+def _other_groups(machine: MetadataMachine, queues: list[Queue]) -> list[GroupId]:
+    """The groups of these queues that are not waiting to restart themselves."""
+    hosts = {group for queue in queues for group in queue.groups}
+    return [g.group for g in machine.groups() if g.group in hosts and g.founder is None]
+
+
+def _partitions(
+    queue: Queue, work: ReplicaWork, subscriptions: dict[str, int] | None
+) -> list[bytes]:
+    config, names = QueueConfig.from_map(queue.config), subscriptions or {DEFAULT_SUBSCRIPTION: 0}
+    # One version behind, so that the leader applies whatever the queue's state asks for.
+    return [
+        encode_restart_partition(
+            work.generation,
+            encode_add_partition(queue.queue, Partition(number), queue.version - 1, config, names),
+        )
+        for number, group in enumerate(queue.groups)
+        if group == work.group
+    ]

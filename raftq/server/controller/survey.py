@@ -1,0 +1,164 @@
+"""Asks every connected node which copies of some groups it has. Needs feature level 3."""
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftq.errors import RaftqError
+from raftq.host import Group
+from raftq.ids import NOBODY, GroupId, QueueId, ReplicaId
+from raftq.machine import Buffer
+from raftq.queue.machine import QueueMachine
+from raftq.server.context import NodeContext
+from raftq.server.replicas.inspection import stored_copies
+from raftq.server.replicas.store import ReplicaStore
+from raftq.server.routing.operations import Operations, Permission
+from raftq.server.routing.request import Request
+from raftq.wire import cbor
+from raftq.wire.frames import FrameKind
+
+LEVEL: Final = 3
+
+
+class Copy(NamedTuple):
+    """One node's copy of a group."""
+
+    node: str
+    group: GroupId
+    state: str
+    """"running", "offered" (recovered and not accepted yet), or the name of a closed directory."""
+    last_term: int
+    last_index: int
+    replica: ReplicaId = NOBODY
+    is_intact: bool = False
+    can_vote: bool = False
+    leads: bool = False
+    voters: Collection[ReplicaId] = ()
+    outgoing: Collection[ReplicaId] = ()
+
+    @property
+    def position(self) -> tuple[int, int]:
+        return self.last_term, self.last_index
+
+
+class Findings(NamedTuple):
+    """The responses to one survey."""
+
+    nodes: list[str]
+    """Those that responded, this one included."""
+    copies: list[Copy]
+    subscriptions: dict[QueueId, dict[str, int]]
+    """Of the queues that were named, as leaders know them, each with its expiry."""
+
+    def of(self, group: GroupId) -> list[Copy]:
+        return [copy for copy in self.copies if copy.group == group]
+
+    def is_led(self, group: GroupId) -> bool:
+        return any(copy.leads for copy in self.of(group))
+
+    def has_quorum(self, group: GroupId) -> bool:
+        """Whether the running replicas can elect a leader."""
+        running = [copy for copy in self.of(group) if copy.voters]
+        if not running:
+            return False
+        newest = max(running, key=lambda copy: copy.position)
+        able = {copy.replica for copy in running if copy.can_vote}
+        sides = (side for side in (newest.voters, newest.outgoing) if side)
+        is_electable = any(copy.can_vote and copy.is_intact for copy in running)
+        return is_electable and all(2 * len(able.intersection(s)) > len(s) for s in sides)
+
+
+class ReplicaSurvey:
+    """Both ends of the internal operation `survey_replicas`."""
+
+    def __init__(self, context: NodeContext, operations: Operations, store: ReplicaStore) -> None:
+        self._context = context
+        self._store = store
+        operations.register("survey_replicas", self._serve, Permission.NODE)
+
+    def ask(
+        self,
+        groups: Collection[GroupId],
+        done: Callable[[Findings], None],
+        *,
+        queues: Collection[QueueId] = (),
+        closed: bool = False,
+    ) -> None:
+        """Call `done` once. With `closed`, nodes also read directories that no replica runs from."""
+        links = self._context.host.links
+        question = {"groups": list(groups), "queues": list(queues), "closed": closed}
+        waiting, found = set(links.up()), Findings([], [], {})
+
+        def add(node: str, reply: Mapping[str, Any]) -> None:
+            found.nodes.append(node)
+            found.copies.extend(Copy(node, *row) for row in reply["copies"])
+            for queue, name, expires_us in reply["subscriptions"]:
+                found.subscriptions.setdefault(queue, {})[name] = expires_us
+
+        def answered(node: str, kind: int, body: Buffer | RaftqError) -> None:
+            if kind == FrameKind.CONTROLLED and not isinstance(body, RaftqError):
+                add(node, cbor.decode(body))
+            waiting.remove(node)
+            if not waiting:
+                done(found)
+
+        add(self._context.config.name, self._response(question))
+        if not waiting:
+            done(found)
+        body = cbor.encode({"do": "survey_replicas", **question})
+        for node in sorted(waiting):
+            links.link(node).request(FrameKind.CONTROL, 1, body, partial(answered, node))
+
+    def _serve(self, request: Request, question: dict[str, Any]) -> None:
+        request.answer_map(self._response(question))
+
+    def _response(self, question: Mapping[str, Any]) -> dict[str, Any]:
+        copies = [
+            copy
+            for group in question["groups"]
+            for copy in self._copies(group, closed=question["closed"])
+        ]
+        running = self._context.host.groups
+        machines = [running[copy.group].machine for copy in copies if copy.leads]
+        subscriptions = {
+            (queue, name): subscription.expires_us
+            for machine in machines
+            if isinstance(machine, QueueMachine)
+            for queue in question["queues"]
+            for partition in machine.partitions_of(queue)
+            for name, subscription in partition.subscriptions.items()
+        }
+        return {
+            "copies": [list(copy[1:]) for copy in copies],
+            "subscriptions": [[*key, expires_us] for key, expires_us in subscriptions.items()],
+        }
+
+    def _copies(self, group: GroupId, *, closed: bool) -> Iterator[Copy]:
+        running = self._context.host.groups.get(group)
+        offered = self._store.offered_position(group)
+        if running is not None:
+            yield _running(running)
+        elif offered is not None:
+            yield Copy("", group, "offered", *offered, is_intact=True)
+        if closed:
+            is_open = running is not None or offered is not None
+            disk = self._context.environment.disk
+            for name, last_index in stored_copies(disk, group, aside_only=is_open):
+                yield Copy("", group, name, 0, last_index)
+
+
+def _running(group: Group) -> Copy:
+    log, membership = group.log, group.raft.membership
+    return Copy(
+        "",
+        group.group,
+        "running",
+        log.term(log.last_index) or 0,
+        log.last_index,
+        group.replica,
+        is_intact=not (log.holes or group.quarantined),
+        can_vote=group.raft.may_vote and not group.quarantined,
+        leads=group.leading,
+        voters=membership.voters,
+        outgoing=membership.outgoing,
+    )

@@ -1,0 +1,40 @@
+"""Appends an entry to the log of a replica that is not running."""
+
+from collections.abc import Sequence
+
+from raftq.ids import NOBODY, Index, Micros, Term, WriteSeq
+from raftq.raft.entry import Command, build
+from raftq.raft.log import RaftLog
+from raftq.raft.ready import Write
+from raftq.storage.group_log import GroupLog
+
+
+def append_entry(
+    log: GroupLog, commands: Sequence[Command], *, kind: int, term: Term, log_time: Micros
+) -> None:
+    """The entry is durable once the log is closed, which must follow. Raises: OSError."""
+    known = RaftLog(log)
+    entry = build(
+        previous_chain=known.last_chain,
+        index=Index(known.last_index + 1),
+        term=term,
+        kind=kind,
+        log_time=max(log_time, known.last_log_time),
+        commands=commands,
+    )
+    log.write(
+        Write(
+            seq=WriteSeq(log.state.last_write + 1),
+            reset=None,
+            truncate_from=Index(0),
+            entries=(entry,),
+            term=entry.term,
+            vote=NOBODY,
+            last_index=entry.index,
+            last_term=entry.term,
+            last_chain=entry.chain,
+            commit_index=log.state.commit_index,
+            commit_chain=known.chain(log.state.commit_index) or bytes(16),
+        ),
+        at_close=True,
+    )

@@ -1,0 +1,73 @@
+"""Chooses the best surviving replica of each group, from the reports of stopped nodes. Pure."""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from raftq.errors import InvalidArgument
+from raftq.ids import METADATA_GROUP, GroupId
+from raftq.server.replicas.inspection import ReplicaReport
+
+
+class Survivor(NamedTuple):
+    """What one data directory can contribute to a recovery."""
+
+    node: str
+    origin: str
+    """The id that its cluster was founded with."""
+    positions: dict[GroupId, tuple[int, int]]
+    """Last term and last index of each replica that can be recovered."""
+
+
+class Share(NamedTuple):
+    """One survivor's part in the recovery of a whole cluster."""
+
+    groups: list[GroupId]
+    """Recovered here. With group 0 the cluster continues from this node; otherwise it rejoins."""
+    sources: dict[GroupId, str]
+    """The node that each group is taken from."""
+
+
+def survivor(node: str, origin: int, holdings: Iterable[ReplicaReport]) -> Survivor:
+    usable = {h.group: (h.last_term, h.last_index) for h in holdings if not h.obstacle}
+    return Survivor(node, f"{origin:032x}", dict(usable))
+
+
+def share_of(own: Survivor, survivors: Sequence[Survivor]) -> Share:
+    """The same reports give every survivor the same sources. Raises: InvalidArgument."""
+    names = [each.node for each in survivors]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise InvalidArgument(f"node {twice[0]!r} is reported twice; keep its newest report only")
+    if foreign := [each.node for each in survivors if each.origin != own.origin]:
+        raise InvalidArgument(
+            f"node {foreign[0]!r} belongs to another cluster than node {own.node!r}; leave its "
+            "report out"
+        )
+    if own.node not in names:
+        raise InvalidArgument(
+            f"node {own.node!r} is not among the survivors ({', '.join(names) or 'none'}); add the "
+            "output of `raftq cluster recover --data DIR --json`, and use one file on every node"
+        )
+    if own not in survivors:
+        raise InvalidArgument(
+            f"the data directory of node {own.node!r} has changed since its report. If it was "
+            "recovered, start it; otherwise stop all survivors and collect their reports again"
+        )
+    first = _best(survivors, METADATA_GROUP, preferred="")
+    if not first:
+        raise InvalidArgument(
+            "no survivor has a usable replica of group 0; keep their data directories, from which "
+            "`raftq export` can still read messages"
+        )
+    groups = sorted({group for each in survivors for group in each.positions})
+    sources = {group: _best(survivors, group, preferred=first) for group in groups}
+    return Share([group for group in groups if sources[group] == own.node], sources)
+
+
+def _best(survivors: Sequence[Survivor], group: GroupId, *, preferred: str) -> str:
+    """The node with the newest log by Raft's rule; empty if none has the group."""
+    ranks = {
+        each.node: (each.positions[group], each.node == preferred)
+        for each in survivors
+        if group in each.positions
+    }
+    return max(sorted(ranks), key=ranks.__getitem__, default="")
