@@ -220,7 +220,8 @@ class Processes:
             names = ", ".join(found.given_up)
             raise InvalidArgument(
                 f"{cluster}, which was recovered without {names}: together they would be the cluster "
-                f"that was given up; remove the directories of {names} and start again"
+                f"that was given up; run `raftq cluster recover --data DIR --rejoin` on the "
+                f"directories of {names}, and start again"
             )
         self._is_alone = bool(gone) and found.is_recovered
         if 2 * len(gone) >= len(founders) and not found.is_recovered:

@@ -133,6 +133,11 @@ def _show_status(found: dict[str, Any]) -> None:
     for change in found.get("changing", ()):
         what = "is catching up before it votes" if change["created"] else "is being created"
         print_text(f"group {change['group']}: a new replica on {change['node']} {what}")
+    if found.get("dead_groups"):
+        print_text(
+            "if the replicas of a group without a quorum are gone for good, see `raftq cluster "
+            "recover --help`, or `raftq cluster abandon --help` if none survives"
+        )
     for group in found.get("void", ()):
         print_text(
             f"the recovery of group {group} on {found['node']} is void: the group continued on "

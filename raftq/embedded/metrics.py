@@ -81,7 +81,7 @@ class NodeCollector(Collector):
         )
         yield GaugeMetricFamily(
             "raftq_node_directories_moved_aside",
-            "Obsolete replica directories, kept for the operator to delete.",
+            "Replica directories that are no longer used, and are kept for the operator.",
             value=len(moved_aside(node.environment.disk)),
         )
         yield GaugeMetricFamily(

@@ -38,7 +38,7 @@ def not_ready(node: Node) -> list[str]:
     ]
     reasons += [
         f"group {group} continued with replicas {list(others)}: its recovery here is void; "
-        "empty the data directory and replace this node"
+        "keep this data directory, and start their nodes, or replace them if they are lost"
         for group, others in node.replicas.void.items()
     ]
     return reasons

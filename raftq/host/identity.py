@@ -167,7 +167,7 @@ def load(environment: Environment, *, name: str, members: tuple[Member, ...]) ->
     if any(entry.startswith("group-") for entry in disk.names("")):
         raise ClusterMismatch(
             "the data directory holds groups but no identity (file 'node'); "
-            "restore that file, or start with an empty directory as a new node"
+            "restore that file, or keep this directory and start a new node with an empty one"
         )
     fresh = Identity(
         name=name,

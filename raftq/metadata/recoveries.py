@@ -127,7 +127,7 @@ def abandon(tables: Tables, command: AbandonGroup) -> GroupReply:
     if group.generation >= command.generation:
         return groups.reply(tables, group)
     if max(group.nodes) != command.highest:
-        raise Busy(f"the replicas of group {group.group} have just changed", retry_after=0.1)
+        raise Busy(f"the replicas of group {group.group} have just changed")
     nodes = tuple(dict.fromkeys(command.nodes))
     for name in nodes:
         if name not in tables.nodes or not tables.nodes[name].is_staying:

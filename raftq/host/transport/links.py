@@ -692,8 +692,9 @@ class Links:
             if hello.cluster in identity.former:
                 raise ClusterMismatch(
                     f"node {hello.node!r} has obsolete data from before this cluster "
-                    "recovered from quorum loss; move its data directory aside and keep it, start "
-                    f"the node with an empty one, then run: raftq cluster replace {hello.node}"
+                    "recovered from quorum loss; keep it, because it may be the only copy of a "
+                    "group. Stop the node, run `raftq cluster recover --data DIR --rejoin`, start "
+                    f"it, then run: raftq cluster replace {hello.node}"
                 )
             raise ClusterMismatch(f"node {hello.node!r} belongs to another cluster")
         if member.incarnation != hello.incarnation:

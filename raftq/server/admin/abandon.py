@@ -52,8 +52,9 @@ class AbandonOperation:
         if named:
             records = _named_groups(machine, named)
         else:
-            leaders = self._router.leaders
-            records = [g for g in machine.groups() if g.group and leaders.of(g.group) is None]
+            leaders = self._controller.view(machine).leaders
+            led = [group for group, leader in leaders.items() if leader.node not in lost]
+            records = [g for g in machine.groups() if g.group and g.group not in led]
 
         def surveyed(findings: Findings) -> None:
             try:

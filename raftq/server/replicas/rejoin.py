@@ -11,6 +11,7 @@ from typing import Final
 
 from raftq.env import Disk
 from raftq.host import identity as identities
+from raftq.host.copies.guard import REFUSED
 from raftq.host.identity import Identity
 from raftq.ids import ClusterId, GroupId, NodeIncarnation
 from raftq.server.replicas import manifest
@@ -37,6 +38,8 @@ def become_replacement(
             own = rows.get(group, manifest.NOTHING).incarnation
             manifest.move_aside(disk, group, own or identity.incarnation)
     manifest.save(disk, {group: rows[group] for group in kept})
+    if REFUSED in disk.names(""):
+        disk.remove(REFUSED)  # That was said of the identity that ends here.
     empty = Identity(
         identity.name, incarnation, identity.boot, ClusterId(0), "empty", identity.members
     )
