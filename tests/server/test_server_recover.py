@@ -359,8 +359,11 @@ def test_a_recovery_of_a_group_that_has_gone_on_is_void_and_says_so(world):
     world.until(lambda: has_replaced(world, "n2", group, work), 20)
     wait_until_changed(world, "n2")
     world.kill("n1")
+    # Only the replica goes back: a whole directory from the past would be refused as a copy.
+    old = (f"group-{group}/", recover.PATH)
+    files = {path: data for path, data in offline.keep().items() if not path.startswith(old)}
     world.wipe("n1")
-    restore(offline.disk, kept)
+    restore(offline.disk, files | {path: kept[path] for path in kept if path.startswith(old)})
     world.start("n1")
     world.until(lambda: world.nodes["n1"].replicas.void, 20)
     assert world.nodes["n1"].replicas.void == {group: (world.group("n2", group).replica,)}
@@ -368,6 +371,10 @@ def test_a_recovery_of_a_group_that_has_gone_on_is_void_and_says_so(world):
     assert world.connect("n1").try_control(do="status")["void"] == [group]
     assert decision.rows[0].replica > world.group("n2", group).replica
     publish_somewhere(world, queue, 0)
+    wait_until_changed(world, "n1")
+    world.until(lambda: group in world.nodes["n1"].host.groups and world.digests_agree(group))
+    assert world.nodes["n1"].replicas.void == {}
+    assert len(manifest.moved_aside(offline.disk)) == 1
 
 
 # --- What is refused ------------------------------------------------------------------------------
