@@ -117,7 +117,7 @@ def test_every_surviving_node_is_ready_and_reports_the_dead_group(five):
 
 def test_new_partitions_avoid_the_dead_group_from_the_moment_it_dies(five):
     client = five.client
-    five.kill_group(seconds=0)
+    five.kill_group(seconds=0.01)  # The connections reset; no election has timed out.
     five.call(client.create_queue("wide", partitions=8))
     assert sorted(Counter(five.groups_of("wide")).values()) == [2, 2, 2, 2]
     five.call(client.create_queue("small"))
@@ -300,7 +300,7 @@ def test_what_if_does_not_count_a_replica_that_cannot_vote(three):
     assert group["left"] == ["n1"]
     assert group["cannot_vote"] == {"n3": "has a quarantined replica"}
     assert three.lost_without("n3") == []
-    three.run(10)
+    three.run(15)  # Past the first balancing of leaderships.
     assert list(three.unready()) == ["n3"]
 
 

@@ -49,8 +49,8 @@ def test_it_uses_as_many_partitions_as_its_load_needs(run):
         busy = await send_for(client, 20, 4 * PER_PARTITION)
         assert 4 <= len(busy) < PARTITIONS
         assert busy == set(range(len(busy)))
-        # The measured load varies a little, so one more partition may have been open for a moment.
-        assert len(busy) - (await client.describe_queue("elastic")).open_partitions in (0, 1)
+        # The measured load varies a little, so a partition may just have opened or closed.
+        assert abs(len(busy) - (await client.describe_queue("elastic")).open_partitions) <= 1
         for key in KEYS:
             assert (await client.send("elastic", b"x", key=key)).partition == home[key]
         assert await send_for(client, 20, 2) == {0}

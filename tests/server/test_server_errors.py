@@ -57,6 +57,7 @@ def test_queues_are_named_by_their_names():
             with pytest.raises(MessageTooLarge, match="queue 'small' allows 10"):
                 client.publish(queue, [b"x" * 11])
         client.control(do="delete_queue", name="small", force=True)
+        world.run(0.1)  # Every node hears of it.
         for name in NAMES:
             with pytest.raises(
                 QueueNotFound, match="queue 'small' is known here: the queue was del"

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import World, read_bodies
+from server_world import QUIET, World, read_bodies
 
 from raftq.errors import (
     MessageTooLarge,
@@ -20,6 +20,8 @@ from raftq.wire.frames import FrameKind
 from raftq.wire.requests import decode_published
 
 PUBLISHERS = 20
+EVEN = QUIET._replace(micros_max=QUIET.micros_min)
+"""What is sent together arrives together."""
 
 
 @pytest.fixture
@@ -131,6 +133,7 @@ def test_who_has_left_is_not_waited_for_and_what_it_sent_is_kept(world, companie
     queue = world.connect(leader).create("q", partitions=1)
     staying, leaving = world.connect(leader), world.connect(leader)
     known_producers(staying, queue, 2)
+    world.fabric.set_latency(EVEN)
     leaving.ask_publish(queue, [b"last words"], producer=1, sequence=1)
     asked = staying.ask_publish(queue, [b"here"], producer=2, sequence=1)
     world.until(lambda: 2 in companies)
@@ -171,6 +174,7 @@ def test_who_cannot_be_written_to_keeps_no_answer_from_the_others(world, compani
         raise MemoryError
 
     broken._transport.writelines = fail
+    world.fabric.set_latency(EVEN)
     asked = [
         client.ask_publish(queue, [b"x"], producer=number, sequence=1)
         for number, client in enumerate(clients, 1)

@@ -44,7 +44,6 @@ def test_a_writer_resumes_exactly_while_leaders_crash(seed):
 
 def test_a_writer_keeps_batches_in_flight_for_longer_than_its_timeout():
     async def scenario(client):
-        await client.create_queue("q")
         writer = await client.writer(await client.queue_info("q"), 0, "job")
         for _ in range(400):
             await writer.ready()
@@ -53,6 +52,7 @@ def test_a_writer_keeps_batches_in_flight_for_longer_than_its_timeout():
         return (await client.describe_queue("q")).ready
 
     with World(groups=1) as world:
+        world.connect().create("q")
         world.run(2)
         url = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in NAMES)
         client = PartitionClient(url, outside=world.client_environment, timeout=0.03)

@@ -64,7 +64,7 @@ def work(world, rounds):
 
 
 def test_any_node_knows_how_the_others_are(world):
-    work(world, 8)
+    work(world, 20)  # Leaderships are balanced after 10 s, and a row may be 7 s old.
     for name in NAMES:
         found = loads(world.connect(name))
         assert found.keys() == set(NAMES)
