@@ -560,9 +560,31 @@ OPERATIONS.update(
         {"name": _QUEUE, "partition": _PARTITION, "start": Field("integer")},
         "{ranges: [[start, stop]], more, end, subscriptions: [[first unsettled offset, name, "
         "expires_after]], earliest, discarded: [[start, stop]], "
-        "cancelled: [[start, stop]], starts: [[name, offset]]}: "
+        "cancelled: [[start, stop]], starts: [[name, offset]], repeated: [[start, stop]], "
+        "recorded_from, options, earlier_options: [[stop, options or null]], "
+        "lead: [log time, wall time], holds: [[name, offset, target]] or null}: "
         "the offsets that some subscription needs, dead letters included",
     ),
+    undelivered=Operation(
+        "group leader",
+        True,
+        {"name": _QUEUE, "partition": _PARTITION, "start": Field("integer")},
+        "{ranges: [[start, stop]], dropped}: one page of the messages that no subscription gets, "
+        "and how many overflow has ever discarded",
+    ),
+    set_hold=Operation(
+        "all group leaders",
+        True,
+        {
+            "name": _QUEUE,
+            "hold": _WORD,
+            "target": Field("text", high=255),
+            "offsets": Field("pairs", high=MAX_PARTITIONS),
+        },
+        "{}: keep each partition's stored messages from its offset on (by default 0), without "
+        "affecting delivery",
+    ),
+    remove_hold=Operation("all group leaders", True, {"name": _QUEUE, "hold": _WORD}, "{}"),
     subscribe_partition=Operation(
         "group leader",
         True,

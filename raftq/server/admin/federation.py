@@ -1,4 +1,4 @@
-"""Operations for federations: the home cluster's registry, and what a move asks of a member."""
+"""Operations for federations: the home cluster's registry, and what moves and mirrors need."""
 
 from collections.abc import Callable
 from typing import Final
@@ -7,9 +7,10 @@ import msgspec
 
 from raftq.errors import Busy, InvalidArgument
 from raftq.host import Group
-from raftq.ids import METADATA_GROUP, GroupId
+from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.metadata import commands
 from raftq.queue.commands import encode_subscribe
+from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.machine import QueueMachine
 from raftq.server.admin.fan_out import BY, FanOut, Map, check_partitions
 from raftq.server.admin.metadata_proposer import MetadataProposer
@@ -41,7 +42,10 @@ class FederationOperations:
         operations.register("put_federation_cluster", self._change, Permission.ADMIN)
         operations.register("remove_federation_cluster", self._change, Permission.ADMIN)
         operations.register("put_federation_queue", self._change, Permission.MANAGE)
-        operations.register("unsettled", self._unsettled, Permission.RECEIVE)
+        operations.register("unsettled", self._inspect, Permission.RECEIVE)
+        operations.register("undelivered", self._inspect, Permission.RECEIVE)
+        operations.register("set_hold", self._hold, Permission.MANAGE)
+        operations.register("remove_hold", self._hold, Permission.MANAGE)
         operations.register("subscribe_partition", self._subscribe, Permission.RECEIVE)
 
     def _change(self, request: Request, fields: Map) -> None:
@@ -92,18 +96,34 @@ class FederationOperations:
         else:
             group.read(answer_map(request, lambda _: read(group)))
 
-    def _unsettled(self, request: Request, fields: Map) -> None:
+    def _inspect(self, request: Request, fields: Map) -> None:
         queue, partition = self._context.metadata.queue(fields["name"]), fields["partition"]
         check_partitions(queue, [partition])
 
         def read(group: Group) -> Map:
             assert isinstance(group.machine, QueueMachine)
-            found = group.machine.unsettled(queue.queue, partition, fields["start"])
+            machine = group.machine
+            inspect = machine.unsettled if fields["do"] == "unsettled" else machine.undelivered
+            found = inspect(queue.queue, partition, fields["start"])
             if found is None:
                 raise Busy(f"queue {queue.name!r} is being created or deleted")
             return found
 
         self._read(request, queue.groups[partition], read)
+
+    def _hold(self, request: Request, fields: Map) -> None:
+        queue, offsets = (
+            self._context.metadata.queue(fields["name"]),
+            dict(fields.get("offsets", ())),
+        )
+        check_partitions(queue, offsets)
+
+        def header(queue: QueueId, partition: Partition) -> bytes:
+            offset = offsets.get(partition, 0) if fields["do"] == "set_hold" else None
+            target = fields.get("target", "")
+            return encode_set_hold(SetHold(queue, partition, fields["hold"], offset, target))
+
+        self._fan_out.each_partition(request, queue, header, lambda _: {})
 
     def _subscribe(self, request: Request, fields: Map) -> None:
         queue, partition = self._context.metadata.queue(fields["name"]), fields["partition"]
