@@ -4,7 +4,7 @@ import asyncio
 import math
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -24,21 +24,26 @@ from raftq.cli.output import print_json, print_note, print_table, print_text
 from raftq.cli.progress import Progress
 from raftq.embedded.address import parse_address
 from raftq.env import loop
+from raftq.errors import InvalidArgument
+from raftq.federation.holds import HoldStatus, list_holds, remove_hold
 from raftq.federation.member import ClusterClient
-from raftq.federation.mirror import Mirror, MirrorStats
+from raftq.federation.mirror import Mirror, MirrorStats, unknown_hold
 from raftq.federation.receiving import race
 from raftq.federation.registry import Registry
 
 _REPORT_SECONDS: Final = 1.0
 
 _Target = Annotated[
-    str, typer.Option(metavar="CLUSTER", help="A URL, or a name in the federation at --url.")
+    str | None, typer.Option(metavar="CLUSTER", help="A URL, or a name in the federation at --url.")
 ]
 _Source = Annotated[
     str | None, typer.Option("--from", metavar="CLUSTER", help="Like --to. Default: --url itself.")
 ]
 _TargetQueue = Annotated[
     str | None, typer.Option(metavar="NAME", help="The name of the copy. Default: QUEUE.")
+]
+_Hold = Annotated[
+    str | None, typer.Option(metavar="NAME", help="With --remove: a hold's name, instead of --to.")
 ]
 _Metrics = Annotated[
     str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics here.")
@@ -69,7 +74,7 @@ async def _resolve(cluster: str | None, url: str, seconds: float) -> _Side:
 
 def mirror(
     queue: QueueArgument,
-    to: _Target,
+    to: _Target = None,
     source: _Source = None,
     target_queue: _TargetQueue = None,
     metrics: _Metrics = None,
@@ -81,21 +86,47 @@ def mirror(
     url: UrlOption = DEFAULT_URL,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     as_json: JsonOption = False,
+    show: Annotated[bool, typer.Option("--list", help="List the source's holds.")] = False,
+    hold: _Hold = None,
 ) -> None:
     """Copy a queue to another cluster continuously, exactly once and in order.
 
-    It keeps no local state and continues where it stopped. Meanwhile the source keeps uncopied
-    messages for it, until you run it with --remove. --audit exits with 1 unless both sides match.
+    It keeps no local state and continues where it stopped. Meanwhile a hold keeps uncopied messages
+    on the source's disk, until you run it with --remove, which works without the target. The copy
+    follows the source's options. --audit exits with 1 unless the copy delivers what the source does.
 
     ```
     raftq mirror orders --from raftq://east:7400 --to raftq://west:7400
     raftq mirror orders --from east --to west --metrics 127.0.0.1:9400
     raftq mirror orders --from east --to west --audit
+    raftq mirror orders --from east --list
+    raftq mirror orders --from east --to west --remove
     ```
     """
-    if once + audit + remove > 1:
-        raise typer.BadParameter("give at most one of --once, --audit and --remove")
-    sides = [loop.run(_resolve(each, url, timeout)) for each in (source, to)]
+    if once + audit + remove + show > 1:
+        raise typer.BadParameter("give at most one of --once, --audit, --remove and --list")
+    if hold is not None and not remove:
+        raise typer.BadParameter("--hold needs --remove")
+    if show or hold is not None:
+        if to or target_queue:
+            raise typer.BadParameter("--list and --hold take no --to or --target-queue")
+    elif to is None and not remove:
+        raise typer.BadParameter("give --to, the cluster to copy to")
+    origin = loop.run(_resolve(source, url, timeout))
+    if show:
+        _list(origin, queue, as_json=as_json)
+        return
+    if remove:
+        target = None
+        with suppress(InvalidArgument):  # A lost cluster may have left the federation.
+            target = loop.run(_resolve(to, url, timeout)) if to else None
+        loop.run(_remove(origin, target, queue, target_queue, hold))
+        if as_json:
+            print_json({"queue": queue, "removed": True})
+        else:
+            print_text(f"the source no longer keeps messages of {queue} for this mirror")
+        return
+    sides = [origin, loop.run(_resolve(to, url, timeout))]
     if audit:
         _audit(sides, queue, target_queue, master, as_json=as_json)
         return
@@ -103,17 +134,45 @@ def mirror(
     async def main() -> None:
         async with sides[0].client() as reader, sides[1].client() as writer:
             job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
-            if not remove:
-                with _serving(metrics, queue, job.stats) if metrics else nullcontext():
-                    await _run(job, queue, once=once, as_json=as_json)
-                return
-            await job.remove()
-            if as_json:
-                print_json({"queue": queue, "removed": True})
-            else:
-                print_text(f"the source no longer keeps messages of {queue} for this mirror")
+            with _serving(metrics, queue, job.stats) if metrics else nullcontext():
+                await _run(job, queue, once=once, as_json=as_json)
 
     loop.run(main())
+
+
+def _list(source: _Side, queue: str, *, as_json: bool) -> None:
+    async def fetch() -> list[HoldStatus]:
+        async with source.client() as client:
+            return await list_holds(client, queue)
+
+    holds = loop.run(fetch())
+    if as_json:
+        print_json({"queue": queue, "holds": list(map(asdict, holds))})
+    elif holds:
+        rows = [(each.name, each.target or "(a subscription)", each.messages) for each in holds]
+        print_table(("hold", "target", "messages"), rows)
+    else:
+        print_text(f"{queue} has no holds")
+
+
+async def _remove(
+    source: _Side, target: _Side | None, queue: str, target_queue: str | None, hold: str | None
+) -> None:
+    async with source.client() as reader:
+        if target is not None:
+            # Not connected up front, because it may be gone.
+            writer = target.client()
+            try:
+                await Mirror(reader, writer, queue, target_queue).remove()
+            finally:
+                await writer.close()
+        elif holds := await list_holds(reader, queue):
+            if hold is None or hold not in [each.name for each in holds]:
+                problem = f"there is no hold {hold!r}" if hold else "--to names no known cluster"
+                raise unknown_hold(queue, problem, holds)
+            await remove_hold(reader, queue, hold)
+        if others := await list_holds(reader, queue):
+            print_note(f"{queue} still has holds for other targets ({len(others)}); see --list")
 
 
 async def _run(job: Mirror, queue: str, *, once: bool, as_json: bool) -> None:

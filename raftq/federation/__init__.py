@@ -3,7 +3,9 @@
 - `member`: the connection to one cluster, and its health.
 - `registry`: the home cluster's tables, cached.
 - `sending`, `receiving`, `consumer`, `queues`: operations across the parts of a queue.
-- `copying`, `mirror`, `move`: exactly-once copies between clusters.
+- `copying`, with `repeats`, `cancellations` and `publish_options`: the exactly-once copy of a partition.
+- `mirror`, with `holds`, `lineage` and `following`; `comparison` audits it.
+- `move`, with `move_checks`.
 - `admin`: adding, draining and removing clusters.
 - `client`, `blocking`: the public clients.
 """

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from raftq.client.partitions import gather
 from raftq.client.url import parse_url
 from raftq.errors import (
     ConnectionFailed,
@@ -18,7 +19,8 @@ from raftq.errors import (
 from raftq.federation.health import least_utilized, survey
 from raftq.federation.member import ClusterClient, log
 from raftq.federation.move import PartMove, Progress, adopt_copy
-from raftq.federation.queues import holds_messages
+from raftq.federation.move_checks import check_move
+from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.registry import Registry
 from raftq.federation.sending import moving_error
 from raftq.placement.federation import NAME_PATTERN, ClusterRecord, QueueRecord
@@ -100,7 +102,7 @@ class FederationAdministration:
             progress: Called with a description, the messages copied so far, and None.
 
         Raises:
-            InvalidArgument: A cluster is unknown or draining, or this queue cannot be moved.
+            InvalidArgument: A cluster is unknown or draining, or the move would lose something.
             ConnectionFailed: A cluster is unreachable. Repeat the call when it is back.
             Busy: The queue is being moved elsewhere.
         """
@@ -114,16 +116,29 @@ class FederationAdministration:
         if source is not None and source not in queue.layout.parts:
             raise InvalidArgument(f"queue {name!r} has no part on cluster {source!r}")
         wanted = [source] if source else sorted(queue.layout.parts)
-        for part in dict.fromkeys([running.source, *wanted] if running else wanted):
-            if part != to:
-                await registry.member(part).reach()
-                await registry.member(to).reach()
-                move = PartMove(registry, queue, part, to, progress)
-                if queue.layout.move is None:
-                    await move.check(redrive=redrive)
-                queue = await move.run()
-                copied += move.copied
+        parts = [
+            p for p in dict.fromkeys([running.source, *wanted] if running else wanted) if p != to
+        ]
+        for at, part in enumerate(parts):
+            if queue.layout.move is None:
+                await self._prepare_move(queue, parts[at:], to, redrive=redrive)
+            else:
+                await gather(registry.member(each).reach() for each in (part, to))
+            move = PartMove(registry, queue, part, to, progress)
+            queue = await move.run()
+            copied += move.copied
         return copied
+
+    async def _prepare_move(
+        self, queue: QueueRecord, parts: list[str], to: str, *, redrive: bool
+    ) -> None:
+        """Check all remaining parts, so that none moves if a later one cannot."""
+        target, *sources = members = [self._registry.member(each) for each in (to, *parts)]
+        await gather(member.reach() for member in members)
+        is_merge = to in queue.layout.parts
+        await check_move(queue.name, sources, target, is_merge=is_merge, redrive=redrive)
+        config = (await sources[0].get_queue(queue.name)).config
+        await extend_dead_letter_queue(self._registry, config, [to])
 
     async def cancel_move(self, name: str) -> None:
         """Abandon an interrupted move of queue `name`.

@@ -1,9 +1,9 @@
 """Tracks the scheduled messages that were cancelled on the source of a copy."""
 
-from raftq.federation.member import ClusterClient
+from raftq.client.partitions import PartitionClient
 
 
-async def has_delayed(client: ClusterClient, queue: str) -> bool:
+async def has_delayed(client: PartitionClient, queue: str) -> bool:
     """Whether the queue has anything that could be cancelled."""
     return any(each.delayed for each in (await client.describe_queue(queue)).subscriptions.values())
 
@@ -11,7 +11,7 @@ async def has_delayed(client: ClusterClient, queue: str) -> bool:
 class Cancellations:
     """For one partition. `pending` holds the source offsets not yet cancelled on the target."""
 
-    def __init__(self, source: ClusterClient, queue: str, partition: int) -> None:
+    def __init__(self, source: PartitionClient, queue: str, partition: int) -> None:
         self.pending: set[int] = set()
         self._source = source
         self._place = {"name": queue, "partition": partition}

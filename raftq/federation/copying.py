@@ -9,32 +9,34 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from raftq.batch import (
     ALWAYS_REPEATED,
     DEDUP,
     DUE,
-    EXPIRE,
     HEADERS,
     KEYS,
     Batch,
     EncodedHeaders,
     encode_headers,
-    moment,
     read_header,
 )
 from raftq.client.outgoing import full_at
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch
 from raftq.client.ports import SECOND_US
 from raftq.client.queue_info import QueueInfo
-from raftq.errors import OffsetOutOfRange
+from raftq.errors import Busy, OffsetOutOfRange
 from raftq.federation.cancellations import Cancellations
 from raftq.federation.member import ClusterClient
+from raftq.federation.publish_options import OptionHistory, PublishOptions
 from raftq.federation.repeats import Repeats
 from raftq.limits import DELAY_MICROS_MAX
 
 Side = tuple[ClusterClient, QueueInfo]
+
+_LONG_AGO: Final = DELAY_MICROS_MAX + 1
+"""The earliest value of a due column that is a time and not a delay."""
 
 
 def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,12 +64,15 @@ class PartitionCopy:
         on_copied: Callable[[int], None],
     ) -> None:
         self._source, self._from = source
-        self._target, self._to = target
+        self._target, self.target_queue = target
         self._name = name
         self._on_copied = on_copied
         self._writer: PartitionWriter
         self.partition = partition
         self.position = 0
+        self.history = OptionHistory(PublishOptions.of(self._from.config))
+        self.on_gap: Callable[[range], None] = self._refuse_gap
+        """Called with offsets that the source no longer stores. They are skipped unless it raises."""
         self.repeats = Repeats(*source, partition)
         self._cancellations = Cancellations(self._source, self._from.name, partition)
         self.copied_ids: set[bytes] | None = None
@@ -81,7 +86,7 @@ class PartitionCopy:
 
     async def open(self, skip_to: int = 0) -> Self:
         self._writer = await self._target.writer(
-            self._to, self.partition, self._name, min_sequence=skip_to
+            self.target_queue, self.partition, self._name, min_sequence=skip_to
         )
         self.position = self._writer.first_sequence
         return self
@@ -95,22 +100,32 @@ class PartitionCopy:
         responses = self._source.batches(self._from, self.partition, range(self.position, stop))
         async with aclosing(responses):
             async for response in responses:
-                repeats = await self.repeats.among(response, range(self.position, stop))
+                offsets = range(self.position, stop)
+                repeats = await self.repeats.among(response, offsets, self.history)
+                if repeats and not self.target_queue.config.get("dedup_window_us"):
+                    self._cancellations.pending |= repeats  # The target cannot discard them itself.
                 if any(map(self._has_delays, response)):
                     end = response[-1].base_offset + read_header(response[-1].data).count
                     await self._cancellations.find(self.position, min(end, stop))
                 for stored in response:
                     if stored.base_offset > self.position:
-                        raise self._gap(stored.base_offset)
+                        await self._skip_to(stored.base_offset)
                     await self._write(stored, stop, repeats)
         await self._writer.flush()
         if self.position < stop:
-            raise self._gap(stop)
+            if (await self._source.bounds(self._from))[self.partition].stop < stop:
+                raise Busy(f"queue {self._from.name!r} is changing its leader; try again")
+            await self._skip_to(stop)
         await self._cancel_pending()
 
+    async def _skip_to(self, offset: int) -> None:
+        await self._writer.flush()
+        self.on_gap(range(self.position, offset))
+        await self.open(offset)
+
     def _has_delays(self, stored: StoredBatch) -> bool:
-        header = read_header(stored.data)
-        return bool(header.delay or header.flags & DUE or self._from.config.get("delay_us"))
+        header, options = read_header(stored.data), self.history.at(stored.base_offset)
+        return bool(header.delay or header.flags & DUE or options.delay_us)
 
     async def copy_cancellations(self) -> None:
         """Cancel the copies of messages that the source has cancelled since."""
@@ -120,7 +135,9 @@ class PartitionCopy:
     async def _cancel_pending(self) -> None:
         if pending := self._cancellations.pending:
             offsets = await self.locate(sorted(pending))
-            await self._target.cancel(self._to.name, [(self.partition, at) for at in offsets])
+            await self._target.cancel(
+                self.target_queue.name, [(self.partition, at) for at in offsets]
+            )
             pending.clear()
 
     async def locate(self, offsets: list[int]) -> list[int]:
@@ -129,7 +146,7 @@ class PartitionCopy:
         It is a binary search, because skipped messages and other producers shift the offsets.
         """
         found: list[int] = []
-        searches = [(offsets, (await self._target.bounds(self._to))[self.partition])]
+        searches = [(offsets, (await self._target.bounds(self.target_queue))[self.partition])]
         while searches:
             wanted, span = searches.pop()
             if not (wanted and span):
@@ -146,7 +163,9 @@ class PartitionCopy:
 
     async def _first_copies(self, span: range) -> Sequence[tuple[int, range]]:
         """The first few copied batches in `span`, each as its offset and its source offsets."""
-        async with aclosing(self._target.batches(self._to, self.partition, span)) as responses:
+        async with aclosing(
+            self._target.batches(self.target_queue, self.partition, span)
+        ) as responses:
             async for response in responses:
                 if copies := [
                     (stored.base_offset, range(header.sequence, header.sequence + header.count))
@@ -156,58 +175,40 @@ class PartitionCopy:
                     return copies
         return []
 
-    def _gap(self, stop: int) -> OffsetOutOfRange:
-        return OffsetOutOfRange(
-            f"offsets {self.position} to {stop - 1} of queue {self._from.name!r}, partition "
+    def _refuse_gap(self, gap: range) -> None:
+        raise OffsetOutOfRange(
+            f"offsets {gap.start} to {gap[-1]} of queue {self._from.name!r}, partition "
             f"{self.partition} were removed before they were copied"
         )
 
     async def _write(self, stored: StoredBatch, stop: int, repeats: set[int]) -> None:
-        batch = Batch(bytes(stored.data))
+        batch, config = Batch(bytes(stored.data)), self.target_queue.config
+        options = self.history.at(stored.base_offset)
+        appended = self.history.wall_time(stored.log_time)
         end = min(stop - stored.base_offset, batch.count)
-        step = full_at(self._to.config, len(self._to.groups)).messages
+        step = full_at(config, len(self.target_queue.groups)).messages
         for first in range(self.position - stored.base_offset, end, step):
             last = min(first + step, end)
             await self._writer.ready()
-            columns = self._columns(batch, stored.log_time, first, last)
-            if repeats and self._to.config.get("dedup_window_us"):
-                columns = _mark_repeats(columns, self.position, repeats)
-            if columns.due and (cancelled := self._cancellations.pending):
-                # Only a message that is not due can be cancelled.
-                dues = enumerate(columns.due, self.position)
-                columns = columns._replace(
-                    due=[DELAY_MICROS_MAX if at in cancelled else due for at, due in dues]
-                )
-            self._writer.write(columns, partial(self._on_copied, last - first))
+            columns = copied_columns(batch, appended, options, slice(first, last))
+            if batch.header.flags & DEDUP and config.get("dedup_window_us"):
+                if appended >= self.dedup_since:
+                    ids = self._new_ids(batch.dedup_hashes[first:last])
+                    columns = columns._replace(dedup_hashes=ids)
+                if repeats:
+                    columns = _mark_repeats(columns, self.position, repeats)
+            self._writer.write(self._schedule(columns), partial(self._on_copied, last - first))
             self.position += last - first
 
-    def _columns(self, batch: Batch, appended: int, start: int, stop: int) -> Columns:
-        """Delays and lifetimes become absolute times, so copying does not extend them."""
-        header, config = batch.header, self._from.config
-        delay = header.delay or config.get("delay_us", 0)
-        ttl = min(filter(None, (header.ttl, config.get("message_ttl_us"))), default=0)
-        headers = due = expire = None
-        if header.flags & HEADERS:
-            headers = EncodedHeaders(map(encode_headers, batch.headers(start, stop)))
-        if delay or header.flags & DUE:
-            due = [moment(each or delay, appended) for each in batch.due[start:stop]]
-        if ttl or header.flags & EXPIRE:
-            expire = [
-                min((moment(value, appended) for value in (each, ttl) if value), default=0)
-                for each in batch.expire[start:stop]
-            ]
-        has_ids = header.flags & DEDUP and self._to.config.get("dedup_window_us")
-        return Columns(
-            batch.bodies(start, stop),
-            batch.keys(start, stop) if header.flags & KEYS else None,
-            headers,
-            list(batch.times[start:stop]),
-            list(batch.priorities[start:stop]),
-            self._new_ids(batch.dedup_hashes[start:stop])
-            if has_ids and appended >= self.dedup_since
-            else None,
-            due,
-            expire,
+    def _schedule(self, columns: Columns) -> Columns:
+        """Keep the target's delay off the copies, and make those wait that are to be cancelled."""
+        cancelled = self._cancellations.pending
+        usual = _LONG_AGO if self.target_queue.config.get("delay_us") else 0
+        if not (cancelled or usual):
+            return columns
+        dues = enumerate(columns.due or [0] * len(columns.bodies), self.position)
+        return columns._replace(
+            due=[DELAY_MICROS_MAX if at in cancelled else due or usual for at, due in dues]
         )
 
     def _new_ids(self, ids: list[bytes]) -> list[bytes | None] | None:
@@ -217,6 +218,27 @@ class PartitionCopy:
         new = [None if each in self.copied_ids else each for each in ids]
         self.copied_ids.update(ids)
         return new
+
+
+def copied_columns(batch: Batch, appended: int, options: PublishOptions, part: slice) -> Columns:
+    """Some messages of a batch, without their dedup ids.
+
+    Delays and lifetimes become absolute times, so copying does not extend them.
+    """
+    flags, start, stop = batch.header.flags, part.start, part.stop
+    due, expiry = options.due(batch, appended, part), options.expiry(batch, appended, part)
+    return Columns(
+        batch.bodies(start, stop),
+        batch.keys(start, stop) if flags & KEYS else None,
+        EncodedHeaders(map(encode_headers, batch.headers(start, stop)))
+        if flags & HEADERS
+        else None,
+        list(batch.times[part]),
+        list(batch.priorities[part]),
+        None,
+        due,
+        expiry,
+    )
 
 
 def _mark_repeats(columns: Columns, first: int, offsets: set[int]) -> Columns:

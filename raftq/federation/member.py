@@ -11,6 +11,7 @@ from raftq.client.message import BaseMessage, Message, Nack, Settler
 from raftq.client.partitions import PartitionClient
 from raftq.client.producer import Producer
 from raftq.client.queue_info import QueueInfo, queue_info
+from raftq.client.url import parse_url
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -42,19 +43,22 @@ class MessageStyle(NamedTuple):
 class ClusterClient(PartitionClient):
     """A client of one cluster, with the operations that federations and mirrors use."""
 
-    async def call(self, operation: str, **fields: Any) -> dict[str, Any]:
-        return await self._call({"do": operation, **fields})
-
     async def current_queue(self, name: str) -> QueueInfo:
         """Look a queue up on the metadata leader. Raises: QueueNotFound."""
         return queue_info((await self.call("metadata", queue=name, fresh=True))["queues"][0])
 
+    def __init__(self, url: str | None = None, **options: Any) -> None:
+        super().__init__(url, **options)
+        self._url = url
+
+    @property
+    def public_url(self) -> str:
+        """The URL without credentials."""
+        return parse_url(self._url).public_url
+
     def pin(self, cluster_id: str) -> None:
         """Refuse every other cluster. Call before connecting."""
         self._router.cluster = ClusterId(int(cluster_id, 16))
-
-    def wall_us(self) -> int:
-        return self._outside.clock.wall()
 
 
 class Member(ClusterClient):

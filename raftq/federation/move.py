@@ -19,17 +19,14 @@ from raftq.client.ports import SECOND_US
 from raftq.client.queue_info import QueueInfo
 from raftq.errors import (
     Busy,
-    InvalidArgument,
     OffsetOutOfRange,
-    QueueExists,
     QueueNotEmpty,
     QueueNotFound,
 )
 from raftq.federation.cancellations import has_delayed
 from raftq.federation.copying import PartitionCopy, options_of
 from raftq.federation.member import Member
-from raftq.federation.mirror import HOLD_PREFIX
-from raftq.federation.queues import extend_dead_letter_queue
+from raftq.federation.publish_options import OptionHistory
 from raftq.federation.registry import STALE_SECONDS, Registry
 from raftq.placement.federation import Move, Phase, QueueRecord
 
@@ -74,31 +71,6 @@ class PartMove:
         self._is_merge = target in queue.layout.parts
         self._progress = progress
         self._copied_ids: dict[int, set[bytes]] = {}
-
-    async def check(self, *, redrive: bool) -> None:
-        """Refuse a move that would lose something, before anything changes."""
-        name, source, target = self._name, self._source, self._target
-        queue = await source.run(source.describe_queue(name))
-        others = await target.run(target.list_queues())
-        if not self._is_merge and any(each.name == name for each in others):
-            raise QueueExists(f"cluster {target.name!r} has a queue {name!r} of its own")
-        config, problem = queue.config, None
-        feeders = [
-            q for q in await source.list_queues() if q.config.get("dead_letter_queue") == name
-        ]
-        if config.get("ordering") == "timestamp":
-            problem = "it is ordered by timestamp, so the copies would arrive too late"
-        elif self._is_merge and (config.get("retain") == "log" or "overflow" in config):
-            problem = "merging two parts would redeliver or drop messages; choose another cluster"
-        elif feeders:
-            problem = f"it takes the dead letters of {feeders[0].name!r}; move that queue first"
-        elif any(each.startswith(HOLD_PREFIX) for each in queue.subscriptions):
-            problem = "it is mirrored; end that with `raftq mirror --remove`"
-        elif not redrive and any(each.dead for each in queue.subscriptions.values()):
-            problem = "it has dead letters; purge them, or pass --redrive to deliver them again"
-        if problem:
-            raise InvalidArgument(f"queue {name!r} cannot leave cluster {source.name!r}: {problem}")
-        await extend_dead_letter_queue(self._registry, config, [target.name])
 
     async def run(self) -> QueueRecord:
         """Start or continue. Returns the new record."""
@@ -213,6 +185,7 @@ class PartMove:
         place = {"name": self._name, "partition": copy.partition}
         while True:
             page = await self._source.call("unsettled", start=copy.position, **place)
+            copy.history = OptionHistory.read(page, queue.config)
             ranges, more = page["ranges"], page["more"]
             if queue.config.get("retain") == "log":
                 ranges, more = [[first, page["end"]]], False

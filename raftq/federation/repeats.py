@@ -6,22 +6,24 @@ The target cannot decide that: its `dedup_window` runs by the time of copying.
 from collections import OrderedDict
 
 from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
-from raftq.client.partitions import StoredBatch
+from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.queue_info import QueueInfo
-from raftq.federation.member import ClusterClient
+from raftq.federation.publish_options import OptionHistory
 
 
 class Repeats:
     """For one partition, read in order. `holds` names subscriptions that settle nothing uncopied."""
 
-    def __init__(self, source: ClusterClient, queue: QueueInfo, partition: int) -> None:
+    def __init__(self, source: PartitionClient, queue: QueueInfo, partition: int) -> None:
         self.holds: list[str] = []
         self._source = source
         self._place = {"name": queue.name, "partition": partition}
-        self._window: int = queue.config.get("dedup_window_us", 0)
+        self._drops = "overflow" in queue.config
         self._first_seen: OrderedDict[bytes, int] = OrderedDict()
 
-    async def among(self, batches: list[StoredBatch], offsets: range) -> set[int]:
+    async def among(
+        self, batches: list[StoredBatch], offsets: range, history: OptionHistory
+    ) -> set[int]:
         """Those of `offsets` in these batches that must not be delivered."""
         messages = [
             (offset, dedup, stored.log_time)
@@ -38,24 +40,32 @@ class Repeats:
         discarded: set[int] = set()
         while start < stop:
             page = await self._source.call("unsettled", start=start, **self._place)
-            for low, high in page["discarded"]:
+            ranges = page.get("repeated", page["discarded"])
+            for low, high in ranges:
                 discarded.update(range(low, min(high, stop)))
-            start = page["discarded"][-1][1] if page["discarded"] else stop
-        # The source forgets what lies below `earliest`. A held message gets there only if discarded.
-        earliest = page["earliest"]
-        held = min([earliest, *(begin for name, begin in page["starts"] if name in self.holds)])
+            start = max((high for _, high in ranges), default=stop)
+        recorded_from = page.get("recorded_from")
+        if recorded_from is None:
+            # Release 0.2.0 forgets what lies below `earliest`. A held message gets there only if it
+            # was discarded, which in a queue that drops nothing means repeated or expired.
+            earliest = page["earliest"]
+            held = [begin for name, begin in page["starts"] if name in self.holds]
+            recorded_from = earliest if self._drops else min([earliest, *held])
+            discarded.update(at for at, _, _ in messages if recorded_from <= at < earliest)
         return {
             offset
             for offset, dedup, time in messages
             if offset in discarded
-            or held <= offset < earliest
-            or (offset < held and self._is_repeat(dedup, time))
+            or (
+                offset < recorded_from
+                and self._is_repeat(dedup, time, history.at(offset).dedup_window_us)
+            )
         }
 
-    def _is_repeat(self, dedup: bytes, time: int) -> bool:
+    def _is_repeat(self, dedup: bytes, time: int, window: int) -> bool:
         """Apply the window to settled history, by the source's log time."""
         seen = self._first_seen
-        while seen and next(iter(seen.values())) <= time - self._window:
+        while seen and next(iter(seen.values())) <= time - window:
             seen.popitem(last=False)
         if dedup in seen or dedup == ALWAYS_REPEATED:
             return True

@@ -6,15 +6,28 @@ from collections import Counter
 from contextlib import asynccontextmanager
 from itertools import count
 
+from xxhash import xxh3_64_intdigest
+
 from raftq import AsyncFederatedClient
+from raftq.federation.comparison import Comparison
 from raftq.federation.member import ClusterClient
+from raftq.federation.mirror import producer_name
 from raftq.host.identity import Member
+from raftq.host.tuning import Tuning
 from raftq.limits import SECOND
 from raftq.server.context import Address, NodeConfig
 from raftq.server.node import Node
 from raftq.sim.hardware import Hardware
 from raftq.sim.loop import SimLoop
 from raftq.sim.network import Fabric
+from raftq.storage.sizes import Sizes
+
+FORGETFUL = Tuning(
+    snapshot_entries=10,
+    retention_micros=SECOND // 2,
+    sizes=Sizes(segment_bytes_first=8_192, segment_bytes_max=8_192),
+)
+"""Removes settled messages from disk within seconds, if `audit_retention` is 0."""
 
 
 class World:
@@ -105,6 +118,17 @@ async def take_all(client, queue="q", **options):
     while some := await client.receive(queue, max_messages=500, wait=0.5, **options):
         await client.ack(some)
         found += some
+    return found
+
+
+async def audit(source, target, queue="q"):
+    """The findings of the audit's comparison, over all partitions."""
+    original, copy = await source.queue_info(queue), await target.queue_info(queue)
+    producer = xxh3_64_intdigest((await producer_name(source, original)).encode())
+    found = Counter()
+    for partition, offsets in enumerate(await target.bounds(copy)):
+        sides = (source, original), (target, copy)
+        found += (await Comparison(*sides, partition=partition, producer=producer).run(offsets))[0]
     return found
 
 

@@ -8,6 +8,7 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
+from raftq.federation.holds import list_holds
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirror import Mirror
 
@@ -169,14 +170,14 @@ async def test_a_mirror_reports_lag_holds_messages_and_follows_growth(world, ope
         await take_all(a)
         await asyncio.sleep(15)
         assert (await mirror.measure()).lag == 10
-        assert (await a.queue_stats("q"))[0].backlog_bytes > 0
+        assert [each.messages for each in await list_holds(a, "q")] == [10]
         world.start("b")
         await until(lambda: mirror.stats.copied == 10)
         await a.update_queue("q", partitions=2)
         await a.send_many("q", numbered(20, 10), keys=numbered(10))
         await take_all(a)
         await asyncio.sleep(6)
-        assert (await mirror.measure()).lag == (await a.queue_stats("q"))[0].backlog_bytes == 0
+        assert (await mirror.measure()).lag == (await list_holds(a, "q"))[0].messages == 0
         assert sorted(bodies(await take_all(b)), key=int) == numbered(20)
 
         await Mirror(a, b, "q").run(once=True)
@@ -184,7 +185,7 @@ async def test_a_mirror_reports_lag_holds_messages_and_follows_growth(world, ope
         with pytest.raises(raftq.ProducerFenced):
             await running
         await mirror.remove()
-        assert (await a.describe_queue("q")).subscriptions.keys() == {"default"}
+        assert await list_holds(a, "q") == []
         with pytest.raises(raftq.QueueNotEmpty):
             await Mirror(b, a, "q").run(once=True)
         with pytest.raises(raftq.InvalidArgument, match="itself"):

@@ -28,16 +28,22 @@ def test_a_faithful_mirror_matches_and_a_damaged_one_does_not(spark, tmp_path):
             await writer.flush()
             await client.send("copy", b"stranger")
 
+    async def overflow(url):
+        async with ClusterClient(url) as client:
+            await client.update_queue("copy", max_messages=50, overflow="drop_oldest")
+            await Mirror(client, client, "q", "copy").run(once=True)
+
     with Node(data=tmp_path) as node:
         side, reports = audit.Connection(node.url), []
-        for step in (copy, damage):
+        for step in (copy, damage, overflow):
             asyncio.run(step(node.url))
             reports.append(audit.audit_mirror(side, side, "q", "copy", spark=spark))
     assert reports == [
         audit.MirrorReport(matched=50),
         audit.MirrorReport(matched=50, missing=3, different=2, foreign=1, behind=5),
+        audit.MirrorReport(matched=47, missing=3, different=2, foreign=1, undeliverable=8),
     ]
-    assert [each.verdict for each in reports] == ["match", "mismatch"]
+    assert [each.verdict for each in reports] == ["match", "mismatch", "mismatch"]
 
 
 @pytest.mark.parametrize(
@@ -52,3 +58,14 @@ def test_a_faithful_mirror_matches_and_a_damaged_one_does_not(spark, tmp_path):
 def test_missing_evidence_is_never_a_match(runs, released, found, verdict):
     assert audit.check_coverage(range(10), runs, released) == found
     assert audit.MirrorReport(**found).verdict == verdict
+
+
+def test_copies_that_the_target_has_removed_are_not_missing():
+    runs = [range(2), range(5, 8)]
+    assert audit.check_coverage(range(10), runs, 0, holes=5) == {"unverified": 5}
+    assert audit.check_coverage(range(10), runs, 0, holes=4) == {"unverified": 4, "behind": 1}
+
+
+def test_a_copy_that_is_not_delivered_is_never_a_match():
+    assert audit.MirrorReport(matched=1, undeliverable=9).verdict == "mismatch"
+    assert audit.MirrorReport(expired=9).verdict == "inconclusive"

@@ -1,0 +1,310 @@
+"""A mirror leaves its source alone, follows its options, cannot loop, and is audited by outcome."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from federation_world import FORGETFUL, audit, bodies, numbered, simulate, take_all, until
+
+import raftq
+from raftq.batch import ALWAYS_REPEATED
+from raftq.client.options import QueueOptions
+from raftq.client.partitions import Columns
+from raftq.federation.following import _FIXED, _NOT_MIRRORED, _PARTITIONING
+from raftq.federation.holds import hold_name, list_holds, remove_hold
+from raftq.federation.mirror import Mirror, producer_name
+from raftq.limits import DELAY_MICROS_MAX
+
+
+def run(scenario, **config):
+    """Run `scenario(world, a, b)` with clients of two clusters."""
+
+    async def connected(world, _):
+        async with world.direct("a") as a, world.direct("b", timeout=3) as b:
+            await scenario(world, a, b)
+
+    simulate(connected, members="", **config)
+
+
+def on_two_clusters(scenario):
+    return lambda: run(scenario)
+
+
+async def subscribe_as_released(a, b, *turns):
+    name = hold_name(await b.cluster_id(), "q")
+    for turn in turns:
+        await a.subscribe("q", f"{name}-{turn}")
+    return name
+
+
+@on_two_clusters
+async def test_a_stopped_mirror_takes_no_room_and_does_not_block_deletion(world, a, b):
+    await a.create_queue("q", max_messages=5, dedup_window=600)
+    await Mirror(a, b, "q").run(once=True)
+    for start in range(0, 20, 5):
+        await a.send_many("q", numbered(start + 5, start), dedup_id=numbered(start + 5, start))
+        await take_all(a)
+    assert await take_all(a, subscription="late") == []
+    assert [each.messages for each in await list_holds(a, "q")] == [20]
+    await Mirror(a, b, "q").run(once=True)
+    assert bodies(await take_all(b)) == numbered(20)
+    await a.send("q", b"uncopied")
+    await a.unsubscribe("q", "late")
+    await take_all(a)
+    await a.delete_queue("q")
+
+
+def test_a_hold_keeps_settled_messages_on_disk_until_they_are_copied():
+    async def scenario(world, a, b):
+        async def first_offset_after_traffic():
+            for _ in range(40):
+                await a.send("q", bytes(1_000))
+                await a.ack(await a.receive("q"))
+            await asyncio.sleep(3)
+            return (await a.bounds(await a.queue_info("q")))[0].start
+
+        await a.create_queue("q", audit_retention=0)
+        await Mirror(a, b, "q").run(once=True)
+        assert await first_offset_after_traffic() == 0
+        await Mirror(a, b, "q").run(once=True)
+        assert (await b.describe_queue("q")).ready == 40
+        assert 0 < await first_offset_after_traffic() <= 40
+        await Mirror(a, b, "q").remove()
+        assert await first_offset_after_traffic() > 80
+
+    run(scenario, tuning=FORGETFUL)
+
+
+@on_two_clusters
+async def test_a_new_partition_gets_the_hold_and_the_target_grows(world, a, b):
+    await a.create_queue("q", dedup_window=5)
+    await Mirror(a, b, "q").run(once=True)
+    await a.send_many("q", [b"first", b"repeat"], dedup_id=["id", "id"])
+    await a.update_queue("q", dedup_window=None, partitions=3)
+    await a.update_queue("q", min_partitions=2)
+    await a.send_many("q", numbered(12), keys=numbered(12))
+    assert [each.messages for each in await list_holds(a, "q")] == [14]
+    await Mirror(a, b, "q").run(once=True)
+    assert (await b.get_queue("q")).config == (await a.get_queue("q")).config
+    assert len(await take_all(b)) == 13
+
+
+@pytest.mark.parametrize("turns", ["0", "1", "01"])
+def test_subscriptions_are_converted_to_a_hold(turns):
+    async def scenario(world, a, b):
+        await a.create_queue("q", max_messages=4, overflow="drop_oldest", dedup_window=60)
+        name = await subscribe_as_released(a, b, *turns)
+        for body in [*numbered(6), b"5"]:
+            await a.send("q", body, dedup_id=body)
+            await take_all(a)
+        await Mirror(a, b, "q").run(once=True)
+        assert (await a.describe_queue("q")).subscriptions.keys() == {"default"}
+        assert [(each.name, each.is_subscription) for each in await list_holds(a, "q")] == [
+            (name, False)
+        ]
+        assert bodies(await take_all(b)) == numbered(6)
+
+    run(scenario)
+
+
+@on_two_clusters
+async def test_a_mirror_that_is_the_only_subscriber_keeps_its_subscription(world, a, b):
+    await a.create_queue("q")
+    await subscribe_as_released(a, b, 0)
+    await a.unsubscribe("q", "default")
+    await a.send_many("q", numbered(3))
+    await Mirror(a, b, "q").run(once=True)
+    assert (await a.queue_stats("q"))[0].backlog_bytes == 0
+    assert bodies(await take_all(b)) == numbered(3)
+
+
+def test_below_level_3_a_mirror_runs_only_where_its_subscription_is_harmless():
+    async def scenario(world, a, b):
+        await a.create_queue("dead")
+        for name, options in {
+            "bounded": {"max_bytes": 99},
+            "letters": {"dead_letter_queue": "dead"},
+        }.items():
+            await a.create_queue(name, **options)
+            with pytest.raises(raftq.UnsupportedVersion, match="feature level 3"):
+                await Mirror(a, b, name).run(once=True)
+            assert await list_holds(a, name) == await b.list_queues() == []
+        await a.create_queue("q")
+        await a.send("q", b"older")
+        await a.update_queue("q", message_ttl=2)
+        await Mirror(a, b, "q").run(once=True)
+        assert [each.is_subscription for each in await list_holds(a, "q")] == [True]
+        await asyncio.sleep(3)
+        assert bodies(await take_all(b)) == [b"older"]
+        for _ in range(2):
+            await a.send("q", b"later")
+            await Mirror(a, b, "q").run(once=True)
+            assert [each.messages for each in await list_holds(a, "q")] == [0]
+
+        running = asyncio.create_task(Mirror(a, b, "q").run())
+        world.config["max_feature_level"] = 3
+        world.power_loss("a")
+        world.start("a")
+        await asyncio.sleep(8)
+        assert [each.is_subscription for each in await list_holds(a, "q")] == [False]
+        assert running.cancel()
+
+    run(scenario, max_feature_level=2)
+
+
+@on_two_clusters
+async def test_stricter_options_do_not_reach_older_messages(world, a, b):
+    await a.create_queue("q", dedup_window=60)
+    await Mirror(a, b, "q").run(once=True)
+    await b.update_queue("q", max_messages=50)
+    for _ in range(2):
+        await a.send("q", b"large" * 9, dedup_id="id")
+    await a.update_queue("q", message_ttl=2, delay=60, max_message_bytes=9, dedup_window=None)
+    await Mirror(a, b, "q").run(once=True)
+    await asyncio.sleep(3)
+    assert (await b.get_queue("q")).config == (await a.get_queue("q")).config | {"max_messages": 50}
+    assert bodies(await take_all(b)) == [b"large" * 9]
+    assert await audit(a, b) == {"matched": 2}
+
+
+@on_two_clusters
+async def test_every_option_is_followed_and_reset(world, a, b):
+    changed = {
+        "retain_seconds": 900,
+        "retain_bytes": 10**6,
+        "audit_retention": 0,
+        "visibility_timeout": 0.25,
+        "max_handling_time": 7,
+        "delivery_limit": None,
+        "message_ttl": 900,
+        "on_expiry": "discard",
+        "delay": 1,
+        "dedup_window": 5,
+        "max_message_bytes": 99,
+        "compression": "zstd",
+        "backoff": 2,
+        "acks": "leader",
+        "protected": True,
+        "labels": {"team": "a"},
+    }
+    others = {*_NOT_MIRRORED, *_FIXED, *_PARTITIONING, "colocate_with", "retain"}
+    assert changed.keys() | others == QueueOptions.__annotations__.keys()
+    await a.create_queue("q")
+    await a.create_queue("changed", **changed)
+    await Mirror(a, b, "q").run(once=True)
+    await a.update_queue("q", **changed)
+    await Mirror(a, b, "q").run(once=True)
+    assert (await b.get_queue("q")).config == (await a.get_queue("changed")).config
+    await a.create_queue("plain")
+    await Mirror(a, a, "plain", "changed").run(once=True)
+    assert (await a.get_queue("changed")).config == {}
+
+
+@on_two_clusters
+async def test_a_log_that_lost_its_first_messages_reports_the_gap(world, a, b):
+    await a.create_queue("q", retain_seconds=1)
+    await Mirror(a, b, "q").run(once=True)
+    await a.send_many("q", numbered(3))
+    while not (await a.bounds(await a.queue_info("q")))[0].start:
+        await a.send("q", b"later")
+        await asyncio.sleep(5)
+    with pytest.raises(raftq.OffsetOutOfRange, match="--allow-gaps"):
+        await Mirror(a, b, "q").run(once=True)
+    mirror = Mirror(a, b, "q", allow_gaps=True)
+    await mirror.run(once=True)
+    assert mirror.stats.skipped >= 3
+
+
+@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.parametrize("pause", [0, 1])
+@pytest.mark.parametrize("ring", ["a/q b/q", "a/q b/r c/s", "a/q a/r b/q b/r"])
+def test_mirrors_never_form_a_loop(ring, pause, level):
+    async def scenario(world, a, b):
+        async with world.direct("c") as c:
+            queues = [({"a": a, "b": b, "c": c}[each[0]], each[2]) for each in ring.split()]
+            for client, name in queues:
+                await client.create_queue(name)
+            mirrors = []
+            for (source, name), (target, copy) in zip(queues, queues[1:] + queues[:1], strict=True):
+                mirrors.append(asyncio.create_task(Mirror(source, target, name, copy).run()))
+                await asyncio.sleep(pause)
+            await asyncio.sleep(0.5)
+            await a.send("q", b"once")
+            await until(lambda: any(each.done() for each in mirrors))
+            await asyncio.sleep(3)
+            for client, name in queues:
+                assert (await client.describe_queue(name)).ready <= 1
+            if pause:
+                assert [each.done() for each in mirrors[:-1]] == [False] * (len(mirrors) - 1)
+                assert await list_holds(*queues[-1]) == []
+            for each in mirrors:
+                assert each.cancel() or "loop" in str(each.exception())
+
+    run(scenario, max_feature_level=level)
+
+
+@on_two_clusters
+async def test_a_mirror_is_removed_without_its_target(world, a, b):
+    await a.create_queue("q")
+    await Mirror(a, b, "q", "other").run(once=True)
+    await Mirror(a, b, "q", "copy").run(once=True)
+    released = await subscribe_as_released(a, b, 0)
+    world.power_loss("b")
+    async with world.direct("a") as a_again:
+        gone = world.direct("b", timeout=1)
+        await Mirror(a_again, gone, "q", "copy").remove()
+        with pytest.raises(raftq.InvalidArgument, match=f"{released}.*--hold NAME"):
+            await Mirror(a_again, gone, "q").remove()
+        await gone.close()
+    await remove_hold(a, "q", released)
+    assert [each.target for each in await list_holds(a, "q")] == ["other at raftq://b:7400"]
+
+
+@on_two_clusters
+async def test_the_audit_accepts_what_consumers_and_the_source_have_ended(world, a, b):
+    await a.create_queue("q", dedup_window=60)
+    await a.send_many("q", numbered(4), dedup_id=["x", "x", None, None])
+    cancelled = await a.send("q", b"cancelled", delay=60)
+    await a.send("q", b"brief", ttl=4)
+    await Mirror(a, b, "q").run(once=True)
+    await a.cancel("q", cancelled)
+    assert await audit(a, b) == {"matched": 5, "behind": 1}
+    await Mirror(a, b, "q").run(once=True)
+    first, second = await b.receive("q", max_messages=2)
+    await first.ack()
+    await second.nack(reject=True)
+    await asyncio.sleep(5)
+    assert await audit(a, b) == {"matched": 5, "expired": 1}
+
+
+@pytest.mark.parametrize(
+    ("options", "columns", "finding"),
+    [
+        ({"dedup_window": 60}, {"dedup_hashes": [ALWAYS_REPEATED, None]}, "undeliverable"),
+        ({"max_messages": 1, "overflow": "drop_oldest"}, {}, "undeliverable"),
+        (
+            {"max_messages": 1, "overflow": "dead_letter", "dead_letter_queue": "dead"},
+            {},
+            "undeliverable",
+        ),
+        ({}, {"expire": [1, 0]}, "undeliverable"),
+        ({}, {"expire": [DELAY_MICROS_MAX, 0]}, "different"),
+        ({}, {"due": [DELAY_MICROS_MAX, 0]}, "different"),
+    ],
+)
+def test_the_audit_finds_an_equal_copy_that_is_not_delivered(options, columns, finding):
+    async def scenario(world, a, b):
+        await a.create_queue("q")
+        await a.send_many("q", numbered(2), timestamp=1)
+        await b.create_queue("dead")
+        await b.create_queue("q", **options)
+        name = await producer_name(a, await a.queue_info("q"))
+        writer = await b.writer(await b.queue_info("q"), 0, name)
+        copy = partial(Columns, times=1_000_000)
+        for at, body in enumerate(numbered(2)):
+            writer.write(copy([body], **{name: [each[at]] for name, each in columns.items()}))
+            await writer.flush()
+        await asyncio.sleep(1)
+        assert await audit(a, b) == {"matched": 1, finding: 1}
+
+    run(scenario)
