@@ -99,6 +99,11 @@ class Identity:
             return self.relocation.origin
         return self.former[0] if self.former else self.cluster
 
+    @property
+    def earlier_clusters(self) -> tuple[ClusterId, ...]:
+        """The ids that this data had before recoveries and relocations."""
+        return (*self.former, *(self.relocation[:2] if self.relocation else ()))
+
     def member(self, name: str) -> Member | None:
         return next((member for member in self.members if member.name == name), None)
 

@@ -108,7 +108,7 @@ def one_cluster(
         return (), list(nodes), ()
     largest = max(clusters, key=lambda cluster: len(clusters[cluster]))
     members = [node for node in nodes if node.identity is None or node in clusters[largest]]
-    ids = (largest, *(old for node in members if node.identity for old in node.identity.former))
+    ids = (largest, *(old for n in members if n.identity for old in n.identity.earlier_clusters))
     if len(clusters) == 1:
         return ids, members, ()
     listed = "; ".join(

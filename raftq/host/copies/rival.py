@@ -32,10 +32,8 @@ def is_shown_by(identity: Identity, peer: Greeting) -> bool:
     expects, own = peer.lineage and peer.lineage.expects, identity.member(identity.name)
     if identity.state != "active" or not expects or own is None:
         return False
-    known = [0, identity.cluster, identity.first_cluster, *identity.former]
-    known += [identity.relocation.source] if identity.relocation else []
     return (
-        peer.cluster not in known
+        peer.cluster not in (0, identity.cluster, *identity.earlier_clusters)
         and identity.member(peer.node) is None
         and peer.incarnation not in identity.removed
         and (expects.node, expects.port) == (own.name, own.port)
