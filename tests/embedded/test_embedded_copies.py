@@ -1,0 +1,112 @@
+"""Relocation and wiped members, with real sockets and files and the real command."""
+
+import asyncio
+import json
+import shutil
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+from typer.testing import CliRunner
+
+from raftq import AsyncClient
+from raftq.cli.main import app
+from raftq.embedded import Node
+from raftq.embedded.address import free_addresses
+from raftq.env.entropy import RealEntropy
+from raftq.env.network import RealNetwork
+from raftq.errors import ClusterMismatch, RaftqError
+
+NAMES = ("n1", "n2", "n3")
+
+
+async def addresses():
+    found = await free_addresses(RealNetwork(), RealEntropy(), len(NAMES))
+    return dict(zip(NAMES, map(str, found), strict=True))
+
+
+class Grown(AsyncExitStack):
+    """n1 founds the cluster and the others join it. None is told its peer port."""
+
+    def __init__(self, root, listen):
+        super().__init__()
+        self.root, self.listen, self.nodes = root, listen, {}
+
+    async def start(self, *names, **options):
+        for name in names:
+            given = options or ({} if name == "n1" else {"join": self.listen["n1"]})
+            node = Node(name, data=self.root / name, listen=self.listen[name], groups=1, **given)
+            self.nodes[name] = node
+            self.push_async_callback(node.stop)
+            await node.start()
+
+    async def call(self, action, *names):
+        """Retries while the cluster is not in a state to do it."""
+        url = ",".join(self.listen[name] for name in names or NAMES)
+        async with asyncio.timeout(40):
+            while True:
+                with suppress(RaftqError):
+                    async with AsyncClient(url, timeout=3) as client:
+                        return await action(client)
+                await asyncio.sleep(0.1)
+
+    async def grow(self):
+        await self.start("n1")
+        await self.call(lambda client: client.create_queue("q"), "n1")
+        await self.call(lambda client: client.send("q", b"kept"), "n1")
+        await self.start("n2", "n3")
+        await self.call(lambda client: client.cluster.rebalance())
+        await self.call(lambda client: client.cluster.wait())
+
+    async def bodies(self, *names):
+        messages = await self.call(lambda client: client.receive("q", wait=10), *names)
+        return [bytes(each.body) for each in messages]
+
+
+async def relocate(data, members, *flags):
+    cluster = ",".join(f"{name}={address}" for name, address in members.items())
+    words = ["cluster", "relocate", "--data", str(data), "--cluster", cluster, *flags]
+    return await asyncio.to_thread(CliRunner().invoke, app, words)
+
+
+def test_a_backup_is_refused_beside_the_original_until_it_is_relocated(tmp_path):
+    async def main():
+        async with Grown(tmp_path / "live", await addresses()) as live:
+            await live.grow()
+            for node in live.nodes.values():
+                node.kill()
+            shutil.copytree(live.root, tmp_path / "drill")
+            await live.start(*NAMES)
+            await live.call(lambda client: client.create_queue("later"))
+            async with Grown(tmp_path / "drill", await addresses()) as drill:
+                members = await addresses()
+                with pytest.raises(ClusterMismatch, match="outdated copy"):
+                    await drill.start("n2", peer_listen=members["n2"])
+                assert "in use" in (await relocate(live.root / "n1", members, "--yes")).stderr
+                assert "--yes" in (await relocate(drill.root / "n1", members)).stderr
+                done = [await relocate(drill.root / n, members, "--yes", "--json") for n in NAMES]
+                [cluster] = {json.loads(each.stdout)["cluster"] for each in done}
+                await drill.start(*NAMES, members=members)
+                assert await drill.bodies() == [b"kept"]
+                status = await drill.call(lambda client: client.status())
+                assert status["cluster"] == cluster
+                assert {each["name"]: each["peer"] for each in status["nodes"]} == members
+            assert await live.bodies() == [b"kept"]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("name", ["n1", "n3"])
+def test_a_wiped_node_comes_back_with_its_usual_arguments(tmp_path, name):
+    async def main():
+        async with Grown(tmp_path, await addresses()) as cluster:
+            await cluster.grow()
+            cluster.nodes[name].kill()
+            shutil.rmtree(tmp_path / name)
+            await cluster.start(name)
+            await cluster.call(lambda client: client.replace_node(name), "n2")
+            await cluster.call(lambda client: client.cluster.wait(), "n2")
+            await cluster.nodes[name].ready()
+            cluster.nodes["n2"].kill()
+            assert await cluster.bodies(name) == [b"kept"]
+
+    asyncio.run(main())
