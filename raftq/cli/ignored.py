@@ -45,6 +45,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "queue history": (Rule(_CLUSTER, having="--data"),),
     "cluster rebalance": _NO_WAIT,
     "cluster drain": _NO_WAIT,
+    "cluster relocate": (Rule("--yes", having="--dry-run"),),
     "cluster remove": _NO_WAIT,
     "cluster configure": _NO_WAIT,
     "federation drain": (Rule("--redrive", having="--cancel"),),

@@ -11,19 +11,23 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq.client.client import AsyncClient
+from raftq.env import Environment
 from raftq.host import Member
 from raftq.server.replicas.relocation import relocate
 from raftq.sim import clock_jumps
 from raftq.sim.checkers import ViolationError
 from raftq.sim.cluster import PEER_PORT
 from raftq.sim.loop import MICROS
+from raftq.sim.recovering import offline, recover_cluster, recover_groups, report
 from raftq.sim.site import Files, Site
-from raftq.sim.site_load import QUEUE, SiteLoad
+from raftq.sim.site_load import QUEUE, WAITING, SiteLoad
 
 MISTAKES: Final = ("clone", "roll_back", "wipe", "recover", "jump_all")
 
 QUORUM_NODES: Final = 3
 """With fewer, a cluster cannot work without one of its nodes."""
+
+RUNBOOK_SECONDS: Final = 200
 
 ANNOUNCE_SECONDS: Final = 0.5
 """By then the peers have heard of a write."""
@@ -256,7 +260,38 @@ class Mistakes:
 
     async def recover(self) -> None:
         """Several nodes lose their disks, and the operator follows the recovery runbook."""
-        raise AssertionError
+        site, load, choose = self._site, self._load, self._choose
+        hosts = self._shuffled(site.nodes)
+        count = choose.randint(len(hosts) // 2, len(hosts) - 1)
+        lost, survivors = sorted(hosts[:count]), sorted(hosts[count:])
+        if len(survivors) > 1 and choose.randrange(2):
+            await self._end(survivors[0])  # It falls behind.
+            await asyncio.sleep(choose.random())
+        site.kill(*lost)
+        load.stop()
+        for host in lost:
+            site.restore(host, {})
+        kept = b"".join(data for host in survivors for data in site.copy(host).values())
+        load.excused.update(body for body in (*load.acknowledged, WAITING) if body not in kept)
+        if not lost:
+            site.kill(*survivors)
+            await offline(site.machine(survivors[0]), _recover_all)
+        runbook = recover_cluster(
+            site,
+            site.machine("operator"),
+            survivors=survivors,
+            lost=lost,
+            replace_first=bool(choose.randrange(2)),
+        )
+        following = site.loop.create_task(runbook)
+
+        def is_done() -> bool:
+            site.start(*(host for host in lost if host in site.exits))  # Their service managers.
+            return following.done()
+
+        await site.until("the runbook to end", is_done, seconds=RUNBOOK_SECONDS)
+        following.result()
+        load.start()
 
     # --- Clocks --------------------------------------------------------------------------------
 
@@ -267,3 +302,7 @@ class Mistakes:
         clock_jumps.jump_all_clocks(site.loop, site, self._choose, jump)
         await asyncio.sleep(clock_jumps.BRIEF_MICROS_MAX / MICROS)
         await self._load.check_timers()
+
+
+def _recover_all(environment: Environment) -> None:
+    recover_groups(environment, sorted(report(environment).positions), rejoins=False)

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from raftq.client.client import AsyncClient
 from raftq.env import Environment
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import ClusterMismatch, InvalidArgument, RaftqError
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.server import Node
 from raftq.server.replicas import recover
@@ -82,7 +82,7 @@ async def recover_cluster(
         recovered = await _recover_groups(cluster, survivors)
     _start(cluster, (*survivors, *lost))
     for name in replaced:
-        while not _is_member(cluster, name):
+        while not _is_member(cluster, name, beside=first or survivors[0]):
             await ask(partial(_replace, name))
             await asyncio.sleep(POLL_SECONDS)
     await asyncio.sleep(SETTLE_SECONDS)
@@ -176,7 +176,7 @@ async def _ask(
             async with AsyncClient(cluster.url, outside=environment) as client:
                 return await call(client)
         except RaftqError as error:
-            if not (error.retriable or isinstance(error, InvalidArgument)):
+            if not (error.retriable or isinstance(error, InvalidArgument | ClusterMismatch)):
                 raise
             return None
 
@@ -213,9 +213,10 @@ def _led(cluster: RecoverableCluster, names: Collection[str]) -> set[GroupId]:
     return {group.group for node in nodes for group in node.host.groups.values() if group.leading}
 
 
-def _is_member(cluster: RecoverableCluster, name: str) -> bool:
-    node = cluster.servers.get(name)
-    return node is not None and node.host.identity.state == "active"
+def _is_member(cluster: RecoverableCluster, name: str, *, beside: str) -> bool:
+    """A wiped founder is active too, until the members stop the cluster that it has founded."""
+    node, other = cluster.servers.get(name), cluster.servers.get(beside)
+    return bool(node and other and node.host.identity.cluster == other.host.identity.cluster)
 
 
 def _is_settled(cluster: RecoverableCluster, names: Collection[str]) -> bool:

@@ -199,13 +199,15 @@ class Site:
 
     # --- Waiting, and clients ------------------------------------------------------------------
 
-    async def until(self, what: str, condition: Callable[[], object]) -> None:
-        """Raises: ViolationError if it takes longer than `WAIT_SECONDS`."""
-        for _ in range(round(WAIT_SECONDS / LOOK_SECONDS)):
+    async def until(
+        self, what: str, condition: Callable[[], object], *, seconds: int = WAIT_SECONDS
+    ) -> None:
+        """Raises: ViolationError if it takes too long."""
+        for _ in range(round(seconds / LOOK_SECONDS)):
             if condition():
                 return
             await asyncio.sleep(LOOK_SECONDS)
-        raise ViolationError(f"waited {WAIT_SECONDS} s for {what}; exits: {self.exits}")
+        raise ViolationError(f"waited {seconds} s for {what}; exits: {self.exits}")
 
     async def call(
         self,

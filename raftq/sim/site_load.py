@@ -14,6 +14,7 @@ from raftq.sim.site import Site
 QUEUE: Final = "orders"
 EXPIRING: Final = "expiring"
 TIMERS: Final = "timers"
+WAITING: Final = b"waits to expire"
 TTL_SECONDS: Final = 3_600
 PAUSE_SECONDS: Final = 0.05
 SENDS_PER_CLIENT: Final = 40
@@ -36,7 +37,7 @@ class SiteLoad:
             await client.create_queue(QUEUE, partitions=partitions)
             await client.create_queue(TIMERS)
             await client.create_queue(EXPIRING, message_ttl=TTL_SECONDS)
-            await client.send(EXPIRING, b"waits")
+            await client.send(EXPIRING, WAITING)
 
         await self._site.call("the queues", create)
 
@@ -87,6 +88,6 @@ class SiteLoad:
                     await client.ack(messages)
 
         await self._site.call("the backlog", drain, hosts)
-        expected = expected if self.may_have_expired else [*expected, b"waits"]
+        expected = expected if self.may_have_expired else [*expected, WAITING]
         if lost := [body for body in expected if body not in received and body not in self.excused]:
             raise ViolationError(f"{len(lost)} acknowledged messages are lost, first {lost[0]!r}")
