@@ -99,6 +99,11 @@ class Identity:
             return self.relocation.origin
         return self.former[0] if self.former else self.cluster
 
+    @property
+    def earlier_clusters(self) -> tuple[ClusterId, ...]:
+        """The ids that this data had before recoveries and relocations."""
+        return (*self.former, *(self.relocation[:2] if self.relocation else ()))
+
     def member(self, name: str) -> Member | None:
         return next((member for member in self.members if member.name == name), None)
 
@@ -167,7 +172,7 @@ def load(environment: Environment, *, name: str, members: tuple[Member, ...]) ->
     if any(entry.startswith("group-") for entry in disk.names("")):
         raise ClusterMismatch(
             "the data directory holds groups but no identity (file 'node'); "
-            "restore that file, or start with an empty directory as a new node"
+            "restore that file, or keep this directory and start a new node with an empty one"
         )
     fresh = Identity(
         name=name,

@@ -435,6 +435,18 @@ OPERATIONS: Final[dict[str, Operation]] = {
         "{nodes, down, safe, groups: [{group, voters, left, quorum, cannot_vote: {node: reason}}], "
         "queues}: names are comma-separated",
     ),
+    "abandon_groups": Operation(
+        "metadata leader",
+        True,
+        {
+            "groups": Field("pairs", high=4_096),
+            "lost": Field("text", required=False, high=65_535),
+            "dry_run": _FLAG,
+        },
+        "{groups: [{group, generation, nodes, first_offset, partitions: [{queue, partition}]}], "
+        "queues, kept: [{group, reason}]}: the request has rows of [group, its next generation or "
+        "0], or none for every lost group; lost names nodes, comma-separated",
+    ),
     "transfer_leader": Operation(
         "group leader",
         True,
@@ -555,9 +567,31 @@ OPERATIONS.update(
         {"name": _QUEUE, "partition": _PARTITION, "start": Field("integer")},
         "{ranges: [[start, stop]], more, end, subscriptions: [[first unsettled offset, name, "
         "expires_after]], earliest, discarded: [[start, stop]], "
-        "cancelled: [[start, stop]], starts: [[name, offset]]}: "
+        "cancelled: [[start, stop]], starts: [[name, offset]], repeated: [[start, stop]], "
+        "recorded_from, options, earlier_options: [[stop, options or null]], "
+        "lead: [log time, wall time], holds: [[name, offset, target]] or null}: "
         "the offsets that some subscription needs, dead letters included",
     ),
+    undelivered=Operation(
+        "group leader",
+        True,
+        {"name": _QUEUE, "partition": _PARTITION, "start": Field("integer")},
+        "{ranges: [[start, stop]], dropped}: one page of the messages that no subscription gets, "
+        "and how many overflow has ever discarded",
+    ),
+    set_hold=Operation(
+        "all group leaders",
+        True,
+        {
+            "name": _QUEUE,
+            "hold": _WORD,
+            "target": Field("text", high=255),
+            "offsets": Field("pairs", high=MAX_PARTITIONS),
+        },
+        "{}: keep each partition's stored messages from its offset on (by default 0), without "
+        "affecting delivery",
+    ),
+    remove_hold=Operation("all group leaders", True, {"name": _QUEUE, "hold": _WORD}, "{}"),
     subscribe_partition=Operation(
         "group leader",
         True,
