@@ -8,14 +8,14 @@ that would change the queue.
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from xxhash import xxh3_64_hexdigest
 
 from raftq.client.partitions import PartitionClient, gather
-from raftq.errors import UnsupportedVersion
+from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.federation.member import log
 
 HOLD_PREFIX: Final = "raftq-mirror-"
@@ -131,9 +131,12 @@ class Hold:
         if self._is_set:
             return
         page = await partition_state(self._source, self._queue, 0)
-        if await self._convert(page, positions):
-            return
-        if config.get("retain") == "log" and not self._is_subscribed:
+        is_log = config.get("retain") == "log"
+        # A log keeps its messages without a hold, so permission to receive is enough to mirror it.
+        with suppress(AccessDenied) if is_log else nullcontext():
+            if await self._convert(page, positions):
+                return
+        if is_log and not self._is_subscribed:
             return
         if (harm := _harm(config)) and not self._has_warned:
             self._has_warned = True

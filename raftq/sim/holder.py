@@ -16,7 +16,7 @@ class Holder(Worker):
     share = 0.005
 
     async def work(self) -> None:
-        plan = self.queue()
+        plan = min(self.queue(), self.queue(), self.queue(), key=lambda each: each.audit_seconds)
         if plan.options.get("retain_seconds"):
             return  # A log's own retention overrides a hold.
         # A new name each time, because a removal that timed out may still be applied.
@@ -31,7 +31,7 @@ class Holder(Worker):
 
     async def _follow(self, hold: dict[str, str], partition: int, offset: int) -> None:
         for _ in range(self.choose.randint(1, ADVANCES_MAX)):
-            await self.rest(1)
+            await self.rest(self.choose.randint(2, 6))  # Lets the consumers and compaction pass.
             reader = self.client.reader(
                 hold["name"], partition=partition, start=offset, follow=False
             )

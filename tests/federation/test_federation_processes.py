@@ -134,7 +134,9 @@ def test_a_killed_mirror_continues_where_it_stopped(tmp_path):
                 await mirror.communicate()
             assert (await command(a.url, "mirror q --from a --to b --once --json"))["lag"] == 0
             assert bodies(await take_all(target)) == numbered(2000)
-            await command(a.url, f"mirror q --to {b.url} --remove")
-            assert (await source.describe_queue("q")).subscriptions.keys() == {"default"}
+            [hold] = (await command(a.url, "mirror q --list --json"))["holds"]
+            assert hold["name"] in await command(a.url, "mirror q --to lost --remove", 1)
+            await command(a.url, f"mirror q --remove --hold {hold['name']}")
+            assert "no holds" in await command(a.url, "mirror q --list")
 
     asyncio.run(main())
