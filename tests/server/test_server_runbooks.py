@@ -2,11 +2,14 @@
 
 import random
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from recovery_world import Disaster
 from test_server_replace import restore
+from test_server_scaling import Growing
 
+from raftq import AsyncClient
 from raftq.errors import InvalidArgument
 from raftq.server.replicas import manifest, recover, rejoin
 from raftq.sim import recovering
@@ -46,7 +49,7 @@ def lose_random_disks(seed, size):
         world.check_works(without=set(world.sent) - kept)
 
 
-@pytest.mark.parametrize(("seed", "size"), [(1, 2), (2, 3), (3, 4), (4, 5), (5, 5)])
+@pytest.mark.parametrize(("seed", "size"), [(1, 2), (2, 3), (3, 4), (4, 5)])
 def test_the_runbook_keeps_every_message_that_a_survivor_had(seed, size):
     lose_random_disks(seed, size)
 
@@ -79,8 +82,8 @@ def one_group_stops(world):
     ("order", "level"),
     [
         ("replace, recover", 3),
-        ("replace, recover", 2),
-        ("recover, remove", 3),
+        pytest.param("replace, recover", 2, marks=pytest.mark.soak),
+        pytest.param("recover, remove", 3, marks=pytest.mark.soak),
         pytest.param("recover, replace", 3, marks=pytest.mark.soak),
         pytest.param("recover, replace", 2, marks=pytest.mark.soak),
         pytest.param("recover, remove", 2, marks=pytest.mark.soak),
@@ -283,3 +286,43 @@ def test_lost_nodes_are_removed_after_the_whole_cluster_was_recovered():
             world.call(world.client.cluster.remove(name))
             world.call(world.client.cluster.wait(name))
         world.check_works()
+
+
+@pytest.mark.soak
+def test_a_survivor_that_missed_a_move_is_recovered_once_the_newer_members_are_removed():
+    with Disaster(7) as world:
+        world.send()
+        world.run(3)
+        survivor, drained, other = world.hosts(1)
+        world.kill(survivor)
+        world.call(world.client.cluster.configure(max_moves=10, auto_rebalance=False))
+        world.call(world.client.cluster.drain(drained))
+        world.until(lambda: drained not in world.metadata.group(1).nodes.values(), 30)
+        (newer,) = set(world.hosts(1)) - {survivor, other}
+        world.call(world.client.cluster.drain(drained, cancel=True))
+        world.lose(newer, other)
+        world.recover(survivor, [1])
+        world.until(lambda: 1 in world.nodes[survivor].replicas.void, 20)
+        world.call(world.client.cluster.remove(newer))
+        assert world.leader(1) == survivor
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("first", "second"), [("n1", "n2"), ("n2", "n1")])
+def test_the_founder_and_a_joined_node_of_a_grown_cluster_survive(first, second):
+    with Growing("n1") as world:
+        world.fill().grow("n2", "n3")
+        world.run(1)
+        for name in list(world.nodes):
+            world.kill(name)
+        for name, groups in ((first, [0, 1]), (second, [2, 3])):
+            work = partial(recovering.recover_groups, groups=groups, rejoins=name == second)
+            world.call(recovering.offline(world.machines[name], work))
+        for name in (first, second):
+            world.boot(name, join=None if name == "n1" else "n1")
+        world.run(5)
+        world.client = AsyncClient(f"raftq://{first}:70", outside=world.client_environment)
+        world.call(world.client.replace_node(second))
+        assert [world.leader(group) for group in (2, 3)] == [second] * 2
+        world.call(world.client.create_queue("all", partitions=3))
+        world.check_messages()

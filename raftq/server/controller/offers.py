@@ -8,7 +8,7 @@ surveys the other copies of its group:
     otherwise                         it is offered
 
 Group 0 refuses it while the group has members that its log does not know (`metadata/recoveries.py`).
-The offer then stands until those members are replaced, or the group works again.
+The offer then stands until those members are replaced or removed, or the group works again.
 """
 
 from typing import Any, Final
@@ -123,7 +123,9 @@ class RecoveryOffers:
         if record is None or not store.may_offer(group):
             store.discard(group, machine)
             return
-        former = tuple(dict.fromkeys((*made.former, *unpromoted(record))))
+        former = tuple(
+            dict.fromkeys((*made.former, *unpromoted(record), *self._removed(machine, record)))
+        )
         newer = machine.gone_on(group, former)
         if self._works_without(machine, record, newer, findings):
             store.note_void(group, newer or record.created)
@@ -139,6 +141,12 @@ class RecoveryOffers:
             store.recover(group, above=machine.next_replica)
         else:
             self._offer(group, made, former, report)
+
+    def _removed(self, machine: MetadataMachine, record: Group) -> list[ReplicaId]:
+        """The replicas of nodes that are down and being removed. The operator has given them up."""
+        up = {self._context.config.name, *self._context.host.links.up()}
+        lost = {node.name for node in machine.nodes() if node.departure == "remove"} - up
+        return [replica for replica in record.created if record.nodes[replica] in lost]
 
     def _works_without(
         self,
