@@ -16,6 +16,7 @@ from raftq.cli.options import DEFAULT_TIMEOUT, DIRECTORY, JsonOption
 from raftq.cli.output import print_error, print_json, print_note, print_text
 from raftq.cli.passwords import local_admin_password
 from raftq.env import loop
+from raftq.env.signals import survive_hangup
 from raftq.gateway.settings import DEFAULT_PORT, Settings
 
 _LOOK_SECONDS = 0.5
@@ -73,6 +74,7 @@ def dev(
     raftq receive orders
     ```
     """
+    survive_hangup()
     gateway_port = None
     if gateway:
         require_extra()

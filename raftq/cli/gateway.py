@@ -19,6 +19,7 @@ from raftq.cli.options import (
 )
 from raftq.cli.output import print_json, print_note, print_text
 from raftq.embedded.address import parse_address
+from raftq.env.signals import survive_hangup
 from raftq.errors import NotInstalled
 from raftq.gateway.settings import (
     DEFAULT_ACCOUNT,
@@ -85,6 +86,7 @@ def gateway(
     Prints the endpoint once it is listening. Gateways are stateless: run as many as you need.
     If the cluster has users, log in as an administrator; requests must then be signed with an access key.
     """
+    survive_hangup()
     require_extra()
     from raftq.gateway.server import run  # noqa: PLC0415
 

@@ -15,6 +15,7 @@ from raftq.cli.parent import exit_with_parent
 from raftq.cli.passwords import read_password
 from raftq.embedded import Node
 from raftq.env import loop, tls
+from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument
 from raftq.observability import logs
 
@@ -116,7 +117,27 @@ TlsCertOption = Annotated[
 TlsKeyOption = Annotated[str | None, _option("TLS_KEY", "Its private key.", metavar="FILE")]
 TlsCaOption = Annotated[
     str | None,
-    _option("TLS_CA", "The CA that signed the other nodes' certificates.", metavar="FILE"),
+    _option("TLS_CA", "The CA that signed the nodes' certificates.", metavar="FILE"),
+]
+PeerTlsCertOption = Annotated[
+    str | None,
+    _option(
+        "PEER_TLS_CERT",
+        "PEM certificate for the peer port, with the usages serverAuth and clientAuth.  "
+        "[default: --tls-cert]",
+        metavar="FILE",
+    ),
+]
+PeerTlsKeyOption = Annotated[
+    str | None, _option("PEER_TLS_KEY", "Its private key.", metavar="FILE")
+]
+PeerTlsCaOption = Annotated[
+    str | None,
+    _option(
+        "PEER_TLS_CA",
+        "The CA that signed the other nodes' peer certificates.  [default: --tls-ca]",
+        metavar="FILE",
+    ),
 ]
 TlsModeOption = Annotated[
     str | None,
@@ -169,6 +190,9 @@ def node(
     tls_cert: TlsCertOption = None,
     tls_key: TlsKeyOption = None,
     tls_ca: TlsCaOption = None,
+    peer_tls_cert: PeerTlsCertOption = None,
+    peer_tls_key: PeerTlsKeyOption = None,
+    peer_tls_ca: PeerTlsCaOption = None,
     tls_mode: TlsModeOption = None,
     admin_password_file: AdminPasswordFileOption = None,
     reset_admin_password: ResetAdminPasswordOption = None,
@@ -215,9 +239,7 @@ def node(
     if with_parent:
         exit_with_parent()
     settings = load_settings(config, given)
-    if settings.tls_cert:
-        # Renewal hooks commonly send SIGHUP. Certificates reload without it, so it only must not kill.
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    survive_hangup()
     made = make_node(settings)
     logs.configure(level=settings.log_level, json=settings.log_json)
     # A parent learns on standard output when the ports are open.
@@ -252,6 +274,9 @@ def make_node(settings: NodeSettings) -> Node:
         tls_cert=settings.tls_cert,
         tls_key=settings.tls_key,
         tls_ca=settings.tls_ca,
+        peer_tls_cert=settings.peer_tls_cert,
+        peer_tls_key=settings.peer_tls_key,
+        peer_tls_ca=settings.peer_tls_ca,
         tls_mode=settings.tls_mode,
         admin_password=None if password_file is None else read_password(password_file),
         reset_admin_password=settings.reset_admin_password,

@@ -41,6 +41,9 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
     tls_cert: str | None = None
     tls_key: str | None = None
     tls_ca: str | None = None
+    peer_tls_cert: str | None = None
+    peer_tls_key: str | None = None
+    peer_tls_ca: str | None = None
     tls_mode: str | None = None
     admin_password_file: str | None = None
     reset_admin_password: bool = False

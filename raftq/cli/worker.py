@@ -24,6 +24,7 @@ from raftq.cli.options import (
     UrlOption,
 )
 from raftq.cli.output import escape_controls, print_json, print_text
+from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument
 from raftq.worker import Worker
 from raftq.worker.handlers import Handler
@@ -94,6 +95,7 @@ def worker(
     raftq worker shop.mail:send --queue mails --backoff 10s --shutdown-timeout 2m
     ```
     """
+    survive_hangup()
     running = Worker(
         load_handler(handler),
         queue,

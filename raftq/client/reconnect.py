@@ -7,7 +7,8 @@ from typing import Final, TypeVar
 
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.retry import pause_before
-from raftq.errors import RaftqError
+from raftq.client.tls import is_lapse
+from raftq.errors import RaftqError, TlsError
 
 Result = TypeVar("Result")
 
@@ -27,6 +28,7 @@ class Reconnect:
         self._warned_at: int | None = None
         self._loop_ran_at: int | None = None
         self._stalls = 0
+        self._has_connected = False
 
     async def watch_loop(self) -> None:
         """Notice a blocked event loop. A request that timed out meanwhile is always retried."""
@@ -46,7 +48,7 @@ class Reconnect:
         return self._stalls
 
     async def run(self, request: Callable[[], Awaitable[Result]]) -> Result:
-        """Repeat `request` while it fails with a retriable error and reconnecting is enabled."""
+        """Repeat `request` while it fails for a reason that may pass, and reconnecting is enabled."""
         tries = 0
         while True:
             stalls = self._count_stalls()
@@ -55,16 +57,22 @@ class Reconnect:
             except RaftqError as error:
                 if error.retriable and self._count_stalls() > stalls:
                     continue
-                if not (self.enabled and error.retriable):
+                if not (self.enabled and self._may_pass(error)):
                     raise
                 self._warn(error)
                 tries += 1
                 await asyncio.sleep(pause_before(self._outside, tries, error) / SECOND_US)
             else:
+                self._has_connected = True
                 if tries and self._warned_at is not None:
                     self._warned_at = None
                     log.info("queue %r is available again", self._queue)
                 return result
+
+    def _may_pass(self, error: RaftqError) -> bool:
+        """TLS settings that have worked once are right, so the fault is the node's."""
+        is_node_fault = self._has_connected and isinstance(error, TlsError)
+        return error.retriable or is_node_fault or is_lapse(error)
 
     def _warn(self, error: RaftqError) -> None:
         now = self._outside.clock.monotonic()

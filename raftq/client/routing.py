@@ -30,7 +30,7 @@ from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.queue_info import QueueInfo, queue_info
 from raftq.client.retry import Patience
-from raftq.client.tls import network_for
+from raftq.client.tls import is_lapse, network_for
 from raftq.client.url import Address, Servers
 from raftq.env import Network
 from raftq.env.network import is_wildcard
@@ -421,7 +421,7 @@ class Router:
             else:
                 connection = await self._logins.log_in(connect)
         except RaftqError as error:
-            if isinstance(error, ClusterMismatch | TlsError):
+            if isinstance(error, ClusterMismatch | TlsError) and not is_lapse(error):
                 self._mismatches[address] = mismatches + 1
             self._avoid(address, AVOID_US)
             raise

@@ -8,13 +8,22 @@ from raftq.client.url import Servers, default_tls_ca
 from raftq.env import Network
 from raftq.env.tls.contexts import Reloading, client_context
 from raftq.env.tls.stream import TlsNetwork, TlsPolicy
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, TlsError
 from raftq.parsing import parse_path
 
 _log = logging.getLogger("raftq.client")
 
 Trust = str | Path | ssl.SSLContext
 """The path of a CA file, or a context that is used as it is."""
+
+
+_LAPSES = ("certificate has expired", "certificate is not yet valid")
+"""OpenSSL's wording, which the message of a TlsError repeats."""
+
+
+def is_lapse(error: BaseException) -> bool:
+    """Whether a handshake failed over a certificate's dates, which a renewal or time will cure."""
+    return isinstance(error, TlsError) and any(words in str(error) for words in _LAPSES)
 
 
 def network_for(network: Network, servers: Servers, trust: Trust | None = None) -> Network:

@@ -43,6 +43,7 @@ class Cluster(Lifecycle[BlockingCluster]):
         port: The client port of n1; the others follow. 0 picks free ports.
         groups: The number of queue groups in a new cluster. 0 is one per node.
         tls_cert: As for `Node`, like `tls_key` and `tls_ca`. It must be valid for 127.0.0.1.
+        peer_tls_cert: As for `Node`, like `peer_tls_key` and `peer_tls_ca`.
         admin_password: As for `Node`. `client()` then logs in as `admin` by default.
         run_in: Where each node runs; see `Node`.
         clock: Replaces the system clock of every node, for tests.
@@ -63,6 +64,9 @@ class Cluster(Lifecycle[BlockingCluster]):
         tls_cert: str | Path | None = None,
         tls_key: str | Path | None = None,
         tls_ca: str | Path | None = None,
+        peer_tls_cert: str | Path | None = None,
+        peer_tls_key: str | Path | None = None,
+        peer_tls_ca: str | Path | None = None,
         admin_password: str | None = None,
         run_in: RunIn | None = None,
         clock: Clock | None = None,
@@ -73,6 +77,7 @@ class Cluster(Lifecycle[BlockingCluster]):
         self.names = tuple(f"n{number}" for number in range(1, nodes + 1))
         self.nodes: dict[str, Node] = {}
         self._tls_cert, self._tls_key, self._tls_ca = tls_cert, tls_key, tls_ca
+        self._peer_tls = peer_tls_cert, peer_tls_key, peer_tls_ca
         self._run_in = run_in
         self._admin_password = (
             default_admin_password() if admin_password is None else admin_password
@@ -90,11 +95,11 @@ class Cluster(Lifecycle[BlockingCluster]):
             raise InvalidArgument(
                 "the cluster is not started; use `with Cluster(...) as cluster` or `async with`"
             )
-        scheme = "raftqs" if self._tls_ca else "raftq"
+        scheme = "raftqs" if self._tls_cert else "raftq"
         return f"{scheme}://{','.join(self._listen[name] for name in self.names)}"
 
     def _client_options(self) -> dict[str, Any]:
-        return {"tls_ca": self._tls_ca}
+        return {"tls_ca": self._tls_ca if self._tls_cert else None}
 
     async def start(self) -> None:
         """Start all nodes and wait until every group has a leader.
@@ -139,6 +144,9 @@ class Cluster(Lifecycle[BlockingCluster]):
             tls_cert=self._tls_cert,
             tls_key=self._tls_key,
             tls_ca=self._tls_ca,
+            peer_tls_cert=self._peer_tls[0],
+            peer_tls_key=self._peer_tls[1],
+            peer_tls_ca=self._peer_tls[2],
             admin_password=self._admin_password,
             run_in=self._run_in,
             clock=self._clock,

@@ -1,10 +1,10 @@
 """A node's metrics page, read from its state on request."""
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import accumulate
 
-from prometheus_client import CollectorRegistry, Gauge, generate_latest
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
@@ -179,15 +179,12 @@ def _histogram(name: str, text: str, histogram: Histogram) -> Metric:
     return HistogramMetricFamily(name, text, buckets, histogram.sum_micros / SECOND)
 
 
-def metrics_page(node: Node, tls_expiry: Callable[[], float] | None = None) -> Page:
+def metrics_page(node: Node, *others: Collector) -> Page:
     """The page of one node's metrics, over a registry of its own. Concurrent scrapes share one result."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(NodeCollector(node))
-    if tls_expiry is not None:
-        name = "raftq_tls_certificate_expiry_timestamp_seconds"
-        Gauge(name, "When the node's certificate expires.", registry=registry).set_function(
-            tls_expiry
-        )
+    for collector in others:
+        registry.register(collector)
     queues = QueueMetrics(node.context, node.stats)
     scrape: asyncio.Task[Answer] | None = None
 

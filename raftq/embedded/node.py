@@ -74,6 +74,10 @@ class Node(Lifecycle[BlockingNode]):
         tls_cert: A PEM certificate, which turns on TLS for all ports. It is reloaded on change.
         tls_key: Its private key.
         tls_ca: The certificate of the cluster's CA.
+        peer_tls_cert: The certificate for the peer port, if not `tls_cert`. It needs the usages
+            serverAuth and clientAuth.
+        peer_tls_key: Its private key.
+        peer_tls_ca: The CA of the other nodes' peer certificates, if not `tls_ca`.
         tls_mode: "require" (the default), or "allow" and then "prefer" during a migration.
         admin_password: Secures an open cluster by creating the user `admin`, as whom `client()`
             logs in. The default is RAFTQ_ADMIN_PASSWORD.
@@ -111,6 +115,9 @@ class Node(Lifecycle[BlockingNode]):
         tls_cert: str | Path | None = None,
         tls_key: str | Path | None = None,
         tls_ca: str | Path | None = None,
+        peer_tls_cert: str | Path | None = None,
+        peer_tls_key: str | Path | None = None,
+        peer_tls_ca: str | Path | None = None,
         tls_mode: str | None = None,
         admin_password: str | None = None,
         reset_admin_password: bool = False,
@@ -146,6 +153,9 @@ class Node(Lifecycle[BlockingNode]):
             tls_cert=tls_cert,
             tls_key=tls_key,
             tls_ca=tls_ca,
+            peer_tls_cert=peer_tls_cert,
+            peer_tls_key=peer_tls_key,
+            peer_tls_ca=peer_tls_ca,
             tls_mode=tls_mode,
             admin_password=self._admin_password,
             reset_admin_password=reset_admin_password,
@@ -185,12 +195,12 @@ class Node(Lifecycle[BlockingNode]):
         return self._addresses
 
     def _client_options(self) -> dict[str, Any]:
-        return {"tls_ca": self._options.tls_ca}
+        return {"tls_ca": self._options.tls_ca if self._options.tls_cert else None}
 
     @property
     def url(self) -> str:
         """The URL for clients, without credentials. They learn the other nodes from this one."""
-        return f"{'raftqs' if self._options.tls_ca else 'raftq'}://{self._started().advertised}"
+        return f"{'raftqs' if self._options.tls_cert else 'raftq'}://{self._started().advertised}"
 
     @property
     def client_address(self) -> str:

@@ -31,6 +31,7 @@ from raftq.embedded.thread import milestone
 from raftq.env.disk import RealDisk
 from raftq.env.loop import run
 from raftq.env.process import after_fork, release_inherited
+from raftq.env.signals import survive_hangup
 from raftq.observability.logs import configure, logger
 
 _log = logger("raftq.embedded")
@@ -290,4 +291,5 @@ def main() -> None:
     """The entry point of the child process."""
     options, listener, level = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the parent.
     configure(level=level)
+    survive_hangup()
     run(_Child(options).serve(socket.socket(fileno=listener)), server=True)

@@ -21,6 +21,7 @@ from raftq.embedded.address import (
 from raftq.embedded.metrics import metrics_page, not_ready
 from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.outside import environment_of
+from raftq.embedded.security_metrics import SecurityCollector
 from raftq.env import Clock, Environment, Listener
 from raftq.env.descriptors import open_file_limit
 from raftq.env.disk import RealDisk
@@ -31,6 +32,7 @@ from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME
 from raftq.observability.admin_port import AdminPort, health_pages
 from raftq.observability.logs import logger
 from raftq.parsing import Duration
+from raftq.pending import small_port_limit
 from raftq.server import Address, Member, NodeConfig, read_tuning
 from raftq.server import Node as ServerNode
 
@@ -64,6 +66,9 @@ class NodeOptions:
     tls_cert: str | Path | None
     tls_key: str | Path | None
     tls_ca: str | Path | None
+    peer_tls_cert: str | Path | None
+    peer_tls_key: str | Path | None
+    peer_tls_ca: str | Path | None
     tls_mode: str | None
     admin_password: str | None
     reset_admin_password: bool
@@ -119,11 +124,12 @@ class LoopRuntime:
             peer_listen = peer_listen or members[name]
             members = with_peer_advertise(members, name, options.peer_advertise)
         self._tls = None
-        tls = options.tls_cert, options.tls_key, options.tls_ca, options.tls_mode
-        if any(each is not None for each in tls):
-            from raftq.embedded.tls import NodeTls  # noqa: PLC0415 - needs the extra.
+        public = options.tls_cert, options.tls_key, options.tls_ca
+        peer = options.peer_tls_cert, options.peer_tls_key, options.peer_tls_ca
+        if any(each is not None for each in (*public, *peer, options.tls_mode)):
+            from raftq.embedded.tls import NodeTls, TlsFiles  # noqa: PLC0415 - needs the extra.
 
-            self._tls = NodeTls(*tls)
+            self._tls = NodeTls(TlsFiles(*public), TlsFiles(*peer), options.tls_mode)
             if parse_ip(host := parse_address(listen).host) is None:
                 # Certificates hold the name, not what it resolves to.
                 advertise = advertise or host
@@ -231,6 +237,7 @@ class LoopRuntime:
             config = replace(config, tuning=replace(config.tuning, clock_confirm_micros=0))
         secured = self._tls.secure(environment) if self._tls else environment
         self._node = ServerNode(secured, config, on_failure=self._on_failure)
+        self._node.host.links.pending_limit = small_port_limit(config.open_files) // 2
         try:
             self._node.host.bootstrap_state.check_members(self._expected_members)
             if config.is_joining:
@@ -238,7 +245,8 @@ class LoopRuntime:
             else:
                 await self._node.start()
             if self._tls and (own := self._node.identity.member(config.name)):
-                self._tls.expect_hosts([own.host, self._node.context.advertised_address().host])
+                advertised = self._node.context.advertised_address()
+                self._tls.expect_hosts(client=advertised.host, peer=own.host)
             await self._open_admin_port(environment)
             ReadinessLog(self._node).check()
         except BaseException:
@@ -260,12 +268,8 @@ class LoopRuntime:
             return
         node = self.server
         pages = health_pages(lambda: not_ready(node))
-        self._admin_port = AdminPort(
-            {
-                **pages,
-                "/metrics": metrics_page(node, self._tls.expiry_timestamp if self._tls else None),
-            }
-        )
+        port = self._admin_port = AdminPort(pages, small_port_limit(node.config.open_files))
+        port.pages["/metrics"] = metrics_page(node, SecurityCollector(node, port, self._tls))
         address = self._admin_address
         network = self._tls.secure_admin(environment.network) if self._tls else environment.network
         self._admin_listener = await network.listen(address.host, address.port, self._admin_port)

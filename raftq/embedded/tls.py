@@ -1,21 +1,14 @@
 """TLS on a node's client, peer and admin ports. Importing this module needs the extra `security`."""
 
-import ssl
-from collections.abc import Iterable
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftq.env import Environment, Network
 from raftq.env.clock import RealClock
 from raftq.env.tls import DEFAULT_DAYS, MODES, certificates
-from raftq.env.tls.contexts import (
-    Reloading,
-    client_context,
-    covers,
-    server_context,
-    with_certificate,
-)
+from raftq.env.tls.identity import EXPIRY_WARNING_DAYS, TlsIdentity
 from raftq.env.tls.stream import TlsNetwork, TlsPolicy
 from raftq.errors import InvalidArgument, ProtocolError
 from raftq.observability.admin_port import encode_answer, json_answer
@@ -26,92 +19,81 @@ from raftq.server.listener import error_frame
 
 _log = logger("raftq.tls")
 
-EXPIRY_WARNING_DAYS: Final = 14
+
+class TlsFiles(NamedTuple):
+    """The paths that a node was given for one kind of port."""
+
+    cert: str | Path | None
+    key: str | Path | None
+    ca: str | Path | None
 
 
-class _Loaded(NamedTuple):
-    certificate: certificates.Summary
-    public: ssl.SSLContext
-    peer_accept: ssl.SSLContext
-    peer_dial: ssl.SSLContext
+def _identity(files: TlsFiles, *, for_peers: bool) -> TlsIdentity:
+    cert, key, ca = (parse_path(path).absolute() if path else None for path in files)
+    assert cert is not None
+    assert key is not None
+    return TlsIdentity(cert, key, ca, for_peers=for_peers, log=_log)
+
+
+def _missing_options(public: TlsFiles, peer: TlsFiles) -> list[str]:
+    has_peer_pair = peer.cert is not None or peer.key is not None
+    needed: dict[str, object] = {}
+    if public.cert is not None or public.key is not None or not has_peer_pair:
+        needed |= {"--tls-cert": public.cert, "--tls-key": public.key}
+    if has_peer_pair:
+        needed |= {"--peer-tls-cert": peer.cert, "--peer-tls-key": peer.key}
+    if peer.ca is not None or (has_peer_pair and not public.ca):
+        needed["--peer-tls-ca"] = peer.ca
+    else:
+        needed["--tls-ca"] = public.ca
+    return [option for option, path in needed.items() if not path]
 
 
 class NodeTls:
-    """One node's certificate, key and CA. Every new connection uses the files as they are then."""
+    """One node's certificates: one for clients and probes, and one for peers. They may be the same."""
 
-    def __init__(
-        self,
-        cert: str | Path | None,
-        key: str | Path | None,
-        ca: str | Path | None,
-        mode: str | None,
-    ) -> None:
-        """Raises: InvalidArgument."""
-        given = {"--tls-cert": cert, "--tls-key": key, "--tls-ca": ca}
-        if missing := [option for option, path in given.items() if not path]:
+    def __init__(self, public: TlsFiles, peer: TlsFiles, mode: str | None) -> None:
+        """What `peer` leaves out is taken from `public`. Raises: InvalidArgument."""
+        if missing := _missing_options(public, peer):
             raise InvalidArgument(
                 f"TLS also needs {' and '.join(missing)}; `raftq tls init` writes all three files. "
-                "To run without TLS, unset the RAFTQ_TLS_* variables too"
+                "To run without TLS, unset the RAFTQ_TLS_* and RAFTQ_PEER_TLS_* variables too"
             )
-        self._paths = [parse_path(path).absolute() for path in given.values() if path]
         self._mode = parse_choice(mode or "require", MODES, "tls_mode")
         self._repeats = Repeats()
-        self._hosts: list[str] = []
-        self._reported: _Loaded | None = None
-        self._files = Reloading(
-            self._paths,
-            self._load,
-            lambda reason: _log.warning("keeping the previous TLS certificate", reason=reason),
-        )
+        self.failures: Counter[str] = Counter()
+        """Failed TLS connections, by port."""
+        self._public = _identity(public, for_peers=False) if public.cert else None
+        files = TlsFiles(peer.cert or public.cert, peer.key or public.key, peer.ca or public.ca)
+        self._peer = _identity(files, for_peers=True)
+        self.identities = [each for each in (self._public, self._peer) if each is not None]
+        if peer.cert and not self._peer.current().chain.leaf.is_for_nodes:
+            raise InvalidArgument(
+                f"--peer-tls-cert {peer.cert} needs the usages serverAuth and clientAuth; "
+                "`raftq tls init` writes such a certificate"
+            )
 
-    def _load(self) -> _Loaded:
-        cert, key, ca = self._paths
-        certificate = certificates.inspect(cert)
-        contexts = server_context(None), server_context(ca), client_context(ca)
-        return _Loaded(certificate, *(with_certificate(each, cert, key) for each in contexts))
-
-    def expect_hosts(self, hosts: Iterable[str]) -> None:
-        """Warn now, and after each reload, if the certificate does not cover these hosts."""
-        self._hosts, self._reported = list(dict.fromkeys(hosts)), None
-        self._current()
-
-    def expiry_timestamp(self) -> float:
-        """When the certificate in use expires, in seconds since 1970."""
-        return self._current().certificate.expires.timestamp()
-
-    def _current(self) -> _Loaded:
-        loaded = self._files.current()
-        certificate = loaded.certificate
-        expires = certificate.expires.isoformat()
-        if loaded is not self._reported:
-            self._reported = loaded
-            _log.info("TLS certificate loaded", mode=self._mode, expires=expires)
-            if missing := [host for host in self._hosts if not covers(certificate.hosts, host)]:
-                _log.warning(
-                    "TLS certificate does not cover this node",
-                    missing=missing,
-                    hosts=certificate.hosts,
-                )
-            if not certificate.is_for_nodes:
-                _log.warning("TLS certificate lacks serverAuth or clientAuth; peers will refuse it")
-        if certificate.days_left < EXPIRY_WARNING_DAYS:
-            state = "has expired" if certificate.days_left < 0 else "expires soon"
-            self._warn(f"TLS certificate {state}", expires=expires)
-        return loaded
+    def expect_hosts(self, *, client: str, peer: str) -> None:
+        """Set the hosts at which this node is dialled. A reload must keep them covered."""
+        self._peer.expect_hosts([peer])
+        if self._public is not None:
+            self._public.expect_hosts([client])
 
     def _warn(self, event: str, **fields: str) -> None:
         if self._repeats.due((event, str(fields)), now=RealClock().monotonic()) is not None:
             _log.warning(event, **fields)
 
-    def _policy(self, port: str, refusal: bytes) -> TlsPolicy:
+    def _policy(self, port: str, identity: TlsIdentity, refusal: bytes) -> TlsPolicy:
+        def failed(host: str, reason: str) -> None:
+            self.failures[port] += 1
+            self._warn("TLS connection failed", port=port, remote=host, reason=reason)
+
         return TlsPolicy(
-            accept=lambda: self._current().public,
+            accept=lambda: identity.current().accept,
             allow_plain=self._mode != "require",
             plain_refusal=refusal,
             on_plain=lambda host: self._warn("connection without TLS", port=port, remote=host),
-            on_failure=lambda host, reason: self._warn(
-                "TLS connection failed", port=port, remote=host, reason=reason
-            ),
+            on_failure=failed,
         )
 
     def secure(self, environment: Environment) -> Environment:
@@ -124,21 +106,25 @@ class NodeTls:
             "this peer port requires TLS: start the node with --tls-cert and --tls-mode prefer or require"
         )
         peers = replace(
-            self._policy("peer", error_frame(to_peer)),
-            accept=lambda: self._current().peer_accept,
-            dial=None if self._mode == "allow" else lambda: self._current().peer_dial,
+            self._policy("peer", self._peer, error_frame(to_peer)),
+            dial=None if self._mode == "allow" else lambda: self._peer.current().dial,
             verify=certificates.require_node,
         )
         return replace(
             environment,
-            network=TlsNetwork(environment.network, self._policy("client", error_frame(to_client))),
+            network=self._secure_public("client", environment.network, error_frame(to_client)),
             peer_network=TlsNetwork(environment.network, peers),
         )
 
     def secure_admin(self, network: Network) -> Network:
         """The network for the admin port."""
         refusal = json_answer(400, {"error": "this port requires TLS: use https://"})
-        return TlsNetwork(network, self._policy("admin", encode_answer(refusal)))
+        return self._secure_public("admin", network, encode_answer(refusal))
+
+    def _secure_public(self, port: str, network: Network, refusal: bytes) -> Network:
+        if self._public is None:
+            return network
+        return TlsNetwork(network, self._policy(port, self._public, refusal))
 
 
 def local_certificates(directory: Path) -> None:

@@ -18,6 +18,7 @@ from raftq.gateway.hosts import HostCheck
 from raftq.gateway.metrics import Metrics
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.endpoint import SqsEndpoint
+from raftq.gateway.tls import load_identity, public_hosts
 from raftq.gateway.ui.routes import Dashboard
 from raftq.gateway.usage import UsageLog
 
@@ -28,7 +29,10 @@ def create_app(settings: Settings) -> Starlette:
     """The application for one worker process."""
     clients = Clients(settings)
     stopping = asyncio.Event()
-    metrics, usage = Metrics(), UsageLog(settings.usage_log)
+    tls = load_identity(settings)
+    if tls is not None:
+        tls.expect_hosts(public_hosts(settings))
+    metrics, usage = Metrics(tls), UsageLog(settings.usage_log)
     sqs = SqsEndpoint(settings, clients, metrics, usage, stopping)
 
     @asynccontextmanager
@@ -37,7 +41,7 @@ def create_app(settings: Settings) -> Starlette:
             stack.push_async_callback(clients.close)
             stack.callback(usage.flush)
             stack.push_async_callback(sqs.close)
-            yield {"stopping": stopping}
+            yield {"stopping": stopping, "metrics": metrics, "tls": tls}
 
     return Starlette(
         routes=[

@@ -1,7 +1,7 @@
 """Prometheus metrics. Labels never hold queue or user names, so scraping needs no login."""
 
 import os
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from prometheus_client import (
     CONTENT_TYPE_LATEST,
@@ -15,13 +15,18 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raftq.observability.certificates import CertificateCollector
+
+if TYPE_CHECKING:
+    from raftq.env.tls.identity import TlsIdentity
+
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1, 5, 25)
 
 
 class Metrics:
     """One worker's metrics. With several workers, each serves the sum of all."""
 
-    def __init__(self) -> None:
+    def __init__(self, tls: "TlsIdentity | None" = None) -> None:
         registry = self._registry = CollectorRegistry()
         self._requests = Counter(
             "raftq_gateway_requests", "SQS requests.", ("operation", "code"), registry=registry
@@ -42,9 +47,20 @@ class Metrics:
             registry=registry,
             multiprocess_mode="sum",
         )
+        self.refused = Counter(
+            "raftq_gateway_connections_refused",
+            "Connections closed by a limit, or for a malformed request.",
+            ("reason",),
+            registry=registry,
+        )
+        self.login_failures = Counter(
+            "raftq_gateway_login_failures", "Failed dashboard logins.", registry=registry
+        )
         if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
             self._registry = CollectorRegistry()
             MultiProcessCollector(self._registry)  # type: ignore[no-untyped-call]
+        if tls is not None:
+            self._registry.register(CertificateCollector([tls]))
 
     def record(self, operation: str, code: str, messages: int, seconds: float) -> None:
         self._requests.labels(operation, code).inc()

@@ -1,13 +1,21 @@
-"""uvicorn's HTTP/1.1 protocol with the size and time limits that it lacks."""
+"""uvicorn's HTTP/1.1 protocol with the size, time and connection limits that it lacks.
+
+At the connection limit, a connection without a request in progress makes room for the new one.
+"""
 
 import asyncio
 import json
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final, cast
 
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from raftq.env.descriptors import open_file_limit
+from raftq.env.tls.stream import TlsAcceptor, TlsPolicy
+from raftq.errors import TlsError
 from raftq.limits import KIB, MIB
+from raftq.observability.admin_port import encode_answer, json_answer
+from raftq.pending import PendingConnections, Stage
 
 MAX_URL_BYTES: Final = 8 * KIB
 MAX_HEADER_BYTES: Final = 16 * KIB
@@ -28,6 +36,10 @@ _LINGER_SECONDS: Final = 2.0
 class LimitedProtocol(HttpToolsProtocol):
     """Refuses oversized and slow requests, and disconnects clients that do not read."""
 
+    def __init__(self, pending: "PendingConnections[LimitedProtocol]", **options: Any) -> None:
+        super().__init__(**options)
+        self._pending = pending
+
     _read_timer: asyncio.TimerHandle | None = None
     _write_timer: asyncio.TimerHandle | None = None
     _refused = False
@@ -38,10 +50,27 @@ class LimitedProtocol(HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._start_timer()
-        if len(self.connections) > MAX_CONNECTIONS:
+        # The other descriptors are for connections to the cluster.
+        limit = min(MAX_CONNECTIONS, open_file_limit() * 3 // 4)
+        excess = len(self.connections) - limit
+        for other in self._pending.evict(keep=len(self._pending) - excess):
+            self._count("evicted")
+            self.connections.discard(other)
+            other.transport.abort()
+        self._pending.add(self, self.client)
+        if len(self.connections) > limit:
             self._refuse(503, "The gateway has too many connections.")
 
+    def _count(self, reason: str) -> None:
+        self.app_state["metrics"].refused.labels(reason).inc()
+
+    def tls_started(self) -> None:
+        self._pending.advance(self, Stage.TLS)
+
     def connection_lost(self, exc: Exception | None) -> None:
+        self._pending.discard(self)
+        if isinstance(exc, TlsError):
+            self._count("tls")
         self._stop_timer()
         self.resume_writing()
         super().connection_lost(exc)
@@ -59,6 +88,7 @@ class LimitedProtocol(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         self._start_timer()
+        self._pending.advance(self, Stage.REQUEST)
         super().on_message_begin()
 
     def on_url(self, url: bytes) -> None:
@@ -87,10 +117,12 @@ class LimitedProtocol(HttpToolsProtocol):
         # After an early response uvicorn has no idle timer, so this one keeps running.
         if not self.cycle.response_complete:
             self._stop_timer()
+            self._pending.discard(self)
         super().on_message_complete()
 
     def pause_writing(self) -> None:
         self._write_timer = self.loop.call_later(RESPONSE_SECONDS, self.transport.abort)
+        self._pending.add(self, self.client, Stage.ANSWERED)
         super().pause_writing()
 
     def resume_writing(self) -> None:
@@ -102,17 +134,11 @@ class LimitedProtocol(HttpToolsProtocol):
         """End long polls first: uvicorn waits for open requests before it tells the application."""
         self.app_state["stopping"].set()
         super().shutdown()
-        self._finish_closing()
 
     def on_response_complete(self) -> None:
+        if not self.pipeline and self in self.connections:
+            self._pending.add(self, self.client, Stage.ANSWERED)
         super().on_response_complete()
-        if self.app_state["stopping"].is_set():
-            self._finish_closing()
-
-    def _finish_closing(self) -> None:
-        """A pooled TLS connection never answers close_notify, and would delay the shutdown."""
-        if self.scheme == "https" and self.transport.is_closing():
-            self.loop.call_later(_LINGER_SECONDS, self.transport.abort)
 
     def send_400_response(self, msg: str) -> None:
         self._refuse(400, msg)
@@ -146,6 +172,7 @@ class LimitedProtocol(HttpToolsProtocol):
         if self._refused:
             return
         self._refused = True
+        self._count({408: "timeout", 503: "limit"}.get(status, "invalid"))
         self._stop_timer()
         self._read_timer = self.loop.call_later(_LINGER_SECONDS, self.transport.abort)
         if self.pipeline or self.transport.is_closing():
@@ -164,3 +191,39 @@ class LimitedProtocol(HttpToolsProtocol):
         self.flow.resume_reading()
         if self.transport.can_write_eof():
             self.transport.write_eof()
+
+
+class _Decrypted(LimitedProtocol):
+    """Reads from raftq's TLS stream, which starts it before the handshake. asyncio's own TLS would
+    keep a connection out of all limits until then.
+    """
+
+    def __init__(self, buffer: memoryview, **options: Any) -> None:
+        super().__init__(**options)
+        self._buffer = buffer
+
+    def get_buffer(self, _sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(bytes(self._buffer[:nbytes]))
+
+
+class Port:
+    """uvicorn's protocol factory. Each worker process gets a copy before its first connection."""
+
+    def __init__(self) -> None:
+        self._pending: PendingConnections[LimitedProtocol] = PendingConnections()
+        self._tls: TlsAcceptor | None = None
+        self._buffer = bytearray(64 * KIB)
+
+    def __call__(self, **options: Any) -> asyncio.BaseProtocol:
+        identity = options["app_state"]["tls"]
+        if identity is None:
+            return LimitedProtocol(self._pending, **options)
+        if self._tls is None:
+            refusal = encode_answer(json_answer(400, {"message": "Use https:// on this port."}))
+            policy = TlsPolicy(accept=lambda: identity.current().accept, plain_refusal=refusal)
+            self._tls = TlsAcceptor(policy)
+        inner = _Decrypted(memoryview(self._buffer), pending=self._pending, **options)
+        return self._tls.wrap(cast("asyncio.BufferedProtocol", inner))

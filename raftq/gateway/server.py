@@ -5,14 +5,13 @@ import multiprocessing
 import os
 import signal
 import socket
-import ssl
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from ipaddress import ip_address
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Final, cast
 
 import uvicorn
 from starlette.applications import Starlette
@@ -21,12 +20,12 @@ from uvicorn.supervisors import Multiprocess
 from raftq.client.url import Address
 from raftq.env import loop
 from raftq.env.descriptors import raise_open_file_limit
-from raftq.env.tls.contexts import Reloading, read_file, server_context, with_certificate
 from raftq.errors import InvalidArgument
 from raftq.gateway.app import create_app
 from raftq.gateway.clients import Clients
-from raftq.gateway.protocol import RESPONSE_SECONDS, LimitedProtocol
+from raftq.gateway.protocol import RESPONSE_SECONDS, Port
 from raftq.gateway.settings import Settings
+from raftq.gateway.tls import load_identity
 from raftq.observability import logs
 
 _KEEP_ALIVE_SECONDS: Final = 65
@@ -67,6 +66,8 @@ def run(settings: Settings, workers: int, on_listening: Callable[[str], None]) -
     with loop.run(_prepare(settings)) as listener, TemporaryDirectory() as metrics:
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = metrics
         supervisor = Multiprocess(_config(settings, _worker_app, workers), [listener])
+        # uvicorn would restart the workers. They inherit this setting.
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
         on_listening(_endpoint(settings, listener))
         supervisor.run()
 
@@ -93,8 +94,7 @@ def _worker_app(settings: Settings) -> Starlette:
 
 async def _prepare(settings: Settings) -> socket.socket:
     """Check the files and the login, so that a mistake fails the start; then listen."""
-    if settings.tls_cert:
-        _tls_context(settings)
+    load_identity(settings)
     if settings.usage_log:
         settings.usage_log.open("ab").close()
     clients = Clients(settings)
@@ -127,22 +127,6 @@ def _endpoint(settings: Settings, listener: socket.socket) -> str:
     return f"{'https' if settings.tls_cert else 'http'}://{address}"
 
 
-def _tls_context(settings: Settings, *_: object) -> ssl.SSLContext:
-    """A context that picks up a renewed certificate at the next handshake."""
-    cert, key = settings.tls_cert, settings.tls_key
-    assert cert is not None
-    assert key is not None
-    read_file(cert, "certificate")
-    contexts = Reloading(
-        (cert, key),
-        lambda: with_certificate(server_context(None), cert, key),
-        lambda error: _log.warning("keeping the previous TLS certificate", error=error),
-    )
-    context = contexts.current()
-    context.sni_callback = lambda connection, *_: setattr(connection, "context", contexts.current())
-    return context
-
-
 def _config(
     settings: Settings, factory: Callable[[Settings], Starlette], workers: int = 1
 ) -> uvicorn.Config:
@@ -150,7 +134,7 @@ def _config(
         partial(factory, settings),
         factory=True,
         workers=workers,
-        http=LimitedProtocol,
+        http=cast("type[asyncio.Protocol]", Port()),
         ws="none",
         lifespan="on",
         log_config=None,
@@ -161,5 +145,4 @@ def _config(
         timeout_keep_alive=_KEEP_ALIVE_SECONDS,
         timeout_graceful_shutdown=_SHUTDOWN_SECONDS,
         timeout_worker_healthcheck=60,
-        ssl_context_factory=partial(_tls_context, settings) if settings.tls_cert else None,
     )

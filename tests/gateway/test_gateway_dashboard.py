@@ -129,6 +129,7 @@ def test_failed_logins_are_limited_and_spare_open_sessions(site):
     tokens = (f"rqt_{number:016}.{'0' * 64}" for number in range(1, 80))
     assert any(stranger.post("/ui/login", password=token).status == 429 for token in tokens)
     assert member.get("/ui").status == 200
+    assert Visitor(endpoint).log_in(**LOGIN).get("/ui").status == 200
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,10 @@
 
 import json
 import socket
-from contextlib import closing
+import ssl
+from contextlib import ExitStack, closing, suppress
 from http.client import HTTPResponse
+from urllib.request import urlopen
 
 import pytest
 from gateway_support import Site, bodies, create, receive, send, until
@@ -151,6 +153,23 @@ def test_metrics_and_usage_records(site, tmp_path, monkeypatch):
     assert {"queue": "counted", "requests": 1, "messages": 2}.items() <= json.loads(line).items()
 
 
+@pytest.mark.parametrize("secure", [False, True])
+def test_idle_sockets_make_room(site, tmp_path, monkeypatch, secure):
+    certificates.create(tmp_path, ["127.0.0.1"], 30)
+    files = {"tls_cert": tmp_path / "node.pem", "tls_key": tmp_path / "node.key"}
+    endpoint = site.gateway(**files if secure else {})
+    monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 5)
+    context = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    with ExitStack() as stack:
+        idle = [stack.enter_context(dial(endpoint)) for _ in range(20)]
+        with urlopen(f"{endpoint}/metrics", context=context) as response:
+            page = response.read().decode()
+        with suppress(ConnectionResetError):
+            assert idle[0].recv(1) == b""
+    assert 'raftq_gateway_connections_refused_total{reason="evicted"} 16.0' in page
+    assert ("raftq_tls_certificate_expiry_timestamp_seconds" in page) == secure
+
+
 def test_tls_with_a_replaced_certificate(site, tmp_path):
     live, new = tmp_path / "live", tmp_path / "new"
     for directory in (live, new):
@@ -161,6 +180,10 @@ def test_tls_with_a_replaced_certificate(site, tmp_path):
     for name in ("node.pem", "node.key"):
         (new / name).replace(live / name)
     assert create(site.sqs(endpoint, verify=str(new / "ca.pem")), "secure") == url
+    certificates.issue(live, ["127.0.0.1"], -0.01)
+    sqs = site.sqs(endpoint, verify=str(new / "ca.pem"))
+    send(sqs, url, "x" * 900_000)
+    assert bodies(receive(sqs, url)) == ["x" * 900_000]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -104,10 +104,13 @@ def test_a_refusal_names_its_cause_and_is_not_retried(certs, tmp_path):
             await refused(plain.url.replace("raftq", "raftqs"), raftq.TlsError, "does not use TLS")
             await refused(plain.url, raftq.InvalidArgument, "use raftqs://")
             await refused(f"{url},{plain.url}", raftq.InvalidArgument, "the same for all hosts")
-            certificates.issue(certs, ["other.test"], 30)
-            await refused(url, raftq.TlsError, "not valid for '127.0.0.1'")
-            certificates.issue(certs, [HOST], -0.01)
-            await refused(url, raftq.TlsError, "certificate has expired")
+        for host, days, words in (
+            ("other.test", 30, "not valid for '127.0.0.1'"),
+            (HOST, -0.01, "certificate has expired"),
+        ):
+            certificates.issue(certs, [host], days)
+            async with lone_node(certs) as node:
+                await refused(f"raftqs://{node.client_address}", raftq.TlsError, words)
 
     asyncio.run(main())
 

@@ -18,6 +18,7 @@ from raftq.errors import InvalidArgument, NotInstalled, TlsError
 
 try:
     from cryptography import x509
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -39,10 +40,78 @@ class Summary(NamedTuple):
     expires: datetime
     is_for_nodes: bool
     """Whether it may be used both as a server and as a client."""
+    is_for_servers: bool
 
     @property
     def days_left(self) -> float:
         return (self.expires - datetime.now(UTC)) / timedelta(days=1)
+
+
+class Chain(NamedTuple):
+    """A certificate with its issuers, as far as they are known."""
+
+    leaf: Summary
+    issuer: str
+    length: int
+    """The number of certificates in the certificate's own file."""
+    begins: datetime
+    expires: datetime
+    first_to_expire: str
+    """The subject of the certificate that expires then."""
+
+
+def inspect_chain(path: Path, authorities: Sequence[bytes]) -> Chain:
+    """Follow a PEM file's first certificate through its other ones and `authorities` (DER).
+
+    Certificates that are not on the path, such as an expired root in a bundle, do not count.
+
+    Raises: InvalidArgument.
+    """
+    leaf, data = inspect(path), read_file(path, "certificate")
+    try:
+        own = x509.load_pem_x509_certificates(data)
+    except ValueError as error:
+        raise InvalidArgument(f"the TLS certificate {path} has a damaged chain") from error
+    anchors = []
+    for each in authorities:
+        with suppress(ValueError):
+            anchors.append(x509.load_der_x509_certificate(each))
+    found, now = own[:1], datetime.now(UTC)
+    while True:
+        # As in OpenSSL, a trusted issuer is preferred, and nothing untrusted follows it.
+        candidates = anchors if found[-1] in anchors else anchors + own
+        issuers = [each for each in candidates if each not in found and _signed(each, found[-1])]
+        if not issuers:
+            break
+        found.append(
+            max(
+                issuers,
+                key=lambda each: (
+                    each.not_valid_before_utc <= now <= each.not_valid_after_utc,
+                    each in anchors,
+                    each.not_valid_after_utc,
+                ),
+            )
+        )
+    first = min(found, key=lambda each: each.not_valid_after_utc)
+    return Chain(
+        leaf,
+        own[0].issuer.rfc4514_string(),
+        len(own),
+        max(each.not_valid_before_utc for each in found),
+        first.not_valid_after_utc,
+        first.subject.rfc4514_string(),
+    )
+
+
+def _signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except UnsupportedAlgorithm:
+        return certificate.issuer == issuer.subject
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return certificate.issuer != certificate.subject  # A root has no other issuer.
 
 
 def inspect(path: Path) -> Summary:
@@ -59,7 +128,7 @@ def inspect(path: Path) -> Summary:
 
 def _summary(certificate: x509.Certificate) -> Summary:
     hosts: list[str] = []
-    is_for_nodes = True  # Without the extension, every usage is allowed.
+    is_for_nodes = is_for_servers = True  # Without the extension, every usage is allowed.
     for extension in certificate.extensions:
         value = extension.value
         if isinstance(value, x509.SubjectAlternativeName):
@@ -68,7 +137,8 @@ def _summary(certificate: x509.Certificate) -> Summary:
             ]
         elif isinstance(value, x509.ExtendedKeyUsage):
             is_for_nodes = all(usage in list(value) for usage in NODE_USAGES)
-    return Summary(hosts, certificate.not_valid_after_utc, is_for_nodes)
+            is_for_servers = ExtendedKeyUsageOID.SERVER_AUTH in list(value)
+    return Summary(hosts, certificate.not_valid_after_utc, is_for_nodes, is_for_servers)
 
 
 def require_node(connection: ssl.SSLObject) -> None:

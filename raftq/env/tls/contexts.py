@@ -24,19 +24,11 @@ class Reloading(Generic[Value]):
         self._paths = paths
         self._load = load
         self._on_error = on_error
-        self._versions = self._read_versions()
+        self._versions = file_versions(paths)
         self._value = load()
 
-    def _read_versions(self) -> list[bytes]:
-        # The content, because two writes may share a size and a timestamp. The files are small.
-        versions = []
-        for path in self._paths:
-            with suppress(OSError):
-                versions.append(sha256(path.read_bytes()).digest())
-        return versions
-
     def current(self) -> Value:
-        versions = self._read_versions()
+        versions = file_versions(self._paths)
         if versions != self._versions:
             self._versions = versions
             try:
@@ -44,6 +36,15 @@ class Reloading(Generic[Value]):
             except InvalidArgument as error:
                 self._on_error(str(error))
         return self._value
+
+
+def file_versions(paths: Sequence[Path]) -> list[bytes]:
+    """Digests of the contents, because two writes may share a size and a timestamp."""
+    versions = []
+    for path in paths:
+        with suppress(OSError):
+            versions.append(sha256(path.read_bytes()).digest())
+    return versions
 
 
 def read_file(path: Path, what: str) -> bytes:
@@ -85,13 +86,21 @@ def _context(protocol: int, ca: Path | None) -> ssl.SSLContext:
     if ca is not None:
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate may be the anchor.
-        data = read_file(ca, "CA file")
-        try:
-            text = decode_text(data, "the file").encode("ascii", "ignore").decode()
-            context.load_verify_locations(cadata="\n".join(map(str.strip, text.splitlines())))
-        except (ssl.SSLError, ValueError) as error:
-            raise InvalidArgument(f"the TLS CA file {ca} holds no PEM certificate") from error
+        trust(context, ca)
     return context
+
+
+def trust(context: ssl.SSLContext, ca: Path) -> None:
+    """Add the certificates of a CA file to those that `context` trusts.
+
+    Raises: InvalidArgument.
+    """
+    data = read_file(ca, "CA file")
+    try:
+        text = decode_text(data, "the file").encode("ascii", "ignore").decode()
+        context.load_verify_locations(cadata="\n".join(map(str.strip, text.splitlines())))
+    except (ssl.SSLError, ValueError) as error:
+        raise InvalidArgument(f"the TLS CA file {ca} holds no PEM certificate") from error
 
 
 def with_certificate(context: ssl.SSLContext, cert: Path, key: Path) -> ssl.SSLContext:

@@ -119,7 +119,11 @@ class Dashboard:
         user = params.get("user", "").strip()
         try:
             cookie = await self._sessions.log_in(user, params.get("password", ""))
+        except Throttled:
+            request.state.metrics.login_failures.inc()
+            raise
         except AuthenticationFailed:
+            request.state.metrics.login_failures.inc()
             return self._html(request, "login", {"next": return_path(params), "failed": user}, 401)
         return self._redirect(return_path(params), session=cookie)
 

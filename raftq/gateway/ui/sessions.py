@@ -20,6 +20,9 @@ from raftq.security.scram import TOKEN
 
 SESSION_SECONDS: Final = 12 * 3600
 _TIMEOUT_SECONDS: Final = 10.0
+_VERIFYING_MAX: Final = 8
+_WAITING_MAX: Final = 256
+_FAILURE_PAUSE_SECONDS: Final = 0.4
 _SUPPLIED: Final = "supplied."
 """Prefix of a cookie whose token the user typed in. Logging out does not revoke it."""
 
@@ -37,10 +40,9 @@ class Sessions:
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
-        # Nodes limit failed logins per address, and SQS clients share the gateway's address.
-        # Unverified credentials therefore get a lower limit here.
         self._failures = FailureLimit(rate=1, burst=20)
-        self._verifying = asyncio.Semaphore(4)
+        self._verifying = asyncio.Semaphore(_VERIFYING_MAX)
+        self._waiting = 0
         self._verified: deque[bytes] = deque(maxlen=1000)
 
     async def log_in(self, user: str, secret: str) -> str:
@@ -109,11 +111,22 @@ class Sessions:
             raise
 
     async def _verify(self, client: AsyncClient) -> None:
-        async with self._verifying:
-            if self._failures.wait(None, time.monotonic_ns() // 1000):
-                raise Throttled("too many failed logins; try again in a few seconds")
-            try:
-                await client.connect()
-            except (AuthenticationFailed, Throttled):
-                self._failures.failed(None, time.monotonic_ns() // 1000)
-                raise
+        """A login costs the gateway a password hash, so they take turns. After many failures, each
+        further one keeps its turn for a while: that slows a flood, and correct logins still pass.
+        """
+        if self._waiting >= _WAITING_MAX:
+            raise Throttled("too many logins are in progress; try again in a few seconds")
+        self._waiting += 1
+        try:
+            async with self._verifying:
+                try:
+                    await client.connect()
+                except AuthenticationFailed:
+                    now = time.monotonic_ns() // 1000
+                    if not self._failures.wait(None, now):
+                        self._failures.failed(None, now)
+                        raise
+                    await asyncio.sleep(_FAILURE_PAUSE_SECONDS)
+                    raise Throttled("too many failed logins; check the name and password") from None
+        finally:
+            self._waiting -= 1
