@@ -51,6 +51,7 @@ def test_commands_work_against_a_secure_dev_cluster(tmp_path):
             started = json.loads(dev.stdout.readline())
             url, ca = f"--url={started['url']}", f"--tls-ca={started['tls_ca']}"
             os.kill(started["nodes"][0]["process"], signal.SIGHUP)
+            dev.send_signal(signal.SIGHUP)
             assert raftq("queue", "create", "q", url, ca).exit_code == 0
             assert raftq("send", "q", "hello", url, ca).exit_code == 0
             assert "hello" in raftq("receive", "q", url, ca).stdout
