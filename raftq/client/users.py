@@ -128,7 +128,8 @@ class UserAdministration:
             queues: Remove the grants that this pattern covers.
 
         Raises:
-            InvalidArgument: A wider grant would still allow it, or this is the last administrator.
+            InvalidArgument: Another grant would still allow some of it, so nothing was revoked; or
+                this is the last administrator.
         """
         await self._operation("revoke", user=user, permissions=_joined(permissions), queues=queues)
 

@@ -1,5 +1,6 @@
 """Release 0.2.0, as real processes, together with the current code."""
 
+import asyncio
 from contextlib import contextmanager, suppress
 
 import compat_services
@@ -10,6 +11,8 @@ from compat_processes import CURRENT, HERE, WAIT_SECONDS, Nodes, run_script, spa
 from compat_services import DAY, drain, numbered, take
 
 import raftq
+from raftq.gateway.clients import Clients
+from raftq.gateway.settings import Settings
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
@@ -35,6 +38,30 @@ def test_the_current_client_works_against_released_nodes(second_release, tmp_pat
             west.start("n1", second_release, "--admin-password-file", password)
             compat_services.use(east.url, west.url)
         assert levels(east, "n1") == {2}
+
+
+def test_a_current_gateway_limits_its_keys_against_released_nodes(second_release, tmp_path):
+    async def read(url):
+        clients = Clients(Settings(url=url, encryption_keys={"source": [bytes(32)]}))
+        try:
+            [letter] = await clients.own.receive("failed", wait=WAIT_SECONDS)
+            assert letter.body == b"secret"
+            with pytest.raises(raftq.AccessDenied, match="belongs neither to 'copy'"):
+                await clients.own.receive("copy", wait=WAIT_SECONDS)
+        finally:
+            await clients.close()
+
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1", second_release)
+        keys = {"*": bytes(32)}
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS, encryption_keys=keys) as client:
+            for name in ("failed", "copy"):
+                client.create_queue(name, encrypted=True)
+            options = {"dead_letter_queue": "failed", "message_ttl": 0.01}
+            client.create_queue("source", encrypted=True, **options)
+            for name in ("source", "copy"):
+                client.send(name, b"secret")
+        asyncio.run(read(nodes.url))
 
 
 @contextmanager

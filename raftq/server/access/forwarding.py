@@ -1,6 +1,6 @@
 """Applies the rights and quotas of the user who set up dead-letter forwarding."""
 
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftq.errors import AccessDenied, Busy
 from raftq.metadata import Queue, forwarding
@@ -8,17 +8,9 @@ from raftq.metadata.records import Source
 from raftq.server.access.guard import Services, denied
 from raftq.server.access.lease import unconfirmed
 from raftq.server.access.trail import SENT
+from raftq.server.dead_letters.rights import Charge
 from raftq.server.routing.operations import Permission
 from raftq.server.routing.request import Request
-
-
-class Charge(NamedTuple):
-    """What one batch of dead letters counts against the quotas of a user and a queue."""
-
-    user: str
-    queue: str
-    messages: int
-    size: int
 
 
 class ForwardingAccess:

@@ -47,9 +47,9 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.queries import Outgoing
 from raftq.queue.ranges import RangeSet
 from raftq.queue.replies import Forwarded
-from raftq.server.access.forwarding import Charge, ForwardingAccess
 from raftq.server.context import NodeContext
 from raftq.server.dead_letters.read import read_letters
+from raftq.server.dead_letters.rights import Charge, ForwardingRights
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.group_health import GroupHealth
@@ -93,7 +93,7 @@ class DeadLetterForwarder:
     """One node's: knows who is at work."""
 
     def __init__(
-        self, context: NodeContext, router: Router, health: GroupHealth, access: ForwardingAccess
+        self, context: NodeContext, router: Router, health: GroupHealth, access: ForwardingRights
     ) -> None:
         self._access = access
         self._health = health
@@ -158,7 +158,7 @@ class _SubscriptionForwarder:
         context: NodeContext,
         router: Router,
         health: GroupHealth,
-        access: ForwardingAccess,
+        access: ForwardingRights,
         group: Group,
         source: Source,
     ) -> None:

@@ -1,0 +1,28 @@
+"""What forwarding needs from access control. `access/forwarding.py` implements it."""
+
+from typing import NamedTuple, Protocol
+
+from raftq.metadata import Queue
+
+
+class Charge(NamedTuple):
+    """What one batch of dead letters counts against the quotas of a user and a queue."""
+
+    user: str
+    queue: str
+    messages: int
+    size: int
+
+
+class ForwardingRights(Protocol):
+    """The rights and quotas of the user who set up a queue's forwarding."""
+
+    async def confirm(self, source: Queue) -> None: ...
+
+    def check(self, source: Queue, target: str) -> str | None: ...
+
+    def batch_limits(self, user: str | None, target: str, limits: list[int]) -> list[int]: ...
+
+    def reserve(self, charge: Charge) -> None: ...
+
+    def settle(self, charge: Charge, *, has_arrived: bool) -> None: ...
