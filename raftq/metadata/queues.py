@@ -175,10 +175,10 @@ def _check_can_grow(tables: Tables, queue: Queue, more: int, ignored: frozenset[
             continue
         beside, others_beside = _place(queue.config)[0], _place(other.config)[0]
         if queue.name == others_beside or (beside and beside in (other.name, others_beside)):
-            # The server replaces an id with the name if the caller may see that queue.
+            # The server replaces <queue ID> with the name if the caller may see that queue.
             raise InvalidArgument(
                 f"partitions cannot be raised: queue {queue.name!r} is colocated with "
-                f"queue {other.queue} (colocate_with), and transactions need matching partitions"
+                f"<queue {other.queue}> (colocate_with), and transactions need matching partitions"
             )
     if sum(tables.load.values()) + more > MAX_ALL_PARTITIONS:
         raise Busy(f"a cluster has at most {MAX_ALL_PARTITIONS} partitions; delete queues")

@@ -17,6 +17,8 @@ DELETED_NAMED_MAX: Final = 1_000
 """Queues that are gone and may still be spoken of."""
 
 _NUMBERED: Final = re.compile(r"\bqueue (\d+)\b")
+_OTHER: Final = re.compile(r"<queue (\d+)>")
+"""A queue that the request did not name."""
 
 
 class MetadataView:
@@ -112,7 +114,11 @@ class MetadataView:
             name = self._names.get(QueueId(int(found[1])))
             return found[0] if name is None or not sees(name) else f"queue {name!r}"
 
-        return _NUMBERED.sub(named, text)
+        def other(found: re.Match[str]) -> str:
+            name = self._names.get(QueueId(int(found[1])))
+            return "another queue" if name is None or not sees(name) else repr(name)
+
+        return _NUMBERED.sub(named, _OTHER.sub(other, text))
 
     def queue(self, name: str) -> Queue:
         """Raises: QueueNotFound."""
