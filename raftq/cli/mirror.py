@@ -3,8 +3,8 @@
 import asyncio
 import math
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import asdict
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -24,12 +24,17 @@ from raftq.cli.output import print_json, print_note, print_table, print_text
 from raftq.cli.progress import Progress
 from raftq.embedded.address import parse_address
 from raftq.env import loop
+from raftq.env.descriptors import open_file_limit
+from raftq.env.network import RealNetwork
+from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument
 from raftq.federation.holds import HoldStatus, list_holds, remove_hold
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirror import Mirror, MirrorStats, unknown_hold
 from raftq.federation.receiving import race
 from raftq.federation.registry import Registry
+from raftq.observability.admin_port import METRICS_TYPE, AdminPort, Answer
+from raftq.pending import small_port_limit
 
 _REPORT_SECONDS: Final = 1.0
 
@@ -112,6 +117,8 @@ def mirror(
             raise typer.BadParameter("--list and --hold take no --to or --target-queue")
     elif to is None and not remove:
         raise typer.BadParameter("give --to, the cluster to copy to")
+    if not (once or audit or remove or show):
+        survive_hangup()
     origin = loop.run(_resolve(source, url, timeout))
     if show:
         _list(origin, queue, as_json=as_json)
@@ -134,7 +141,7 @@ def mirror(
     async def main() -> None:
         async with sides[0].client() as reader, sides[1].client() as writer:
             job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
-            with _serving(metrics, queue, job.stats) if metrics else nullcontext():
+            async with _serving(metrics, queue, job.stats) if metrics else nullcontext():
                 await _run(job, queue, once=once, as_json=as_json)
 
     loop.run(main())
@@ -204,9 +211,9 @@ def _lag(stats: MirrorStats) -> str:
     return "lag unknown" if stats.lag is None else f"lag {stats.lag:,}"
 
 
-@contextmanager
-def _serving(listen: str, queue: str, stats: MirrorStats) -> Iterator[None]:
-    from prometheus_client import CollectorRegistry, core, start_http_server  # noqa: PLC0415
+@asynccontextmanager
+async def _serving(listen: str, queue: str, stats: MirrorStats) -> AsyncIterator[None]:
+    from prometheus_client import CollectorRegistry, core, generate_latest  # noqa: PLC0415
     from prometheus_client.registry import Collector  # noqa: PLC0415
 
     class Stats(Collector):
@@ -222,13 +229,17 @@ def _serving(listen: str, queue: str, stats: MirrorStats) -> Iterator[None]:
 
     registry, address = CollectorRegistry(), parse_address(listen)
     registry.register(Stats())
-    server, _ = start_http_server(address.port, address.host, registry)
-    print_note(f"metrics at http://{address.host}:{server.server_port}/metrics")
-    with server:
-        try:
-            yield
-        finally:
-            server.shutdown()
+    pages = dict.fromkeys(
+        ("/metrics", "/"), lambda: Answer(200, METRICS_TYPE, generate_latest(registry))
+    )
+    port = AdminPort(pages, small_port_limit(open_file_limit()))
+    listener = await RealNetwork().listen(address.host, address.port, port)
+    print_note(f"metrics at http://{address.host}:{listener.address[1]}/metrics")
+    try:
+        yield
+    finally:
+        listener.close()
+        port.close()
 
 
 def _audit(

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 import subprocess
 import sys
 import time
@@ -126,9 +127,11 @@ def test_a_killed_mirror_continues_where_it_stopped(tmp_path):
                 port = int((await mirror.stderr.readline()).split(b":")[2].split(b"/")[0])
                 while b'raftq_mirror_lag_messages{queue="q"} 0.0' not in await scrape(port):  # noqa: ASYNC110
                     await asyncio.sleep(0.2)
+                mirror.send_signal(signal.SIGHUP)
                 for start in range(100, 2000, 100):
                     await source.send_many("q", numbered(start + 100, start))
                     await asyncio.sleep(0.02)
+                assert b"raftq_mirror_lag_messages" in await scrape(port)
             finally:
                 mirror.kill()
                 await mirror.communicate()

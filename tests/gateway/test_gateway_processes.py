@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import threading
@@ -38,6 +39,8 @@ def test_dev_and_workers_share_handles_and_stop_cleanly(tmp_path):
         raftq.Client(where["url"]) as native,
         ThreadPoolExecutor() as pool,
     ):
+        for each in (dev, process):
+            each.send_signal(signal.SIGHUP)
         url = create(first, "jobs")
         send(first, url, "a")
         held = receive(second, url)

@@ -204,6 +204,7 @@ def test_sigterm(cluster, client, tmp_path, ending):
     with subprocess.Popen(command, cwd=tmp_path, text=True, **pipes) as process:
         try:
             assert process.stdout.readline() == "started\n"
+            process.send_signal(signal.SIGHUP)
             process.send_signal(signal.SIGTERM)
             assert any("stopping" in line for line in process.stderr)
             if ending == "finish":
