@@ -1,7 +1,8 @@
 """Masks tokens and the passwords of URLs in text that is about to be shown."""
 
 import re
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 MASK: Final = "**"
 
@@ -27,6 +28,15 @@ def redact(text: str) -> str:
     if "=" in text:
         text = _QUERY.sub(rf"\1{MASK}", text)
     return _TOKEN.sub(rf"\1{MASK}", text)
+
+
+def redact_all(value: Any) -> Any:
+    """`redact` for every string in nested mappings, lists and tuples."""
+    if isinstance(value, Mapping):
+        return {redact_all(name): redact_all(each) for name, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [redact_all(each) for each in value]
+    return redact(value) if isinstance(value, str) else value
 
 
 def _without_password(word: re.Match[str]) -> str:

@@ -2,7 +2,6 @@
 
 import asyncio
 import inspect
-import os
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -19,7 +18,7 @@ from raftq.security.scram import TOKEN
 Provided = str | tuple[str, str]
 """A token, or a user and a password."""
 Provider = Callable[[], Provided | Awaitable[Provided]]
-Credentials = Provider | str | os.PathLike[str]
+Credentials = Provider | str | Path
 """A function that returns the current credentials, or the path of a token file."""
 
 Result = TypeVar("Result")
@@ -40,9 +39,9 @@ class TokenFile:
     @classmethod
     def at(cls, path: object, label: str | None = None) -> "TokenFile":
         """Raises: InvalidArgument."""
-        if not isinstance(path, str | os.PathLike) or not (text := os.fspath(path)):
+        if not isinstance(path, str | Path) or not (text := str(path)):
             raise InvalidArgument("token_file must be the path of a file")
-        if not isinstance(text, str) or "\0" in text or TOKEN.fullmatch(text.strip()):
+        if "\0" in text or TOKEN.fullmatch(text.strip()):
             raise InvalidArgument("a token file is given by its path; pass a token itself as token")
         absolute = parse_path(text).absolute()
         return cls(absolute, label or f"the token file {absolute}")
@@ -50,9 +49,10 @@ class TokenFile:
     def __call__(self) -> str:
         """Raises: AuthenticationFailed, which never quotes the file's content."""
         try:
-            # Opening a pipe that has no writer would block forever.
-            with open(os.open(self.path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # noqa: PTH123
-                data = file.read(_FILE_BYTES_MAX) or b""
+            if self.path.is_fifo():
+                raise AuthenticationFailed(f"{self.label} is a pipe, which can be read only once")
+            with self.path.open("rb") as file:
+                data = file.read(_FILE_BYTES_MAX)
         except OSError as error:
             raise AuthenticationFailed(f"cannot read {self.label}: {error.strerror}") from None
         with suppress(InvalidArgument):
@@ -73,7 +73,7 @@ def provider_for(credentials: Credentials | None, token_file: object) -> Provide
         return credentials
     if isinstance(credentials, str):  # It may be a misplaced password, so errors do not quote it.
         return TokenFile.at(credentials, "the token file that `credentials` names")
-    if isinstance(credentials, os.PathLike):
+    if isinstance(credentials, Path):
         return TokenFile.at(credentials)
     raise InvalidArgument(
         "credentials must be a function that returns a token or (user, password), "

@@ -7,6 +7,7 @@ may be left out, or repeated for each host. Errors never quote the URL, which ma
 
 import os
 import re
+from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -58,7 +59,7 @@ class Servers(NamedTuple):
         act_as: str | None = None,
         *,
         credentials: Credentials | None = None,
-        token_file: str | os.PathLike[str] | None = None,
+        token_file: str | Path | None = None,
     ) -> "Servers":
         """Credentials from the arguments, else the URL, else the environment.
 

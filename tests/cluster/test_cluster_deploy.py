@@ -4,14 +4,17 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import time
 from contextlib import ExitStack
 
 import pytest
-from deploy_machines import ROOT, start_machines
+from deploy_machines import ROOT, Machine, start_machines
 
 GUIDE = (ROOT / "docs/operating/deploy.md").read_text()
 SECTIONS = dict(re.findall(r"^## (.+?)\n(.*?)(?=^## |\Z)", GUIDE, re.DOTALL | re.MULTILINE))
 PROGRAMS = ("ip", "unshare", "curl", "openssl", "systemd-analyze", "vde_switch", "wirefilter")
+BALANCER = ("ip", "unshare", "curl", "haproxy", "keepalived")
 FOUNDERS = ("n1", "n2", "n3")
 
 
@@ -27,6 +30,57 @@ def follow(machines, section, nodes=FOUNDERS):
 
 def test_the_guide_shows_the_unit_that_is_shipped():
     assert (ROOT / "deploy/systemd/raftq.service").read_text() in GUIDE
+
+
+def test_the_unit_starts_what_waits_for_the_clock():
+    unit = (ROOT / "deploy/systemd/raftq.service").read_text()
+    for key in ("Wants", "After"):
+        units = " ".join(re.findall(f"^{key}=(.*)", unit, re.MULTILINE)).split()
+        assert {"time-sync.target", "systemd-time-wait-sync.service"} <= set(units)
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
+def test_the_unit_has_an_exposure_below_3():
+    command = ["systemd-analyze", "security", "--offline=true", "--threshold=29"]
+    subprocess.run([*command, ROOT / "deploy/systemd/raftq.service"], check=True)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(240)
+@pytest.mark.skipif(
+    os.geteuid() != 0 or not all(map(shutil.which, BALANCER)), reason=f"needs root and {BALANCER}"
+)
+def test_the_address_follows_haproxy_while_no_gateway_is_up(tmp_path):
+    start = f"SQS_BIND=:9320 haproxy -f {ROOT}/deploy/haproxy/haproxy.cfg >>log 2>&1 & haproxy=$!"
+
+    def wait_for_holders(*expected):
+        deadline, since = time.monotonic() + 45, time.monotonic()
+        while time.monotonic() < since + 4:  # Long enough for the weighted check to fail too.
+            assert time.monotonic() < deadline, [each.run("cat log") for each in hosts]
+            if tuple(each for each in hosts if "192.0.2.10/" in each.run("ip address")) != expected:
+                since = time.monotonic()
+            time.sleep(0.2)
+
+    with ExitStack() as stack:
+        hosts = low, high = [Machine(tmp_path / name, stack) for name in ("low", "high")]
+        cable = f"eth0 netns {low.shell.pid} type veth peer eth0 netns {high.shell.pid}"
+        subprocess.run(["ip", "link", "add", *cable.split()], check=True)
+        for number, host in enumerate(hosts, 1):
+            host.run(f"""
+                ip address add 192.0.2.{number}/24 dev eth0; ip link set eth0 up
+                mount -t tmpfs -o mode=755 tmpfs /run
+                install -m 644 {ROOT}/deploy/keepalived/keepalived.conf /run
+                keepalived --dont-fork --log-console --vrrp -f /run/keepalived.conf >>log 2>&1 &
+            """)
+        wait_for_holders()
+        high.run(start)
+        wait_for_holders(high)
+        low.run(start)
+        wait_for_holders(high)  # It wins a tie, because its own address is higher.
+        high.run("kill -KILL $haproxy")
+        wait_for_holders(low)
+        low.run("kill -STOP $haproxy")
+        wait_for_holders()
 
 
 @pytest.mark.soak

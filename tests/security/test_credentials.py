@@ -5,7 +5,9 @@ import itertools
 import os
 import pickle
 import threading
+import time
 import traceback
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -94,28 +96,31 @@ def test_a_function_may_return_a_password(admin, account):
 
 @pytest.mark.parametrize("content", [None, "", "rqt_1111", UNKNOWN])
 def test_a_lapse_is_retriable_and_ends_with_a_new_token(admin, account, content):
+    async def whoami(client):
+        while True:
+            with suppress(raftq.Timeout, raftq.ConnectionFailed):  # A slow machine.
+                return (await client.whoami()).name
+
     async def main():
-        async with raftq.AsyncClient(admin.url, token_file=account.path) as client:
+        client = raftq.AsyncClient(admin.url, token_file=account.path, timeout=0.5)
+        try:
+            assert await whoami(client) == account.name
             account.path.unlink() if content is None else account.path.write_text(content)
             admin.revoke_token(account.token)
-            client.timeout = 0.5
-            error = None
-            while not isinstance(error, AuthenticationFailed):  # A slow machine times out first.
-                [error] = await asyncio.gather(client.whoami(), return_exceptions=True)
-            assert isinstance(error, CredentialsExpired)
-            client.timeout = 30
+            with pytest.raises(CredentialsExpired):
+                await whoami(client)
             account.renew()
-            assert (await client.whoami()).name == account.name
+            assert await whoami(client) == account.name
+        finally:
+            await client.close()
 
     asyncio.run(main())
 
 
-def test_a_worker_waits_for_a_late_token(admin, account):
-    handled, refused = threading.Semaphore(0), threading.Semaphore(0)
+def test_a_worker_waits_for_a_late_token(admin, account, caplog):
+    handled = threading.Semaphore(0)
 
     def current():
-        if account.token == UNKNOWN:
-            refused.release()
         return account.token
 
     worker = raftq.Worker(
@@ -128,7 +133,9 @@ def test_a_worker_waits_for_a_late_token(admin, account):
         assert handled.acquire(timeout=30)
         old, account.token = account.token, UNKNOWN
         admin.revoke_token(old)
-        assert all(refused.acquire(timeout=30) for _ in range(12))
+        while "waiting for new credentials" not in caplog.text:
+            assert thread.is_alive()
+            time.sleep(0.02)
         account.renew()
         while handled.acquire(blocking=False):
             pass

@@ -14,7 +14,7 @@ from kombu import Connection
 
 from raftq.contrib.kombu.transport import Transport
 from raftq.errors import InvalidArgument
-from raftq.redaction import MASK, redact
+from raftq.redaction import MASK, redact_all
 
 _SECRET_KEYS: Final = ("password", "token", "credentials")
 
@@ -45,7 +45,7 @@ def install() -> None:
 
 
 def _masked_info(connection: Any, values: dict[str, Any]) -> dict[str, Any]:
-    masked: dict[str, Any] = _masked(values)
+    masked = _masked(values) | {"transport_options": _masked(values["transport_options"])}
     if any("@" in str(url) for url in (connection.hostname, *connection.alt)):
         # kombu splits a URL at every semicolon, even inside a password, so only the whole is safe.
         masked["alternates"] = []
@@ -56,14 +56,11 @@ def _masked_info(connection: Any, values: dict[str, Any]) -> dict[str, Any]:
     return masked
 
 
-def _masked(value: Any, key: object = None) -> Any:
-    if key in _SECRET_KEYS and value:
-        return MASK
-    if isinstance(value, Mapping):
-        return {name: _masked(each, name) for name, each in value.items()}
-    if isinstance(value, list):
-        return [_masked(each) for each in value]
-    return redact(value) if isinstance(value, str) else value
+def _masked(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        name: MASK if name in _SECRET_KEYS and value else redact_all(value)
+        for name, value in values.items()
+    }
 
 
 def _masked_settings(settings: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -72,9 +69,9 @@ def _masked_settings(settings: Mapping[Any, Any]) -> dict[Any, Any]:
     for key, value in settings.items():
         name = str(key).lower()
         if "broker" in name and name.endswith("url") and "raftq" in str(value):
-            masked[key] = _masked(list(value) if isinstance(value, tuple) else value)
+            masked[key] = redact_all(value)
         elif "broker" in name and isinstance(value, Mapping) and "credentials" in value:
             masked[key] = {**value, "credentials": MASK}
         elif "broker_user" in name:
-            masked[key] = _masked(value)
+            masked[key] = redact_all(value)
     return masked

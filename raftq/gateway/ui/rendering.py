@@ -7,6 +7,7 @@ from urllib.parse import quote, urlencode
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from raftq.limits import KIB
+from raftq.redaction import redact
 
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (
@@ -62,7 +63,9 @@ _templates = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-_templates.filters.update(preview=preview, number=_number, duration=_duration, utc=_utc)
+_templates.filters.update(
+    preview=preview, number=_number, duration=_duration, utc=_utc, redact=redact
+)
 _templates.globals.update(queue_url=queue_url)
 
 

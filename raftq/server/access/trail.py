@@ -13,6 +13,7 @@ from raftq.errors import QueueNotFound, RaftqError
 from raftq.ids import Partition, ProducerId
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
+from raftq.redaction import redact_all
 from raftq.security.permissions import AUDIT_QUEUE, USAGE_QUEUE
 from raftq.security.rate import FailureLimit
 from raftq.server.access.calls import Calls
@@ -102,7 +103,7 @@ class AuditTrail:
 
     def record(self, action: str, outcome: str = "ok", **fields: Any) -> None:
         time = self._context.environment.clock.wall() / SECOND
-        known = {name: value for name, value in fields.items() if value}
+        known = redact_all({name: value for name, value in fields.items() if value})
         self.writer.append({"time": time, "action": action, "outcome": outcome, **known})
 
     def record_limited(self, source: str | None, action: str, outcome: str, **fields: Any) -> None:
