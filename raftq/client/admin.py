@@ -18,6 +18,7 @@ from raftq.client.answers import (
     summary_of,
 )
 from raftq.client.options import QueueOptions, Start, duration_us, read_queue_options, read_start
+from raftq.client.paging import fetch_pages, fetch_status
 from raftq.client.ports import SECOND_US
 from raftq.client.receipts import Receipt
 from raftq.client.retry import Patience
@@ -149,8 +150,8 @@ class Administration:
 
     async def list_queues(self) -> list[QueueSummary]:
         """Return the queues on which the user has a permission."""
-        reply = await self._call({"do": "list_queues"})
-        return [summary_of(queue) for queue in reply["queues"]]
+        pages = await fetch_pages(self._call, {"do": "list_queues"})
+        return [summary_of(queue) for page in pages for queue in page["queues"]]
 
     async def queue_stats(self, name: str | None = None) -> list[QueueStats]:
         """Depth, age, rates and consumers of queues and their subscriptions, sorted by name.
@@ -187,7 +188,9 @@ class Administration:
         """
         check_queue_name(name)
         check_subscription(subscription)
-        reply = await self._call({"do": "describe_queue", "name": name})
+        request = {"do": "describe_queue", "name": name}
+        pages = await fetch_pages(self._call, request, subscription=subscription)
+        reply = pages[0]
         partitions = tuple(
             PartitionDescription(
                 row["partition"], row["group"], row["leader"], row["first_offset"],
@@ -195,7 +198,8 @@ class Administration:
                 {each: SubscriptionCounts(**counts) for each, counts in row["subscriptions"].items()},
                 row.get("released", 0), row.get("not_forwarded", {}),
             )
-            for row in reply["partitions"]
+            for page in pages
+            for row in page["partitions"]
         )  # fmt: skip
         found = QueueDescription(
             reply["name"],
@@ -326,8 +330,12 @@ class Administration:
         Raises:
             QueueNotFound: The queue does not exist.
         """
-        reply = await self._call({"do": "cursors", "name": check_queue_name(name)})
-        return {cursor: dict(places) for cursor, places in reply["cursors"].items()}
+        found: dict[str, dict[int, int]] = {}
+        request = {"do": "cursors", "name": check_queue_name(name)}
+        for page in await fetch_pages(self._call, request):
+            for cursor, places in page["cursors"].items():
+                found.setdefault(cursor, {}).update(places)
+        return found
 
     async def drop_cursor(self, name: str, cursor: str) -> None:
         """Delete a cursor, so that its next reader begins at `start`.
@@ -473,7 +481,7 @@ class Administration:
 
     async def status(self) -> dict[str, Any]:
         """Return the nodes, groups and warnings of the cluster, as the responding node sees them."""
-        return await self._call({"do": "status"})
+        return await fetch_status(self._call)
 
     async def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         return await self._router.call(request, self._seconds)

@@ -86,6 +86,7 @@ _ANY_PARTITION: Final = _PARTITION._replace(required=False)
 
 _NODE: Final = Field("text", low=1, high=MAX_NODE_NAME)
 _FLAG: Final = Field("boolean", required=False)
+_PAGE: Final = Field("integer", required=False, low=-1, high=_U32)
 _GROUP_COUNT: Final = Field("integer", required=False, low=1, high=4_096)
 
 _LEASED: Final = {"group": _GROUP, "queue": Field("integer", high=_U32), "subscription": _SUB}
@@ -131,7 +132,9 @@ OPERATIONS: Final[dict[str, Operation]] = {
         },
         "{}: with an id, a recreated queue of the same name is not deleted",
     ),
-    "list_queues": Operation("any node", True, {}, f"{{queues: [{_QUEUE_REPLY}]}}"),
+    "list_queues": Operation(
+        "any node", True, {"after": _PAGE}, f"{{queues: [{_QUEUE_REPLY}], next}}"
+    ),
     "queue_stats": Operation(
         "all group leaders",
         True,
@@ -147,7 +150,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "describe_queue": Operation(
         "all group leaders",
         True,
-        {"name": _QUEUE},
+        {"name": _QUEUE, "subscription": _SUB._replace(required=False), "after": _PAGE},
         "{name, id, config, open_partitions, partitions: [{partition, group, leader, next_offset,"
         " first_offset, released, subscriptions: {name: {ready, in_flight, delayed, settled, "
         "dead, discarded}}, not_forwarded: {name: why forwarding is blocked}}], outlooks: "
@@ -239,7 +242,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "cursors": Operation(
         "all group leaders",
         True,
-        {"name": _QUEUE},
+        {"name": _QUEUE, "after": _PAGE},
         "{cursors: {cursor: [[partition, offset]]}}: the committed positions of readers",
     ),
     "commit_cursor": Operation(
@@ -456,7 +459,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "status": Operation(
         "any node",
         True,
-        {},
+        {"after": _PAGE},
         "{cluster, node, version, nodes: [{name, peer, client, up, replacement: whether an empty "
         "node waits to replace it, load: null if unknown, or {age_us, connections, consumers, "
         "leads, free_bytes, is_full, late_us, published, delivered, settled}}], groups: [{group, "

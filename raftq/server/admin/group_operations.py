@@ -4,7 +4,7 @@ Internal, between nodes: `group_propose` has a queue command applied and returns
 reply; the others read the applied state, after making sure that this node still leads.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from raftq.errors import Busy, InvalidArgument, ProtocolError
@@ -14,6 +14,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.queries import PartitionStats
 from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven
+from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import subscription_statuses
 from raftq.server.context import NodeContext
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
@@ -105,18 +106,28 @@ class GroupOperations:
             return
         machine = _machine(group)
 
+        def stats_of(number: int) -> PartitionStats:
+            stats = machine.describe(QueueId(wanted["queue"]), Partition(number))
+            if stats is None:
+                raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
+            return stats
+
         def read() -> Map:
-            found = []
-            for number in wanted["partitions"]:
-                stats = machine.describe(QueueId(wanted["queue"]), Partition(number))
-                if stats is None:
-                    raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
-                found.append(stats)
+            after, only = wanted.get("after"), wanted.get("subscription")
+            found: Iterable[PartitionStats]
+            if after is None or after < 0:
+                found = [stats_of(number) for number in wanted["partitions"]]
+                outlooks = subscription_statuses(
+                    self._stats.counts, self._receive_handler.waiting, group, found
+                )
+            else:
+                found = (stats_of(number) for number in wanted["partitions"] if number > after)
+                outlooks = {}
+            if after is not None:
+                found = take_page(found, lambda each: len(each.subscriptions), PAGE_SUBSCRIPTIONS)
             return {
                 "partitions": [self._describe(group, stats) for stats in found],
-                "outlooks": subscription_statuses(
-                    self._stats.counts, self._receive_handler.waiting, group, found
-                ),
+                "outlooks": {name: each for name, each in outlooks.items() if only in {None, name}},
             }
 
         self._when_sure(request, group, read)

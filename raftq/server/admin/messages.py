@@ -1,10 +1,13 @@
 """Operations on the contents of a queue: describe, purge, list and redrive dead letters."""
 
+from itertools import takewhile
+
 from raftq.errors import InvalidArgument
 from raftq.ids import Partition
 from raftq.queue import commands
 from raftq.server.admin.fan_out import BY, FanOut, Map, check_partitions, describing
 from raftq.server.admin.group_operations import LETTERS_BYTES_MAX
+from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import joined_by_name
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
@@ -30,20 +33,34 @@ class MessageOperations:
 
     def _describe_queue(self, request: Request, wanted: Map) -> None:
         queue = self._context.metadata.queue(wanted["name"])
+        after, subscription = wanted.get("after"), wanted.get("subscription")
 
         def join(replies: list[Map]) -> Map:
-            rows = [row for reply in replies for row in reply["partitions"]]
-            return {
+            rows = {row["partition"]: row for reply in replies for row in reply["partitions"]}
+            described = {
                 "name": queue.name,
                 "id": queue.queue,
                 "config": queue.config,
                 "state": queue.state,
                 "open_partitions": self._stats.elastic.open_partitions(queue),
-                "partitions": sorted(rows, key=lambda row: int(row["partition"])),
+                "partitions": [rows[number] for number in sorted(rows)],
                 "outlooks": joined_by_name(reply["outlooks"] for reply in replies),
             }
+            if after is None:
+                return described
+            # A group may have cut its rows short, so the page ends at the first gap.
+            numbers = takewhile(rows.__contains__, range(after + 1, len(queue.groups)))
+            page = take_page(
+                map(rows.__getitem__, numbers),
+                lambda row: len(row["subscriptions"]),
+                PAGE_SUBSCRIPTIONS,
+            )
+            last = after + len(page)
+            following = last if last + 1 < len(queue.groups) else None
+            return described | {"partitions": page, "next": following}
 
-        self._fan_out.ask(request, describing(queue), join)
+        fields = {"after": after, "subscription": subscription}
+        self._fan_out.ask(request, [part | fields for part in describing(queue)], join)
 
     def _purge_queue(self, request: Request, wanted: Map) -> None:
         queue = self._context.metadata.queue(wanted["name"])

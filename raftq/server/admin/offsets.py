@@ -18,6 +18,7 @@ from raftq.server.admin.fan_out import (
     check_partitions,
     describing,
 )
+from raftq.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
@@ -126,16 +127,22 @@ class OffsetOperations:
         )
 
     def _cursors(self, request: Request, wanted: Map) -> None:
-        queue = self._context.metadata.queue(wanted["name"])
+        queue, after = self._context.metadata.queue(wanted["name"]), wanted.get("after")
+        parts, paging = self._fan_out.each_group(queue, "group_cursors"), {}
+        if after is not None:
+            last = after + PAGE_CURSOR_PARTITIONS
+            paging["next"] = last if last + 1 < len(queue.groups) else None
+            for part in parts:
+                part["partitions"] = [each for each in part["partitions"] if after < each <= last]
 
         def join(replies: list[Map]) -> Map:
             found: dict[str, list[list[int]]] = {}
             rows = [row for reply in replies for row in reply["cursors"]]
             for partition, cursor, offset in sorted(rows):
                 found.setdefault(cursor, []).append([partition, offset])
-            return {"cursors": found}
+            return {"cursors": found, **paging}
 
-        self._fan_out.ask(request, self._fan_out.each_group(queue, "group_cursors"), join)
+        self._fan_out.ask(request, [part for part in parts if part["partitions"]], join)
 
     def _commit_cursor(self, request: Request, wanted: Map) -> None:
         queue = self._context.metadata.queue(wanted["name"])

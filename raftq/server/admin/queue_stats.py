@@ -7,6 +7,7 @@ import msgspec
 from raftq.ids import GroupId, QueueId
 from raftq.metadata import Queue
 from raftq.server.admin.fan_out import Map, ask_each
+from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import visible_queues
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
@@ -70,8 +71,11 @@ class QueueStatsOperation:
                     page, has_more = [each for each in page if each.queue < ids[len(found)]], True
             pending -= 1
             if not pending:
-                cursor = page[-1].queue if has_more else None
-                request.answer_map({"queues": self._rows(page, samples), "next": cursor})
+                kept = take_page(
+                    page, lambda each: len(samples[each.queue].subscriptions), PAGE_SUBSCRIPTIONS
+                )
+                cursor = kept[-1].queue if has_more or len(kept) < len(page) else None
+                request.answer_map({"queues": self._rows(kept, samples), "next": cursor})
 
         if not parts:
             request.answer_map({"queues": [], "next": None})

@@ -24,13 +24,14 @@ from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin.growth import QueueGrowth
 from raftq.server.admin.metadata_proposer import LEADERLESS, MetadataProposer
+from raftq.server.admin.paging import PAGE_BYTES, take_page
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.quorums import Quorum
-from raftq.wire import control
+from raftq.wire import cbor, control
 
 
 class QueueOperations:
@@ -60,9 +61,18 @@ class QueueOperations:
         ):
             operations.register(name, partial(proposer.when_current, handler), Permission.MANAGE)
 
-    def _list_queues(self, request: Request, _wanted: dict[str, Any]) -> None:
-        queues = visible_queues(self._router.metadata(), request)
-        request.answer_map({"queues": [queue_map(queue) for queue in queues]})
+    def _list_queues(self, request: Request, wanted: dict[str, Any]) -> None:
+        machine, after = self._router.metadata(), wanted.get("after")
+        if after is None:
+            request.answer_map({"queues": list(map(queue_map, visible_queues(machine, request)))})
+            return
+        rows = (
+            queue_map(each)
+            for each in machine.queues()
+            if each.queue > after and _is_listed(each, request)
+        )
+        page = take_page(rows, lambda row: len(cbor.encode(row)), PAGE_BYTES)
+        request.answer_map({"queues": page, "next": page[-1]["id"] if next(rows, None) else None})
 
     def _create_queue(self, request: Request, wanted: dict[str, Any]) -> None:
         config = QueueConfig.from_user(wanted["config"]).to_map()
@@ -196,8 +206,11 @@ class QueueOperations:
 
 def visible_queues(machine: MetadataMachine, request: Request) -> list[Queue]:
     """The queues to list for the caller. System queues are found only by name."""
-    sees = request.principal.sees
-    return [each for each in machine.queues() if each.name not in SYSTEM_QUEUES and sees(each.name)]
+    return [each for each in machine.queues() if _is_listed(each, request)]
+
+
+def _is_listed(queue: Queue, request: Request) -> bool:
+    return queue.name not in SYSTEM_QUEUES and request.principal.sees(queue.name)
 
 
 def queue_map(queue: Queue) -> dict[str, Any]:

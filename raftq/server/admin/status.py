@@ -11,6 +11,7 @@ from raftq.metadata import (
     MetadataMachine,
     Node,
 )
+from raftq.server.admin.paging import PAGE_GROUPS
 from raftq.server.admin.queues import queue_map, visible_queues
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level
@@ -92,9 +93,9 @@ class StatusOperations:
             **({"dead": True} if self._health.dead(group) else {}),
         }
 
-    def _dead_groups(self, request: Request) -> list[dict[str, Any]]:
+    def _dead_groups(self, request: Request, page: range) -> list[dict[str, Any]]:
         machine = self._context.metadata.machine
-        dead = self._health.dead_groups()
+        dead = [each for each in self._health.dead_groups() if each.group in page]
         queues = visible_queues(machine, request) if dead and machine is not None else []
         return [
             {
@@ -118,7 +119,7 @@ class StatusOperations:
             "target": group.planned_nodes,
         }
 
-    def _status(self, request: Request, _wanted: dict[str, Any]) -> None:
+    def _status(self, request: Request, wanted: dict[str, Any]) -> None:
         context = self._context
         machine = context.metadata.machine
         identity = context.host.identity
@@ -126,6 +127,10 @@ class StatusOperations:
         known = {record.name: record for record in machine.nodes()} if machine else {}
         levels = context.host.levels.supported()
         loads, busiest = self._stats.overview(up)
+        records = machine.groups() if machine else ()
+        page, paging = _group_page(
+            wanted.get("after"), [*context.host.groups, *(each.group for each in records)]
+        )
         request.answer_map(
             {
                 "cluster": f"{identity.cluster:032x}" if identity.cluster else "",
@@ -150,19 +155,24 @@ class StatusOperations:
                     }
                     for member in identity.members
                 ],
-                "groups": [group_status(group) for group in context.host.groups.values()],
-                "placement": [self._placement(each) for each in machine.groups()]
-                if machine
-                else [],
+                "groups": [
+                    group_status(each)
+                    for each in context.host.groups.values()
+                    if each.group in page
+                ],
+                "placement": [self._placement(each) for each in records if each.group in page],
                 "replication_factor": machine.settings.replication_factor if machine else None,
-                "changing": changing(machine) if machine is not None else [],
-                "dead_groups": self._dead_groups(request),
+                "changing": [
+                    each for each in (changing(machine) if machine else ()) if each["group"] in page
+                ],
+                "dead_groups": self._dead_groups(request, page),
                 "lost": sorted(self._replicas.lost),
                 "void": sorted({*self._replicas.void, *self._replicas.voided}),
                 "moved_aside": moved_aside(context.environment.disk),
                 "queues": len(visible_queues(machine, request)) if machine is not None else 0,
                 "busiest": [each for each in busiest if request.principal.sees(each["queue"])],
                 "secured": machine is not None and machine.is_secured,
+                **paging,
             }
         )
 
@@ -177,6 +187,15 @@ class StatusOperations:
                 "chain": group.log.chain(group.applied_index) or bytes(16),
             }
         )
+
+
+def _group_page(after: int | None, groups: list[GroupId]) -> tuple[range, dict[str, int | None]]:
+    """The group ids of a page of the status, and the field that leads to the next page."""
+    end = max(groups, default=0) + 1
+    if after is None:
+        return range(end), {}
+    page = range(after + 1, after + 1 + PAGE_GROUPS)
+    return page, {"next": page[-1] if page.stop < end else None}
 
 
 def _node_map(node: Node | None) -> dict[str, Any]:
