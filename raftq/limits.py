@@ -216,6 +216,9 @@ PRODUCER_WINDOW = 64
 MAX_PRODUCERS = 100_000
 """Producers of one group that are kept until they expire; each partition counts separately."""
 
+MAX_NODE_PRODUCERS = 100_000
+"""From feature level 3, room of their own for the producers that forward dead letters."""
+
 MAX_UNNAMED_PRODUCERS = 100_000
 MAX_SESSIONS = 100_000
 """Of one group. From feature level 2, a new one beyond this evicts the least recently used."""

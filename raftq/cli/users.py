@@ -33,9 +33,7 @@ app = typer.Typer(
 )
 tokens = typer.Typer(no_args_is_help=True, help="Revocable credentials for services.")
 access_keys = typer.Typer(no_args_is_help=True, help="Credentials for the SQS gateway.")
-quotas = typer.Typer(
-    no_args_is_help=True, help="Limit the rates and connections of users and queues."
-)
+quotas = typer.Typer(no_args_is_help=True, help="Limit what users and queues may use.")
 app.add_typer(tokens, name="token")
 app.add_typer(access_keys, name="access-key")
 
@@ -363,6 +361,19 @@ def set_quota(
     connections: Annotated[
         int | None, typer.Option(min=1, help="Connections to each node.")
     ] = None,
+    queues: Annotated[
+        int | None, typer.Option(min=1, help="Queues that the user has created.")
+    ] = None,
+    stored_bytes: Annotated[
+        int | None,
+        typer.Option(**SIZE, help="Bytes stored in the queues that the user has created."),
+    ] = None,
+    producers: Annotated[
+        int | None, typer.Option(min=1, help="The user's named producers in each group.")
+    ] = None,
+    sessions: Annotated[
+        int | None, typer.Option(min=1, help="The user's sessions in each group.")
+    ] = None,
     url: UrlOption = DEFAULT_URL,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     as_json: JsonOption = False,
@@ -371,10 +382,12 @@ def set_quota(
 
     ```
     raftq quota set --user shop --messages-per-second 1000 --connections 20
+    raftq quota set --user billing --queues 50 --stored-bytes 10GB
     raftq quota set --queue orders --bytes-per-second 10MB
     ```
     """
-    quota = asdict(Quota(user, queue, messages_per_second, bytes_per_second, connections))
+    limits = (messages_per_second, bytes_per_second, connections)
+    quota = asdict(Quota(user, queue, *limits, queues, stored_bytes, producers, sessions))
     with_client(Servers(url, timeout), lambda client: client.set_quota(**quota))
     _rows(as_json, "quotas", [quota])
 

@@ -173,13 +173,17 @@ class QueueDescription:
 
 @dataclass(frozen=True, slots=True)
 class QueueSummary:
-    """A queue's name, configuration and partition count, without message counts."""
+    """A queue's name, configuration and partition count, without message counts.
+
+    `creator` is the user who created it, or None if none is recorded or that user was deleted.
+    """
 
     name: str
     id: int
     config: Mapping[str, Any]
     partitions: int
     state: str
+    creator: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +222,12 @@ class Redriven:
 def summary_of(queue: dict[str, Any]) -> QueueSummary:
     try:
         return QueueSummary(
-            queue["name"], queue["id"], queue["config"], len(queue["partitions"]), queue["state"]
+            queue["name"],
+            queue["id"],
+            queue["config"],
+            len(queue["partitions"]),
+            queue["state"],
+            queue.get("creator"),
         )
     except (KeyError, TypeError) as error:
         raise ProtocolError(f"malformed queue description: {error}") from error

@@ -3,6 +3,7 @@
 from base64 import b32encode
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from dataclasses import fields as dataclass_fields
 from typing import Any
 
 from raftq.client.ports import SECOND_US
@@ -10,7 +11,7 @@ from raftq.client.retry import Patience
 from raftq.client.routing import Router
 from raftq.env.entropy import secure_bytes
 from raftq.env.offload import offload
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.security import scram
 from raftq.security.permissions import PERMISSIONS, Grant, User
@@ -46,13 +47,17 @@ class SigningKey:
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """The limits of one user or one queue; None means unlimited."""
+    """The limits of one user or one queue; None means that none is set."""
 
     user: str | None = None
     queue: str | None = None
     messages_per_second: int | None = None
     bytes_per_second: int | None = None
     connections: int | None = None
+    queues: int | None = None
+    stored_bytes: int | None = None
+    producers: int | None = None
+    sessions: int | None = None
 
 
 class UserAdministration:
@@ -217,6 +222,10 @@ class UserAdministration:
         messages_per_second: int | None = None,
         bytes_per_second: Size | None = None,
         connections: int | None = None,
+        queues: int | None = None,
+        stored_bytes: Size | None = None,
+        producers: int | None = None,
+        sessions: int | None = None,
     ) -> None:
         """Replace the quota of a user or a queue. A limit that is left out is lifted.
 
@@ -226,29 +235,50 @@ class UserAdministration:
             messages_per_second: Messages sent, in the whole cluster.
             bytes_per_second: Bytes sent, in the whole cluster: a number, or like "10MB".
             connections: Connections to each node; for a queue, those that have used it.
+            queues: Queues that the user has created.
+            stored_bytes: Bytes stored in those queues, whoever sent them: a number, or like "10GB".
+            producers: The user's named producers in each group; each partition counts separately.
+            sessions: The user's sessions in each group; a client that receives has one.
 
         Raises:
             QueueNotFound: There is no such queue.
-            InvalidArgument: The cluster is open.
+            InvalidArgument: The cluster is open, or one of the last four is given for a queue.
+            UnsupportedVersion: One of the last four is given below feature level 3.
         """
         if bytes_per_second is not None:
             bytes_per_second = parse_size(bytes_per_second, "bytes_per_second")
-        await self._operation(
-            "set_quota",
-            user=user,
-            queue=queue,
-            messages_per_second=messages_per_second,
-            bytes_per_second=bytes_per_second,
-            connections=connections,
-        )
+        if stored_bytes is not None:
+            stored_bytes = parse_size(stored_bytes, "stored_bytes")
+        holdings = {
+            "queues": queues,
+            "stored_bytes": stored_bytes,
+            "producers": producers,
+            "sessions": sessions,
+        }
+        try:
+            await self._operation(
+                "set_quota",
+                user=user,
+                queue=queue,
+                messages_per_second=messages_per_second,
+                bytes_per_second=bytes_per_second,
+                connections=connections,
+                **{name: limit for name, limit in holdings.items() if limit is not None},
+            )
+        except InvalidArgument as error:
+            if "has no field" in str(error):
+                raise UnsupportedVersion(
+                    f"{error}: it needs feature level 3; upgrade every node"
+                ) from error
+            raise
 
     async def list_quotas(self) -> list[Quota]:
         """All quotas. The audit permission is enough."""
         quotas = []
         for item in await self._pages("list_quotas"):
             kind, _, name = item["subject"].partition(":")
-            limits = ("messages_per_second", "bytes_per_second", "connections")
-            quotas.append(Quota(**{kind: name}, **{each: item[each] or None for each in limits}))
+            limits = {each.name: item.get(each.name) or None for each in dataclass_fields(Quota)}
+            quotas.append(Quota(**limits | {kind: name}))
         return quotas
 
     async def _operation(self, name: str, **fields: Any) -> dict[str, Any]:

@@ -245,9 +245,11 @@ class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True)
     avoid: Avoid | msgspec.UnsetType = msgspec.UNSET
     forwarding_user: Version | msgspec.UnsetType = msgspec.UNSET
     """The id of the user who named the `dead_letter_queue` in this request."""
+    creator: Label = ""
+    """The name of the user who asks; empty in an open cluster."""
 
     def required_level(self) -> int:
-        if isinstance(self.avoid, Avoid) or isinstance(self.forwarding_user, int):
+        if isinstance(self.avoid, Avoid) or isinstance(self.forwarding_user, int) or self.creator:
             return 3
         return 2 if "partition_size" in self.config else 1
 
@@ -432,7 +434,7 @@ class DeleteCredential(_UserCommand, frozen=True, tag="delete_credential"):
     id: Label
 
 
-class SetQuota(_UserCommand, frozen=True, tag="set_quota"):
+class SetQuota(_UserCommand, frozen=True, tag="set_quota", omit_defaults=True):
     """Replace a quota; 0 means unlimited."""
 
     kind: Literal["user", "queue"]
@@ -440,6 +442,18 @@ class SetQuota(_UserCommand, frozen=True, tag="set_quota"):
     messages_per_second: Amount
     bytes_per_second: Amount
     connections: Amount
+    queues: Amount = 0
+    stored_bytes: Amount = 0
+    producers: Amount = 0
+    sessions: Amount = 0
+
+    @property
+    def holdings(self) -> tuple[int, int, int, int]:
+        """The limits that only a user can have."""
+        return self.queues, self.stored_bytes, self.producers, self.sessions
+
+    def required_level(self) -> int:
+        return 3 if any(self.holdings) else 2
 
 
 class _FederationCommand(_Command, frozen=True):
@@ -470,6 +484,11 @@ class PutFederationQueue(_FederationCommand, frozen=True, tag="put_federation_qu
     name: Label
     revision: Amount
     layout: Layout | None = None
+    creator: Label | msgspec.UnsetType = msgspec.UNSET
+    """The name of the user who asks."""
+
+    def required_level(self) -> int:
+        return 3 if isinstance(self.creator, str) else 2
 
 
 Command = (

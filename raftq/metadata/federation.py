@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotEmpty
-from raftq.metadata import commands
+from raftq.metadata import commands, shares
 from raftq.metadata.tables import Tables
 from raftq.placement.federation import (
     MAX_CLUSTERS,
@@ -16,6 +16,7 @@ from raftq.placement.federation import (
     QueueRecord,
     unknown_cluster,
 )
+from raftq.security.records import CreatorRow
 
 
 def _put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None:
@@ -53,6 +54,7 @@ def _put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | No
         return None
     if layout is None:
         del queues[command.name]
+        tables.federation_creators.pop(command.name, None)
         tables.version += 1
         return 0
     for name in layout.involved:
@@ -60,6 +62,9 @@ def _put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | No
             raise unknown_cluster(name, tables.federation_clusters)
     if known is None and len(queues) >= MAX_QUEUES:
         raise InvalidArgument(f"a federation has at most {MAX_QUEUES} queues")
+    if known is None and isinstance(command.creator, str):
+        shares.check_federated_queue(tables, command.creator, free=MAX_QUEUES - len(queues))
+        tables.federation_creators[command.name] = CreatorRow(command.name, command.creator)
     tables.version += 1
     queues[command.name] = QueueRecord(command.name, tables.version, layout)
     return tables.version

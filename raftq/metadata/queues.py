@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
-from raftq.metadata import forwarding, plain
+from raftq.metadata import forwarding, plain, shares
 from raftq.metadata.commands import (
     MAX_ID,
     Avoid,
@@ -66,8 +66,8 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     _check_dead_letter_queue(tables, command.name, command.config)
     if len(tables.queues) >= MAX_QUEUES or tables.next_queue > MAX_ID:
         raise Busy(f"a cluster has at most {MAX_QUEUES} queues; delete some")
-    if sum(tables.load.values()) + partitions > MAX_ALL_PARTITIONS:
-        raise Busy(f"a cluster has at most {MAX_ALL_PARTITIONS} partitions; delete queues")
+    shares.check_queue(tables, command.creator, free=MAX_QUEUES - len(tables.queues))
+    _check_partition_room(tables, command.creator, command.config, partitions)
     queue = Queue(
         queue=tables.next_queue,
         name=command.name,
@@ -77,6 +77,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
         groups=_placed(tables, command, partitions),
         reported=(0,) * partitions,
         forwarder=_forwarder(command, "manage"),
+        creator=command.creator,
     )
     tables.next_queue = QueueId(tables.next_queue + 1)
     tables.put_queue(queue)
@@ -180,8 +181,15 @@ def _check_can_grow(tables: Tables, queue: Queue, more: int, ignored: frozenset[
                 f"partitions cannot be raised: queue {queue.name!r} is colocated with "
                 f"<queue {other.queue}> (colocate_with), and transactions need matching partitions"
             )
-    if sum(tables.load.values()) + more > MAX_ALL_PARTITIONS:
+    _check_partition_room(tables, queue.creator, queue.config, more)
+
+
+def _check_partition_room(tables: Tables, creator: str, config: dict[str, Any], more: int) -> None:
+    """Raises: Busy, Throttled."""
+    free = MAX_ALL_PARTITIONS - sum(tables.load.values())
+    if more > free:
         raise Busy(f"a cluster has at most {MAX_ALL_PARTITIONS} partitions; delete queues")
+    shares.check_partitions(tables, creator, more, free=free, is_dedicated=bool(_place(config)[1]))
 
 
 def _more_groups(

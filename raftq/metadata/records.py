@@ -183,6 +183,8 @@ class Queue(Struct, frozen=True, array_like=True):
     """None if forwarding was set up in an open cluster or below feature level 3."""
     former_sources: tuple[Source, ...] = ()
     """Of an encrypted queue: those that no longer forward to it, oldest first."""
+    creator: str = ""
+    """The user whom it counts against; empty if none was recorded or that user was deleted."""
 
 
 class QueueHistory(Struct, frozen=True, array_like=True):

@@ -34,14 +34,21 @@ from raftq.metadata.records import (
 )
 from raftq.placement import Ring
 from raftq.placement.federation import ClusterRecord, QueueRecord
-from raftq.security.records import AccessKeyRow, Account, QuotaRow, SecurityState, TokenRow
+from raftq.security.records import (
+    AccessKeyRow,
+    Account,
+    CreatorRow,
+    QuotaRow,
+    SecurityState,
+    TokenRow,
+)
 
 _LENGTH: Final = Layout("<I")
 _SECTION_ROWS: Final = 32
 """A row takes about 10 us to encode, the largest queue 100: a section stays below 5 ms."""
 
 _HEAD_FIELDS: Final = 9
-_FIELDS_MIN: Final[dict[type, int]] = {Node: 6, Group: 3, Queue: 9}
+_FIELDS_MIN: Final[dict[type, int]] = {Node: 6, Group: 3, Queue: 9, QuotaRow: 4}
 """Fields that are always stored. Later ones must have an empty default."""
 _Row = TypeVar("_Row", bound=msgspec.Struct)
 
@@ -56,6 +63,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "quotas": QuotaRow,
     "federation_clusters": ClusterRecord,
     "federation_queues": QueueRecord,
+    "federation_creators": CreatorRow,
     "queue_history": QueueHistory,
     "history_backfill": Backfill,
 }
@@ -99,6 +107,7 @@ class Tables:
         self.quotas: dict[str, QuotaRow] = {}
         self.federation_clusters: dict[str, ClusterRecord] = {}
         self.federation_queues: dict[str, QueueRecord] = {}
+        self.federation_creators: dict[str, CreatorRow] = {}
         self.queue_history: dict[QueueId, QueueHistory] = {}
         self.history_backfill: dict[int, Backfill] = {}
         self.queue_changes: list[QueueChange] = []

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.limits import MAX_CREDENTIALS, MAX_CREDENTIALS_PER_USER, MAX_GRANTS, MAX_USERS
-from raftq.metadata import commands
+from raftq.metadata import commands, shares
 from raftq.metadata.tables import Tables
 from raftq.security.permissions import ADMIN, Grant, check_user_name, covers, make_grants
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
@@ -50,6 +50,7 @@ def _delete(tables: Tables, command: commands.DeleteUser) -> None:
     del tables.accounts[account.name]
     _drop_credentials(tables, account.name)
     tables.quotas.pop(f"user:{account.name}", None)
+    shares.forget_creator(tables, account.name)
     tables.security_changed()
 
 
@@ -120,9 +121,15 @@ def _delete_credential(tables: Tables, command: commands.DeleteCredential) -> No
 
 def _set_quota(tables: Tables, command: commands.SetQuota) -> None:
     subject = f"{command.kind}:{command.name}"
-    limits = (command.messages_per_second, command.bytes_per_second, command.connections)
+    rates = (command.messages_per_second, command.bytes_per_second, command.connections)
+    limits = (*rates, *command.holdings)
     if command.kind == "user":
         _account(tables, command.name)
+    elif any(command.holdings):
+        raise InvalidArgument(
+            "queues, stored_bytes, producers and sessions limit a user; to limit the size of a "
+            "queue, set its max_bytes"
+        )
     elif tables.queue_named(command.name) is None and subject not in tables.quotas:
         raise QueueNotFound(f"no queue is called {command.name!r}; create it first")
     if any(limits):

@@ -22,7 +22,13 @@ from raftq.raft.entry import Entry, commands
 from raftq.storage.batch_index import stamped
 
 _ELSEWHERE: Final = frozenset(
-    (layout.OPEN_SESSION, layout.ATTACH, layout.OPEN_PRODUCER, layout.OPEN_PRODUCER_AT)
+    (
+        layout.OPEN_SESSION,
+        layout.ATTACH,
+        layout.OPEN_PRODUCER,
+        layout.OPEN_PRODUCER_AT,
+        layout.OPEN_AS,
+    )
 )
 """Commands that change nothing for a message that is there."""
 

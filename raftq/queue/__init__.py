@@ -55,6 +55,7 @@ Commands (header; its first byte is the kind; `commands.layout` draws the bytes)
     26 OPEN_PRODUCER_AT  OPEN_PRODUCER that also skips ahead to a sequence number (level 2)
     40 ADD_PARTITION   CONFIGURE that opens the partition with the given subscriptions (level 2)
     47 SET_HOLD        keep stored messages for a mirror, without affecting delivery (level 3; see `retention`)
+    60 OPEN_AS         OPEN_SESSION or OPEN_PRODUCER for a user, within that user's share (level 3; see `tenants`)
     50 RESTART_PARTITION  ADD_PARTITION in an abandoned group, above all earlier offsets (level 3)
 
 Rules

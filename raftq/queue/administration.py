@@ -35,7 +35,6 @@ from raftq.queue.effects import Ended
 from raftq.queue.message_bytes import MessageBytes
 from raftq.queue.origins import CANCELLED
 from raftq.queue.partition import Partition
-from raftq.queue.producers import table_full
 from raftq.queue.ranges import RangeSet
 from raftq.queue.replies import (
     Configured,
@@ -53,6 +52,7 @@ from raftq.queue.settle import GIVEN_UP, bury, give_back
 from raftq.queue.spans import Span
 from raftq.queue.state import DELETED_QUEUES, State
 from raftq.queue.subscription import Subscription
+from raftq.queue.tenants import make_room_for_producer
 
 MAX_SUBSCRIPTIONS: Final = 256
 """Of one partition: a publish and a settling look at each."""
@@ -244,8 +244,9 @@ def open_producer(state: State, meta: Meta, command: OpenProducer) -> Applied:
         return Applied(not_here(command.queue, command.partition))
     producer = partition.producers.get(command.producer)
     unnamed = state.evicts and command.opener == command.producer
-    if producer is None and not unnamed and state.producers >= MAX_PRODUCERS:
-        return Applied(table_full(MAX_PRODUCERS))
+    is_new_name = producer is None and not unnamed
+    if is_new_name and (refusal := make_room_for_producer(state, command.tenant, MAX_PRODUCERS)):
+        return Applied(refusal)
     state.touch(partition)
     opened = producer is None or producer.epoch == command.epoch
     if producer is None:
@@ -260,6 +261,8 @@ def open_producer(state: State, meta: Meta, command: OpenProducer) -> Applied:
     if producer.opener == command.opener:
         producer.next_sequence = max(producer.next_sequence, command.min_sequence)
         producer.used = meta.log_time
+        if command.tenant:
+            state.set_producer_owner(partition, command.producer, command.tenant.user)
     return Applied(
         ProducerOpened(
             ProducerId(command.producer),

@@ -38,7 +38,7 @@ from raftq.queue.dead_letters import DeadLetter
 from raftq.queue.deliver import begin, deliver
 from raftq.queue.incremental_snapshot import IncrementalSnapshot
 from raftq.queue.journal import Change
-from raftq.queue.owners import Owners, claim
+from raftq.queue.owners import Owners, claim, open_as
 from raftq.queue.partition import Partition as PartitionState
 from raftq.queue.publish import publish, publish_plain
 from raftq.queue.queries import Outgoing, PartitionStats, Standing
@@ -60,6 +60,7 @@ _PLAIN: Final[dict[int, _Handler]] = {
     layout.RELEASE: session_commands.release,
     layout.OPEN_PRODUCER: administration.open_producer,
     layout.OPEN_PRODUCER_AT: administration.open_producer,
+    layout.OPEN_AS: open_as,
     layout.DELIVER: deliver,
     layout.LEASE: leases.take,
     layout.SETTLE_LEASES: leases.settle,

@@ -1,8 +1,13 @@
 """The ids of the users who own sessions and producers; 0 is nobody. The server enforces ownership."""
 
+from collections.abc import Iterable
+
 from raftq.ids import Partition, QueueId
 from raftq.machine import Applied, Meta
+from raftq.queue.administration import open_producer
 from raftq.queue.commands.claim import Claim
+from raftq.queue.commands.core import OpenProducer, OpenSession
+from raftq.queue.session_commands import open_session
 from raftq.queue.settle import find_held
 from raftq.queue.state import State
 from raftq.security.permissions import NODE_USER
@@ -13,11 +18,18 @@ def claim(state: State, _: Meta, command: Claim) -> Applied:
     partition = state.partitions.get((command.queue, command.partition))
     if not command.queue and (session := state.sessions.get(command.number)) is not None:
         state.touch(session)
-        session.owner = command.owner
+        state.set_session_owner(session, command.owner)
     elif partition is not None and command.number in partition.producers:
         state.touch(partition)
-        partition.producers[command.number].owner = command.owner
+        state.set_producer_owner(partition, command.number, command.owner)
     return Applied(None)
+
+
+def open_as(state: State, meta: Meta, command: OpenSession | OpenProducer) -> Applied:
+    """The command has a tenant, who owns what it opens."""
+    if isinstance(command, OpenSession):
+        return open_session(state, meta, command)
+    return open_producer(state, meta, command)
 
 
 class Owners:
@@ -25,6 +37,12 @@ class Owners:
 
     def __init__(self, state: State) -> None:
         self._state = state
+
+    def of_sessions(self) -> Iterable[int]:
+        return self._state.session_holdings.owners()
+
+    def of_named_producers(self) -> Iterable[int]:
+        return self._state.producer_holdings.owners()
 
     def session(self, session: int) -> int | None:
         """None for an unknown session."""

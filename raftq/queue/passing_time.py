@@ -162,7 +162,7 @@ def _look_at_session(state: State, meta: Meta, due: Deadline) -> tuple[object, .
     expires = session.used + SESSION_EXPIRES_MICROS
     if expires <= meta.log_time:
         if not session.held:
-            del state.sessions[number]
+            state.close_session(session)
             return ()
         expires = meta.log_time + SESSION_EXPIRES_MICROS
     session.check_at = expires

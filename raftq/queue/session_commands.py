@@ -12,18 +12,24 @@ from raftq.queue.settle import RELEASED, Held, Verdict, give_back, interrupt
 from raftq.queue.spans import cut
 from raftq.queue.state import State
 from raftq.queue.suspects import VANISHED
+from raftq.queue.tenants import make_room_for_session
 
 _EVICTION_TRIES = 256
 """Sessions looked at for one opening; a retry goes on with the next ones."""
 
 
-def open_session(state: State, meta: Meta, _: OpenSession) -> Applied:
+def open_session(state: State, meta: Meta, command: OpenSession) -> Applied:
+    tenant = command.tenant
+    if tenant and (refusal := make_room_for_session(state, tenant, MAX_SESSIONS, meta.log_time)):
+        return Applied(refusal)
     if len(state.sessions) >= MAX_SESSIONS and not (state.evicts and _evict(state, meta)):
         return Applied(Busy(f"this group has {MAX_SESSIONS} sessions, its bound; retry later"))
     session = session_id(meta.index, meta.position)
     if state.level >= 3:
         session = SessionId(session + recovery_offset(meta.term))
     state.open_session(session, meta.log_time)
+    if tenant:
+        state.set_session_owner(state.sessions[session], tenant.user)
     return Applied(SessionOpened(session))
 
 
@@ -33,7 +39,7 @@ def _evict(state: State, meta: Meta) -> bool:
         session = state.sessions[state.session_order.oldest()]
         state.touch(session)
         if not session.held:
-            del state.sessions[session.id]
+            state.close_session(session)
             return True
         session.used = meta.log_time
     return False
@@ -67,7 +73,7 @@ def release(state: State, meta: Meta, command: Release) -> Applied:
         messages += given
         effects += more
     if command.goodbye:
-        del state.sessions[session.id]
+        state.close_session(session)
     return Applied(Released(messages), tuple(effects))
 
 

@@ -30,6 +30,7 @@ from raftq.queue.deadlines import (
     Deadlines,
 )
 from raftq.queue.eviction import LeastRecentlyUsed
+from raftq.queue.holdings import Holdings
 from raftq.queue.incremental_snapshot import IncrementalSnapshot
 from raftq.queue.journal import Change
 from raftq.queue.partition import Partition
@@ -92,8 +93,10 @@ class State:
         "drawings",
         "journal",
         "partitions",
+        "producer_holdings",
         "producers",
         "queues",
+        "session_holdings",
         "session_order",
         "sessions",
         "shared",
@@ -115,6 +118,11 @@ class State:
         """Those that can be evicted; derived."""
         self._producer_order = LeastRecentlyUsed(self._producer_keys, self._producer_used)
         self.session_order = LeastRecentlyUsed(self.sessions.keys, self._session_used)
+        self.session_holdings = Holdings[int](lambda number: self.sessions[number].used)
+        self.producer_holdings = Holdings[tuple[int, int, int]](
+            lambda key: self.partitions[key[:2]].producers[key[2]].used
+        )
+        """Of those that are never evicted."""
         self.deadlines = Deadlines(self._is_live)
         self._places: dict[int, tuple[Partition, Subscription]] = {}
         self._last_place = 0
@@ -146,14 +154,14 @@ class State:
         self.partitions[partition.queue, partition.number] = partition
         partition.journal = self.journal
         insort(self.queues.setdefault(partition.queue, []), partition, key=_number)
-        for producer in partition.producers.values():
-            self._count(producer, 1)
+        for number in partition.producers:
+            self._count(partition, number, 1)
 
     def close_partition(self, partition: Partition) -> None:
         self.note_dropped(partition.queue, partition.number)
         del self.partitions[partition.queue, partition.number]
-        for producer in partition.producers.values():
-            self._count(producer, -1)
+        for number in partition.producers:
+            self._count(partition, number, -1)
         siblings = self.queues[partition.queue]
         siblings.remove(partition)
         if not siblings:
@@ -183,6 +191,15 @@ class State:
         self.session_order.added(session, now)
         self.watch_session(opened)
 
+    def close_session(self, session: Session) -> None:
+        del self.sessions[session.id]
+        self.session_holdings.remove(session.owner, session.id)
+
+    def set_session_owner(self, session: Session, owner: int) -> None:
+        self.session_holdings.remove(session.owner, session.id)
+        session.owner = owner
+        self.session_holdings.add(owner, session.id, session.used)
+
     def _session_used(self, number: int) -> int | None:
         session = self.sessions.get(number)
         return None if session is None else session.used
@@ -200,12 +217,18 @@ class State:
             opened.max_time = -1
             self._producer_order.added((partition.queue, partition.number, producer), now)
         partition.producers[producer] = opened
-        self._count(opened, 1)
+        self._count(partition, producer, 1)
         self.watch_producer(partition, producer, opened)
         return opened
 
     def remove_producer(self, partition: Partition, number: int) -> None:
-        self._count(partition.producers.pop(number), -1)
+        self._count(partition, number, -1)
+        del partition.producers[number]
+
+    def set_producer_owner(self, partition: Partition, number: int, owner: int) -> None:
+        self._count(partition, number, -1)
+        partition.producers[number].owner = owner
+        self._count(partition, number, 1)
 
     def _evict_producer(self, now: int) -> None:
         queue, partition_number, number = self._producer_order.oldest()
@@ -216,11 +239,17 @@ class State:
         partition.evicted.add(max_time, now)
         self.remove_producer(partition, number)
 
-    def _count(self, producer: Producer, step: int) -> None:
-        if producer.max_time is None:
-            self.producers += step
-        else:
+    def _count(self, partition: Partition, number: int, step: int) -> None:
+        producer = partition.producers[number]
+        if producer.max_time is not None:
             self.unnamed_producers += step
+            return
+        self.producers += step
+        key = (partition.queue, partition.number, number)
+        if step > 0:
+            self.producer_holdings.add(producer.owner, key, producer.used)
+        else:
+            self.producer_holdings.remove(producer.owner, key)
 
     def _producer_keys(self) -> Iterator[tuple[int, int, int]]:
         for key, partition in self.partitions.items():
@@ -339,6 +368,7 @@ class State:
         holders: list[tuple[int, int, Partition, Subscription]] = []
         for session in self.sessions.values():
             self.watch_session(session)
+            self.session_holdings.add(session.owner, session.id, session.used)
         for partition in self.partitions.values():
             for number, producer in partition.producers.items():
                 self.watch_producer(partition, number, producer)

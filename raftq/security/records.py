@@ -60,6 +60,17 @@ class QuotaRow(Struct, frozen=True, array_like=True):
     messages_per_second: int
     bytes_per_second: int
     connections: int
+    queues: int = 0
+    stored_bytes: int = 0
+    producers: int = 0
+    sessions: int = 0
+
+
+class CreatorRow(Struct, frozen=True, array_like=True):
+    """The user who registered a federated queue."""
+
+    queue: str
+    user: str
 
 
 class Directory(Protocol):

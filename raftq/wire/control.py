@@ -526,9 +526,14 @@ OPERATIONS.update(
         messages_per_second=_LIMIT,
         bytes_per_second=_LIMIT,
         connections=_LIMIT,
+        queues=_LIMIT,
+        stored_bytes=_LIMIT,
+        producers=_LIMIT,
+        sessions=_LIMIT,
     ),
     list_quotas=_user_operation(
-        "{items: [{subject, messages_per_second, bytes_per_second, connections}], after}",
+        "{items: [{subject, messages_per_second, bytes_per_second, connections, queues, "
+        "stored_bytes, producers, sessions}], after}",
         after=_AFTER,
     ),
 )

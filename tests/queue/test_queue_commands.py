@@ -31,6 +31,7 @@ from raftq.queue.commands.retention import (
     encode_expire,
     encode_release_history,
 )
+from raftq.queue.commands.tenant import Tenant, encode_open_as
 from raftq.queue.config import QueueConfig
 from raftq.queue.dead_letters import Shipment
 
@@ -111,6 +112,7 @@ HEADERS = {
     "settle_leases": leases.encode_settle(SETTLE_LEASES),
     "set_hold": encode_set_hold(SetHold(7, 3, "mirror", 2**40, "copy at west")),
     "set_lead": encode_set_lead(Lead(2**51, 2**50)),
+    "open_as": encode_open_as(Tenant(5, 2**40, (3, 4)), commands.encode_open_session()),
     "claim": encode_claim(5, 9, 7, 1),
     "activate_level": encode_activate_level(2),
     "start": commands.encode_start(*BY, ITEMS),
@@ -155,6 +157,7 @@ MEANINGS = {
     "settle_leases": SETTLE_LEASES,
     "set_hold": SetHold(7, 3, "mirror", 2**40, "copy at west"),
     "set_lead": SetLead(Lead(2**51, 2**50)),
+    "open_as": commands.OpenSession(Tenant(5, 2**40, (3, 4))),
     "claim": Claim(5, 7, 1, 9),
     "activate_level": ActivateLevel(2),
     "start": commands.Start(By(*BY), ITEMS),

@@ -74,6 +74,10 @@ class BlockingUserAdministration(ABC):
         messages_per_second: int | None = None,
         bytes_per_second: Size | None = None,
         connections: int | None = None,
+        queues: int | None = None,
+        stored_bytes: Size | None = None,
+        producers: int | None = None,
+        sessions: int | None = None,
     ) -> None:
         self._bridge.run(
             self._users.set_quota(
@@ -82,6 +86,10 @@ class BlockingUserAdministration(ABC):
                 messages_per_second=messages_per_second,
                 bytes_per_second=bytes_per_second,
                 connections=connections,
+                queues=queues,
+                stored_bytes=stored_bytes,
+                producers=producers,
+                sessions=sessions,
             )
         )
 

@@ -23,6 +23,7 @@ from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
 from raftq.queue.commands.packing import Names, packed
 from raftq.queue.commands.retention import Expire, ReleaseHistory
+from raftq.queue.commands.tenant import Tenant
 from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 
 NO_SESSION: Final = SessionId(0)
@@ -66,6 +67,8 @@ class Drop(NamedTuple):
 class OpenSession(NamedTuple):
     """Its place in the log becomes the identity of the session."""
 
+    tenant: Tenant | None = None
+
 
 class Attach(NamedTuple):
     """A client that has reconnected takes its session over."""
@@ -95,6 +98,7 @@ class OpenProducer(NamedTuple):
     """A number that nobody else draws: it tells a repetition from somebody else's opening."""
     min_sequence: int = 0
     """The producer's next sequence number skips ahead to this, if it is lower."""
+    tenant: Tenant | None = None
 
 
 class Taker(NamedTuple):

@@ -39,6 +39,8 @@ All little-endian. Every header begins with its kind and the format version. PUB
     RELEASE        kind, version, goodbye u8, zero | attachment u32 | session u64
     OPEN_PRODUCER  kind, version, two zeros | queue u32 | partition u32 | epoch u32 | producer u64 | opener u64
     OPEN_PRODUCER_AT  the same | min sequence u64
+    OPEN_AS        kind, version, count u16 | user u32 | quota u64 | count deleted users u32
+                   | an OPEN_SESSION, OPEN_PRODUCER or OPEN_PRODUCER_AT
     ACTIVATE_LEVEL kind, version, two zeros | feature level u32
     SET_LEAD       kind, version, six zeros | log time i64 | wall time i64
     CLAIM          kind, version, two zeros | owner u32 | queue u32 | partition u32 | producer u64
@@ -98,6 +100,7 @@ CLAIM: Final = 31
 SET_HOLD: Final = 47
 SET_LEAD: Final = 45
 RESTART_PARTITION: Final = 50
+OPEN_AS: Final = 60
 
 REQUIRED_LEVEL: Final[dict[int, int]] = {
     CLAIM: 2,
@@ -108,6 +111,7 @@ REQUIRED_LEVEL: Final[dict[int, int]] = {
     ADD_PARTITION: 2,
     SET_HOLD: 3,
     SET_LEAD: 3,
+    OPEN_AS: 3,
     RESTART_PARTITION: 3,
 }
 """The feature level that a kind of command needs, if above 1."""
@@ -133,6 +137,7 @@ ATTACH_STRUCT: Final = Struct("<BB2xIQQ")
 RELEASE_STRUCT: Final = Struct("<BBBxIQ")
 OPEN_PRODUCER_STRUCT: Final = Struct("<BB2xIIIQQ")
 OPEN_PRODUCER_AT_STRUCT: Final = Struct("<BB2xIIIQQQ")
+OPEN_AS_STRUCT: Final = Struct("<BBHIQ")
 RELEASE_HISTORY_STRUCT: Final = Struct("<BBHIQ16sQ16s")
 RELEASED_STRUCT: Final = Struct("<IIQQI")
 OUTCOME_STRUCT: Final = Struct("<IIQ")

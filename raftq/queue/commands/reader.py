@@ -50,6 +50,7 @@ from raftq.queue.commands.packing import (
 )
 from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import read_expire, read_release_history
+from raftq.queue.commands.tenant import split_open_as
 from raftq.queue.config import QueueConfig, check_subscription_name
 from raftq.queue.dead_letters import Shipment
 
@@ -336,6 +337,13 @@ def _read_open_producer(header: bytes) -> core.OpenProducer:
     )
 
 
+def _read_open_as(header: bytes) -> core.OpenSession | core.OpenProducer:
+    tenant, opening = split_open_as(header)
+    command = decode(opening)
+    assert isinstance(command, core.OpenSession | core.OpenProducer)
+    return command._replace(tenant=tenant)
+
+
 def _read_forward(header: bytes) -> Forward:
     _, _, count, queue, partition, to_queue, to_partition, sequence = unpacked(
         layout.FORWARD_STRUCT, header
@@ -360,6 +368,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.RELEASE: _read_release,
     layout.OPEN_PRODUCER: _read_open_producer,
     layout.OPEN_PRODUCER_AT: _read_open_producer,
+    layout.OPEN_AS: _read_open_as,
     layout.DELIVER: _read_deliver,
     layout.ACK: _read_ack,
     layout.NACK: _read_nack,

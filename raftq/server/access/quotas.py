@@ -1,7 +1,8 @@
 """Enforces quotas.
 
 Rates hold for the cluster: every node has a bucket of the full rate and tells its peers on each tick
-what it spent, which they deduct from theirs. Connection limits hold for each node.
+what it spent, which they deduct from theirs. Connection limits hold for each node, and
+without one a user has the default share of the node's connections.
 """
 
 from collections import Counter
@@ -11,6 +12,9 @@ from typing import Any, Final
 from raftq.errors import Throttled
 from raftq.security.rate import Bucket
 from raftq.security.records import QuotaRow
+from raftq.security.shares import exceeds_share, share_used_up
+from raftq.server.access.storage import StoredBytes
+from raftq.server.connection_limit import connection_limit
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
@@ -29,18 +33,24 @@ class Quotas:
         self._context = context
         self._rows: dict[str, QuotaRow] = {}
         self._connections: Counter[str] = Counter()
+        self._logins = 0
+        self._stored = StoredBytes(context, operations)
         self._unreported: dict[str, list[int]] = {}
         self.buckets: dict[str, dict[int, Bucket]] = {}
-        """For each subject with a rate, by position in `_UNITS`."""
+        """By position in `_UNITS`, for each subject with a rate or a limit on stored bytes."""
         operations.register("quota_spent", self._reported, Permission.NODE)
 
     def configure(self, rows: dict[str, QuotaRow]) -> None:
         now, old, self.buckets = self._context.now(), self.buckets, {}
         for subject, row in rows.items():
             rates = enumerate((row.messages_per_second, row.bytes_per_second))
-            if new := {unit: Bucket(rate, rate, now) for unit, rate in rates if rate}:
+            new = {unit: Bucket(rate, rate, now) for unit, rate in rates if rate}
+            if new or row.stored_bytes:
                 self.buckets[subject] = old[subject] if self._rows.get(subject) == row else new
         self._rows = dict(rows)
+        self._stored.configure(
+            {subject.removeprefix("user:") for subject, row in rows.items() if row.stored_bytes}
+        )
 
     def check(self, user: str, queue: str) -> None:
         """Raises: Throttled if the user may not send to the queue now."""
@@ -48,9 +58,18 @@ class Quotas:
             for unit, bucket in self.buckets.get(subject, {}).items():
                 if wait := bucket.wait(self._context.now()):
                     raise _over(subject, f"{bucket.rate} {_UNITS[unit]} per second", wait + 0.001)
+        if creator := self._stored.creator(queue):
+            limit = self._rows[f"user:{creator}"].stored_bytes
+            if self._stored.used(creator) >= limit:
+                raise Throttled(
+                    f"the queues created by user {creator!r} have reached that user's quota of "
+                    f"{limit} stored bytes; consume or purge messages, or raise the quota",
+                    retry_after=0.25,
+                )
 
     def spend(self, user: str, queue: str, messages: int, size: int) -> None:
         """Negative amounts are a refund."""
+        self._stored.accept(queue, size)
         for subject in (f"user:{user}", f"queue:{queue}"):
             if subject in self.buckets:
                 self._deduct(subject, [messages, size])
@@ -63,6 +82,7 @@ class Quotas:
             bucket.spend(amounts[unit], self._context.now())
 
     def tick(self) -> None:
+        self._stored.tick()
         if subjects := list(islice(self._unreported, _REPORTED_MAX)):
             spent = {subject: self._unreported.pop(subject) for subject in subjects}
             body, links = (
@@ -82,9 +102,31 @@ class Quotas:
         row = self._rows.get(subject)
         if row is not None and 0 < row.connections <= self._connections[subject]:
             raise _over(subject, f"{row.connections} connections per node", 0.5)
+        if subject.startswith("user:"):
+            if row is None or not row.connections:
+                self._check_default_share(subject)
+            self._logins += 1
         self._connections[subject] += 1
 
+    def _check_default_share(self, subject: str) -> None:
+        host, held = self._context.host, self._connections[subject]
+        limit = connection_limit(
+            self._context.config.open_files,
+            groups=len(host.groups),
+            members=len(host.identity.members),
+        )
+        if exceeds_share(held=held, free=limit - self._logins):
+            raise share_used_up(
+                f"user {subject.removeprefix('user:')!r}",
+                "connections to this node",
+                held=held,
+                quota=0,
+                advice="share clients, or ask an administrator for `raftq quota set --connections`",
+                retry_after=0.5,
+            )
+
     def disconnect(self, subject: str) -> None:
+        self._logins -= subject.startswith("user:")
         self._connections[subject] -= 1
         if not self._connections[subject]:
             del self._connections[subject]

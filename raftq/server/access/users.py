@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.metadata import commands
 from raftq.metadata.users import no_such_user
 from raftq.observability.logs import logger
@@ -208,7 +208,18 @@ class UserOperations:
             fields.get("messages_per_second") or 0,
             fields.get("bytes_per_second") or 0,
             fields.get("connections") or 0,
+            queues=fields.get("queues") or 0,
+            stored_bytes=fields.get("stored_bytes") or 0,
+            producers=fields.get("producers") or 0,
+            sessions=fields.get("sessions") or 0,
         )
+        assert self._context.metadata.machine is not None
+        if command.required_level() > self._context.metadata.machine.level:
+            # A leader of an earlier release could not even decode the command.
+            raise UnsupportedVersion(
+                "limits on queues, stored bytes, producers and sessions need feature level 3; "
+                "upgrade every node"
+            )
         await self._calls.propose(command)
 
     async def _list_quotas(self, _caller: User, fields: Map) -> Map:

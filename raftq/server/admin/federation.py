@@ -14,6 +14,7 @@ from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.machine import QueueMachine
 from raftq.server.admin.fan_out import BY, FanOut, Map, check_partitions
 from raftq.server.admin.metadata_proposer import MetadataProposer
+from raftq.server.admin.tenants import creator_of
 from raftq.server.context import NodeContext
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations, Permission
@@ -49,6 +50,12 @@ class FederationOperations:
         operations.register("subscribe_partition", self._subscribe, Permission.RECEIVE)
 
     def _change(self, request: Request, fields: Map) -> None:
+        if self._router.leading(METADATA_GROUP) is None:
+            self._router.forward(request, METADATA_GROUP)
+            return
+        creator = creator_of(request, self._router.metadata())
+        if creator and fields["do"] == "put_federation_queue":
+            fields = fields | {"creator": creator}
         try:
             command = msgspec.convert(fields, commands.Command)
         except msgspec.ValidationError as error:

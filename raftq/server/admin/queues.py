@@ -25,6 +25,7 @@ from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin.growth import QueueGrowth
 from raftq.server.admin.metadata_proposer import LEADERLESS, MetadataProposer
 from raftq.server.admin.paging import PAGE_BYTES, take_page
+from raftq.server.admin.tenants import creator_of
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations, Permission
 from raftq.server.routing.request import Request
@@ -80,11 +81,17 @@ class QueueOperations:
         if self._router.leading(METADATA_GROUP) is None:
             self._router.forward(request, METADATA_GROUP)
             return
+        creator = creator_of(request, self._router.metadata())
 
         def propose(avoid: Avoid | UnsetType) -> None:
             user = self._forwarding_user(request, wanted)
             command = CreateQueue(
-                name=name, config=config, even=True, avoid=avoid, forwarding_user=user
+                name=name,
+                config=config,
+                even=True,
+                avoid=avoid,
+                forwarding_user=user,
+                creator=creator,
             )
             self._proposer.propose_queue(request, encode(command), self._once_active(request, name))
 
@@ -220,6 +227,7 @@ def queue_map(queue: Queue) -> dict[str, Any]:
         "id": queue.queue,
         "config": queue.config,
         "state": queue.state,
+        **({"creator": queue.creator} if queue.creator else {}),
         "partitions": [
             {"partition": number, "group": group} for number, group in enumerate(queue.groups)
         ],

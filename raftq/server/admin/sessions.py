@@ -7,8 +7,12 @@ from raftq.host import LogPosition
 from raftq.ids import Partition, QueueId
 from raftq.queue import commands
 from raftq.queue.commands.claim import encode_claim
+from raftq.queue.commands.tenant import encode_open_as
+from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Attached, Delivery, ProducerOpened, SessionOpened
+from raftq.security.permissions import NODE_USER
 from raftq.server.admin.fan_out import Map
+from raftq.server.admin.tenants import Table, tenant_of
 from raftq.server.context import NodeContext
 from raftq.server.routing.answering import answer_map, answer_with
 from raftq.server.routing.operations import Operations, Permission
@@ -17,6 +21,12 @@ from raftq.server.routing.router import Router
 
 HELD_RANGES_MAX = 5_000
 """Ranges of deliveries in the answer to an attach."""
+
+_TABLES: dict[str, Table] = {
+    "open_session": "sessions",
+    "open_producer": "producers",
+    "open_node_producer": "producers",
+}
 
 
 class SessionOperations:
@@ -29,6 +39,7 @@ class SessionOperations:
         operations.register("attach", self._attach, Permission.AUTHENTICATED)
         operations.register("close_session", self._close_session, Permission.AUTHENTICATED)
         operations.register("open_producer", self._open_producer, Permission.SEND)
+        operations.register("open_node_producer", self._open_producer, Permission.NODE)
 
     def _propose_mapped(
         self, request: Request, wanted: Map, header: bytes, answer: Callable[[object], Map]
@@ -36,9 +47,17 @@ class SessionOperations:
         group = self._router.lead_or_forward(request, wanted["group"])
         if group is None:
             return
+        assert isinstance(group.machine, QueueMachine)
+        claimant, table = request.user_id, _TABLES.get(wanted["do"])
+        owner = NODE_USER if wanted["do"] == "open_node_producer" else request.user_id
+        if owner and table and group.machine.level >= 3:
+            tenant = tenant_of(
+                self._router.metadata().directory, group.machine.owners, owner, table
+            )
+            header, claimant = encode_open_as(tenant, header), 0
 
         def applied(reply: object, _place: LogPosition) -> None:
-            claim = _claim(request.user_id, wanted, reply) if request.user_id else None
+            claim = _claim(claimant, wanted, reply) if claimant else None
             if claim is None:
                 request.answer_map(answer(reply))
             else:

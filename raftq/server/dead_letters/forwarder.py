@@ -282,7 +282,7 @@ class _SubscriptionForwarder:
         if self._producer is not None and self._producer[:2] == (queue, partition):
             return self._producer
         request: dict[str, Any] = {
-            "do": "open_producer",
+            "do": "open_node_producer" if self._machine.level >= 3 else "open_producer",
             "queue": queue,
             "partition": partition,
             "producer": self._number,

@@ -1,0 +1,73 @@
+"""Each user's share of the cluster's queues, partitions, groups and federated queues.
+
+They count against their creator, who is recorded from feature level 3. Without one nothing is checked.
+"""
+
+from msgspec.structs import replace
+
+from raftq.errors import AccessDenied
+from raftq.metadata.commands import MAX_GROUPS
+from raftq.metadata.tables import Tables
+from raftq.security.shares import exceeds_share, share_used_up
+
+
+def check_queue(tables: Tables, creator: str, *, free: int) -> None:
+    """Whether the user may create another queue. Raises: AccessDenied, Throttled."""
+    if creator:
+        held = sum(queue.creator == creator for queue in tables.queues.values())
+        row = tables.quotas.get(f"user:{creator}")
+        advice = "delete some, or ask an administrator for `raftq quota set --queues`"
+        _check(
+            tables, creator, "queues", advice, held=held, free=free, quota=row.queues if row else 0
+        )
+
+
+def check_partitions(
+    tables: Tables, creator: str, adding: int, *, free: int, is_dedicated: bool
+) -> None:
+    """Whether the user's queues may have more partitions. Raises: AccessDenied, Throttled."""
+    if not creator:
+        return
+    own = [queue for queue in tables.queues.values() if queue.creator == creator]
+    held = sum(len(queue.groups) + len(queue.adding) for queue in own)
+    advice = "delete queues, or use fewer partitions"
+    _check(tables, creator, "partitions", advice, held=held, free=free, adding=adding)
+    if is_dedicated:
+        groups = {group for queue in own for group in queue.groups + queue.adding}
+        held = sum(tables.groups[group].is_dedicated for group in groups)
+        free = MAX_GROUPS - sum(
+            not group.is_dedicated or bool(tables.load.get(group.group))
+            for group in tables.groups.values()
+        )
+        _check(tables, creator, "dedicated groups", advice, held=held, free=free, adding=adding)
+
+
+def check_federated_queue(tables: Tables, creator: str, *, free: int) -> None:
+    """Whether the user may register another. Raises: AccessDenied, Throttled."""
+    held = sum(row.user == creator for row in tables.federation_creators.values())
+    _check(tables, creator, "federated queues", "delete some", held=held, free=free)
+
+
+def forget_creator(tables: Tables, user: str) -> None:
+    """A deleted user's queues stay, and do not count against a new user of that name."""
+    for queue in [each for each in tables.queues.values() if each.creator == user]:
+        tables.put_queue(replace(queue, creator=""))
+    rows = tables.federation_creators
+    tables.federation_creators = {name: row for name, row in rows.items() if row.user != user}
+
+
+def _check(
+    tables: Tables,
+    user: str,
+    what: str,
+    advice: str,
+    *,
+    held: int,
+    free: int,
+    quota: int = 0,
+    adding: int = 1,
+) -> None:
+    if user not in tables.accounts:
+        raise AccessDenied(f"user {user!r} has been deleted")
+    if exceeds_share(held=held, free=free, quota=quota, adding=adding):
+        raise share_used_up(f"user {user!r}", what, held=held, quota=quota, advice=advice)

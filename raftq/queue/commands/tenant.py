@@ -1,0 +1,40 @@
+"""OPEN_AS: an OPEN_SESSION or OPEN_PRODUCER on behalf of a user, with what limits that user."""
+
+from struct import Struct
+from typing import Final, NamedTuple
+
+from raftq.errors import ProtocolError
+from raftq.limits import FORMAT_VERSION
+from raftq.queue.commands import layout
+from raftq.queue.commands.packing import packed, unpacked
+
+DELETED_USERS_MAX: Final = 1_000
+_OPENINGS: Final = frozenset((layout.OPEN_SESSION, layout.OPEN_PRODUCER, layout.OPEN_PRODUCER_AT))
+
+
+class Tenant(NamedTuple):
+    """What the leader knew from the metadata, which a queue group's state machine cannot read."""
+
+    user: int
+    quota: int = 0
+    """Of the table that the command adds to; 0 is none."""
+    deleted_users: tuple[int, ...] = ()
+    """Their entries in that table count as free."""
+
+
+def encode_open_as(tenant: Tenant, opening: bytes) -> bytes:
+    user, quota, deleted = tenant
+    head = packed(layout.OPEN_AS_STRUCT, layout.OPEN_AS, FORMAT_VERSION, len(deleted), user, quota)
+    return head + packed(Struct(f"<{len(deleted)}I"), *deleted) + opening
+
+
+def split_open_as(header: bytes) -> tuple[Tenant, bytes]:
+    """The tenant and the header of the opening. Raises: ProtocolError."""
+    _, _, count, user, quota = unpacked(layout.OPEN_AS_STRUCT, header)
+    if not user or count > DELETED_USERS_MAX:
+        raise ProtocolError(f"OPEN_AS names user {user} and {count} deleted users")
+    ids, start = Struct(f"<{count}I"), layout.OPEN_AS_STRUCT.size
+    deleted, opening = unpacked(ids, header, start), header[start + ids.size :]
+    if not opening or opening[0] not in _OPENINGS:
+        raise ProtocolError("OPEN_AS must end with OPEN_SESSION or OPEN_PRODUCER")
+    return Tenant(user, quota, tuple(deleted)), opening

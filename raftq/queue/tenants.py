@@ -1,0 +1,77 @@
+"""From feature level 3: each user's share of a group's named producers and sessions.
+
+A deleted user's entries count as free. The producers stay until their room is needed, so that another
+user can take over a name and continue its sequence. The nodes' own producers have a table of their own.
+"""
+
+from typing import Final
+
+from raftq.errors import RaftqError
+from raftq.limits import MAX_NODE_PRODUCERS, SECOND
+from raftq.queue.commands.tenant import Tenant
+from raftq.queue.producers import table_full
+from raftq.queue.state import State
+from raftq.security.permissions import NODE_USER
+from raftq.security.shares import exceeds_share, share_used_up
+
+_IDLE_MICROS: Final = 60 * SECOND
+"""A user at the limit loses a session unused for this long; a crashed client never closes its own."""
+
+_SESSION_TRIES: Final = 64
+
+
+def make_room_for_producer(state: State, tenant: Tenant | None, size: int) -> RaftqError | None:
+    """Why a new named producer is refused, if it is. `size` is that of the clients' table."""
+    holdings = state.producer_holdings
+    internal = holdings.count(NODE_USER) if state.level >= 3 else 0
+    free = size - (state.producers - internal)
+    if tenant is None:
+        return None if free > 0 else table_full(size)
+    if tenant.user == NODE_USER:
+        return None if internal < MAX_NODE_PRODUCERS else table_full(MAX_NODE_PRODUCERS)
+    held, abandoned = holdings.count(tenant.user), holdings.count(*tenant.deleted_users)
+    if exceeds_share(held=held, free=free + abandoned, quota=tenant.quota):
+        advice = "reuse producer names, or ask an administrator for `raftq quota set --producers`"
+        what = "named producers in this group"
+        return share_used_up("this user", what, held=held, quota=tenant.quota, advice=advice)
+    if free > 0:
+        return None
+    if not abandoned:
+        return table_full(size)
+    queue, number, producer = holdings.oldest(max(tenant.deleted_users, key=holdings.count))
+    partition = state.partitions[queue, number]
+    state.touch(partition)
+    state.remove_producer(partition, producer)
+    return None
+
+
+def make_room_for_session(state: State, tenant: Tenant, size: int, now: int) -> RaftqError | None:
+    """Why the user gets no further session, if so. `size` is that of the table."""
+    holdings = state.session_holdings
+    abandoned = holdings.count(*tenant.deleted_users)
+    held, free = holdings.count(tenant.user), size - holdings.count(*holdings.owners()) + abandoned
+    if exceeds_share(held=held, free=free, quota=tenant.quota):
+        if _end_idle_session(state, tenant.user, now, _IDLE_MICROS):
+            return None
+        advice = "share or close clients, or ask an administrator for `raftq quota set --sessions`"
+        what = "sessions in this group"
+        return share_used_up(
+            "this user", what, held=held, quota=tenant.quota, advice=advice, retry_after=0.5
+        )
+    if abandoned:
+        _end_idle_session(state, max(tenant.deleted_users, key=holdings.count), now, 0)
+    return None
+
+
+def _end_idle_session(state: State, owner: int, now: int, idle_micros: int) -> bool:
+    """End the owner's least recently used session that holds nothing; whether there was one."""
+    for _ in range(_SESSION_TRIES):
+        session = state.sessions[state.session_holdings.oldest(owner)]
+        if session.used + idle_micros > now:
+            return False
+        state.touch(session)
+        if not session.held:
+            state.close_session(session)
+            return True
+        session.used = now
+    return False

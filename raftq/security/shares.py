@@ -1,0 +1,29 @@
+"""How much of a shared table one user may take.
+
+With a quota, the quota. Without one, the default share: half of what the other users leave. So there
+is room for the next user, and nothing has to be configured.
+"""
+
+from typing import Final
+
+from raftq.errors import Throttled
+
+_RETRY_SECONDS: Final = 3_600
+"""Longer than a client's timeout, so that the call fails at once: waiting frees nothing."""
+
+
+def exceeds_share(*, held: int, free: int, quota: int = 0, adding: int = 1) -> bool:
+    """Whether a user who holds `held` entries may not add more. A `quota` of 0 is none."""
+    if quota:
+        return held + adding > quota
+    return held > 0 and held + adding > (held + free + 1) // 2
+
+
+def share_used_up(
+    who: str, what: str, *, held: int, quota: int, advice: str, retry_after: float = _RETRY_SECONDS
+) -> Throttled:
+    """The error for `exceeds_share`."""
+    limit = f"its quota of {quota}" if quota else "its default share, half of what others leave"
+    return Throttled(
+        f"{who} has {held} {what}, and more would exceed {limit}; {advice}", retry_after=retry_after
+    )

@@ -1,0 +1,34 @@
+"""Looks up what a state machine needs to know about the user who adds to one of its tables."""
+
+from typing import Literal
+
+from raftq.errors import Busy
+from raftq.metadata import MetadataMachine
+from raftq.queue.commands.tenant import DELETED_USERS_MAX, Tenant
+from raftq.queue.owners import Owners
+from raftq.security.records import Directory
+from raftq.server.routing.request import Request
+
+Table = Literal["sessions", "producers"]
+
+
+def creator_of(request: Request, metadata: MetadataMachine) -> str:
+    """The name to record for what a request creates: empty in an open cluster or below level 3.
+
+    Raises: Busy.
+    """
+    if metadata.level < 3 or not request.user_id:
+        return ""
+    if request.principal.name is None:
+        raise Busy("this node does not know the user yet, or any more; retry", retry_after=0.1)
+    return request.principal.name
+
+
+def tenant_of(directory: Directory, owners: Owners, user: int, table: Table) -> Tenant:
+    """A user whom this node's metadata does not know yet is not taken for deleted."""
+    names = {account.id: account.name for account in directory.accounts.values()}
+    row = directory.quotas.get(f"user:{names[user]}") if user in names else None
+    present = owners.of_sessions() if table == "sessions" else owners.of_named_producers()
+    next_user = directory.security.next_user
+    deleted = [each for each in present if each not in names and each < next_user and each != user]
+    return Tenant(user, getattr(row, table) if row else 0, tuple(deleted[:DELETED_USERS_MAX]))

@@ -1,0 +1,221 @@
+"""One user cannot use up what others need."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from secured_world import SecuredWorld
+from server_world import NAMES
+
+from raftq import AccessDenied, InvalidArgument, QueueFull, Quota, Throttled, UnsupportedVersion
+from raftq.embedded.metrics import NodeCollector
+
+
+@pytest.fixture
+def world():
+    with SecuredWorld(groups=1) as world:
+        for name in ("ann", "bob"):
+            world.add_user(name, **dict.fromkeys(("send", "receive", "manage"), f"{name}-*"))
+        yield world
+
+
+def limit(world, user, **limits):
+    world.call(lambda admin: admin.set_quota(user, **limits))
+    world.run(1)
+
+
+def create(wire, name, **config):
+    return wire.control(do="create_queue", name=name, config=config)["queue"]
+
+
+def accepted(attempt, tries):
+    count = 0
+    for number in range(1, tries + 1):
+        with suppress(Throttled):
+            attempt(number)
+            count += 1
+    return count
+
+
+def open_producer(wire, queue, number):
+    fields = {"queue": queue["id"], "partition": 0, "epoch": 0}
+    return wire.control(do="open_producer", producer=number, opener=number + 1, **fields)
+
+
+def test_limits_are_listed_replaced_and_only_for_users(world):
+    limits = {"queues": 1, "stored_bytes": 2, "producers": 3, "sessions": 4}
+    limit(world, "bob", **limits)
+    assert world.call(lambda admin: admin.list_quotas()) == [Quota("bob", **limits)]
+    create(world.login("bob"), "bob-jobs")
+    with pytest.raises(InvalidArgument, match="max_bytes"):
+        world.call(lambda admin: admin.set_quota(queue="bob-jobs", stored_bytes="1MB"))
+    limit(world, "bob")
+    assert world.call(lambda admin: admin.list_quotas()) == []
+
+
+def test_queues_count_against_their_creator_until_either_is_deleted(world):
+    limit(world, "bob", queues=2)
+    for number, node in enumerate(NAMES[:2]):
+        assert create(world.login("bob", node), f"bob-{number}")["creator"] == "bob"
+    began = world.loop.now
+    with pytest.raises(Throttled, match="quota of 2"):
+        world.call(lambda bob: bob.create_queue("bob-2"), "bob")
+    assert world.loop.now - began < 2_000_000
+    assert world.call(lambda bob: bob.create_queue("bob-0"), "bob").creator == "bob"
+    assert world.call(lambda admin: admin.create_queue("bob-0")).creator == "bob"
+    world.call(lambda bob: bob.delete_queue("bob-0"), "bob")
+    create(world.login("bob"), "bob-2")
+    world.call(lambda admin: admin.delete_user("bob"))
+    assert [each.creator for each in world.call(lambda admin: admin.list_queues())] == [None] * 2
+
+
+@pytest.mark.parametrize(
+    ("table", "size", "config", "shares"),
+    [
+        ("queues.MAX_QUEUES", 10, {}, [4, 2]),
+        ("queues.MAX_ALL_PARTITIONS", 18, {"partitions": 2}, [4, 2]),
+        ("shares.MAX_GROUPS", 6, {"dedicated": True}, [2, 1]),
+    ],
+)
+def test_no_user_fills_a_table_of_the_metadata(world, monkeypatch, table, size, config, shares):
+    monkeypatch.setattr(f"raftq.metadata.{table}", size)
+    for user, share in zip(("bob", "ann"), shares, strict=True):
+        wire = world.login(user)
+        assert accepted(lambda n, w=wire, u=user: create(w, f"{u}-{n}", **config), 5) == share
+
+
+def test_growth_counts_against_the_share_of_partitions(world, monkeypatch):
+    monkeypatch.setattr("raftq.metadata.queues.MAX_ALL_PARTITIONS", 10)
+    create(world.login("bob"), "bob-jobs")
+    with pytest.raises(Throttled, match="partitions"):
+        world.call(lambda bob: bob.update_queue("bob-jobs", partitions=5), "bob")
+    assert world.call(lambda bob: bob.update_queue("bob-jobs", partitions=4), "bob").partitions == 4
+
+
+def test_no_user_fills_the_federation_registry(world, monkeypatch):
+    monkeypatch.setattr("raftq.metadata.federation.MAX_QUEUES", 4)
+    cluster = {"name": "west", "id": "0" * 32, "url": "raftq://n1:1", "draining": False}
+    world.login().control(do="put_federation_cluster", **cluster)
+    bob, layout = world.login("bob", "n2"), {"parts": {"west": 1}, "slots": ["west"]}
+
+    def put(number):
+        bob.control(do="put_federation_queue", name=f"bob-{number}", revision=0, layout=layout)
+
+    assert accepted(put, 4) == 2
+
+
+def test_no_user_takes_all_connections_of_a_node(world, monkeypatch):
+    monkeypatch.setattr("raftq.server.access.quotas.connection_limit", lambda *_, **__: 6)
+    world.run(1)
+    assert accepted(lambda _: world.login("bob"), 6) == 3
+    world.login("ann")
+    limit(world, "bob", connections=4)
+    assert accepted(lambda _: world.login("bob"), 3) == 1
+    assert refusals(world, "n1")["quota"] == 5
+
+
+def test_producer_and_session_quotas_survive_a_change_of_leader(world):
+    limit(world, "bob", producers=2, sessions=3)
+    leader = world.leader(1)
+    other = next(name for name in NAMES if name != leader)
+    bob = world.login("bob", other)
+    queue = create(bob, "bob-jobs")
+    assert accepted(lambda n: open_producer(bob, queue, n), 4) == 2
+    assert accepted(lambda _: bob.control(do="open_session", group=1), 4) == 3
+    world.kill(leader)
+    world.run(3)
+    assert accepted(lambda n: open_producer(bob, queue, n), 4) == 2
+    assert accepted(lambda _: bob.control(do="open_session", group=1), 1) == 0
+    world.login("ann", other).control(do="open_session", group=1)
+    world.call(lambda client: client.send("bob-jobs", b"unnamed"), "bob")
+
+
+def test_a_full_producer_table_spares_dead_letters_and_frees_a_deleted_user(world, monkeypatch):
+    monkeypatch.setattr("raftq.queue.administration.MAX_PRODUCERS", 4)
+    limit(world, "bob", producers=4)
+    bob = world.login("bob")
+    queue = create(bob, "bob-jobs")
+    assert accepted(lambda n: open_producer(bob, queue, n), 4) == 4
+
+    async def expire(ann):
+        await ann.create_queue("ann-dead")
+        await ann.create_queue("ann-jobs", dead_letter_queue="ann-dead", message_ttl=0.1)
+        await ann.send("ann-jobs", b"expires")
+        await asyncio.sleep(2)
+        return (await ann.describe_queue("ann-dead")).ready
+
+    async def send(ann):
+        async with ann.producer("ann-dead", name="billing") as producer:
+            await producer.send(b"x")
+
+    assert world.call(expire, "ann") == 1
+    world.call(lambda admin: admin.delete_user("bob"))
+    world.call(send, "ann")
+
+
+@pytest.mark.parametrize("kept_as", ["backlog", "dead letters", "log"])
+def test_stored_bytes_are_limited_across_nodes_and_queues(world, kept_as):
+    limit(world, "bob", stored_bytes=10_000)
+    options = {"dead letters": {"message_ttl": 0.1}, "log": {"retain_seconds": 3_600}}
+    for name in ("bob-a", "bob-b"):
+        world.call(lambda c, n=name: c.create_queue(n, **options.get(kept_as, {})), "bob")
+    wires = [world.login("admin", node) for node in NAMES]
+    queues = [wires[0].control(do="metadata", queue=n)["queues"][0] for n in ("bob-a", "bob-b")]
+
+    def send(number):
+        world.run(0.3)
+        wires[number % 3].publish(queues[number % 2], [bytes(1_000)])
+
+    async def drain(bob):
+        for name in ("bob-a", "bob-b"):
+            await bob.purge_queue(name)
+            await bob.purge_dead(name)
+
+    assert 9 <= accepted(send, 20) <= 11
+    wires[0].publish(create(world.login("ann"), "ann-jobs"), [bytes(20_000)])
+    world.call(drain, "bob")
+    world.run(1)
+    assert accepted(send, 3) == (0 if kept_as == "log" else 3)
+
+
+def test_a_burst_does_not_outrun_the_limit_on_stored_bytes(world):
+    limit(world, "bob", stored_bytes=10_000)
+    bob = world.login("bob")
+    queue = create(bob, "bob-jobs")
+    assert 5 <= accepted(lambda _: bob.publish(queue, [bytes(1_000)]), 40) <= 10
+
+
+def refusals(world, node):
+    families = {each.name: each for each in NodeCollector(world.nodes[node]).collect()}
+    samples = families["raftq_requests_refused"].samples
+    return {each.labels["reason"]: each.value for each in samples}
+
+
+def test_refusals_are_counted_by_the_node_that_was_asked(world):
+    limit(world, "bob", queues=1)
+    bob = world.login("bob", "n2")
+    queue = create(bob, "bob-jobs", max_messages=1)
+    bob.publish(queue, [b"x"])
+    for refused in (
+        lambda: create(bob, "ann-jobs"),
+        lambda: create(bob, "bob-more"),
+        lambda: bob.publish(queue, [b"x"]),
+    ):
+        with pytest.raises((AccessDenied, Throttled, QueueFull)):
+            refused()
+    for node in NAMES:
+        counts = refusals(world, node)
+        assert [counts[each] for each in ("permission", "quota", "limit")] == [node == "n2"] * 3
+
+
+def test_below_level_3_no_creator_is_recorded_and_new_limits_are_refused():
+    class Older(SecuredWorld):
+        async def _run(self, name, environment, config):
+            self.settings["max_feature_level"] = 2
+            await super()._run(name, environment, config)
+
+    with Older(groups=1) as world:
+        assert world.call(lambda admin: admin.create_queue("jobs")).creator is None
+        with pytest.raises(UnsupportedVersion):
+            limit(world, "admin", queues=1)
+        limit(world, "admin", connections=5)
