@@ -96,7 +96,20 @@ class NodeCollector(Collector):
         )
         yield from self._groups()
         yield self._dead_groups()
+        yield self._refused_requests()
         yield from self._latencies()
+
+    def _refused_requests(self) -> Metric:
+        family = CounterMetricFamily(
+            "raftq_requests_refused",
+            "Requests of this node's clients that were refused; every retry counts.",
+            labels=["reason"],
+        )
+        counts = dict(self._node.listener.refused_requests.counts)
+        counts["quota"] += self._node.access.services.quotas.refused_logins
+        for reason, count in counts.items():
+            family.add_metric([reason], count)
+        return family
 
     def _dead_groups(self) -> Metric:
         """Covers groups without a replica here, so that one whose nodes are all down is reported."""

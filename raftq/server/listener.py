@@ -35,6 +35,7 @@ from raftq.server.handlers.disconnect import DisconnectHandler
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.consumers import Receiver
+from raftq.server.stats.refusals import RefusedRequests
 from raftq.wire import cbor, errors, handshake
 from raftq.wire.connection import CANCELLABLE, OPEN, PONG, ServerConnection
 from raftq.wire.frames import DETOUR, Frame, FrameKind, encode_frame
@@ -66,6 +67,7 @@ class ConnectionRegistry:
         self.established = 0
         self.refused = 0
         self._refusals = Repeats()
+        self.refused_requests = RefusedRequests()
         self._unflushed: list[ClientConnection] = []
         self._next = 1
 
@@ -124,6 +126,7 @@ class ClientListener:
         self._registry = ConnectionRegistry(context)
         self.connections = self._registry.connections
         self.pending = self._registry.pending
+        self.refused_requests = self._registry.refused_requests
 
     @property
     def refused(self) -> int:
@@ -468,6 +471,8 @@ class ClientConnection(BufferedProtocol):
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
             self._requests.pop(stream, None)
+            if kind == FrameKind.ERROR:
+                self._registry.refused_requests.note(errors.decode_error(b"".join(parts)))
             if self._guard.user_id:
                 self._guard.responded(stream, kind, parts)
             if self.receiver is not None:

@@ -34,6 +34,8 @@ class Quotas:
         self._rows: dict[str, QuotaRow] = {}
         self._connections: Counter[str] = Counter()
         self._logins = 0
+        self.refused_logins = 0
+        """Those with valid credentials, but too many connections."""
         self._stored = StoredBytes(context, operations)
         self._unreported: dict[str, list[int]] = {}
         self.buckets: dict[str, dict[int, Bucket]] = {}
@@ -99,24 +101,27 @@ class Quotas:
 
     def connect(self, subject: str) -> None:
         """Count a connection. Raises: Throttled."""
-        row = self._rows.get(subject)
-        if row is not None and 0 < row.connections <= self._connections[subject]:
-            raise _over(subject, f"{row.connections} connections per node", 0.5)
-        if subject.startswith("user:"):
-            if row is None or not row.connections:
-                self._check_default_share(subject)
-            self._logins += 1
+        is_login = subject.startswith("user:")
+        if refusal := self._connection_refusal(subject):
+            self.refused_logins += is_login
+            raise refusal
+        self._logins += is_login
         self._connections[subject] += 1
 
-    def _check_default_share(self, subject: str) -> None:
-        host, held = self._context.host, self._connections[subject]
+    def _connection_refusal(self, subject: str) -> Throttled | None:
+        row, held = self._rows.get(subject), self._connections[subject]
+        if row is not None and row.connections:
+            if held < row.connections:
+                return None
+            return _over(subject, f"{row.connections} connections per node", 0.5)
+        host = self._context.host
         limit = connection_limit(
             self._context.config.open_files,
             groups=len(host.groups),
             members=len(host.identity.members),
         )
-        if exceeds_share(held=held, free=limit - self._logins):
-            raise share_used_up(
+        if subject.startswith("user:") and exceeds_share(held=held, free=limit - self._logins):
+            return share_used_up(
                 f"user {subject.removeprefix('user:')!r}",
                 "connections to this node",
                 held=held,
@@ -124,6 +129,7 @@ class Quotas:
                 advice="share clients, or ask an administrator for `raftq quota set --connections`",
                 retry_after=0.5,
             )
+        return None
 
     def disconnect(self, subject: str) -> None:
         self._logins -= subject.startswith("user:")
