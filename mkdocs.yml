@@ -80,6 +80,7 @@ nav:
       - Recover from quorum loss: operating/recover-a-majority.md
       - Disk space and retention: operating/space.md
       - Plan capacity: operating/capacity.md
+      - Share a cluster between tenants: operating/tenants.md
       - Replica catch-up: operating/catching-up.md
       - Chaos testing: operating/chaos.md
   - Reference:

@@ -273,6 +273,7 @@ def summary_map(queue: QueueSummary) -> dict[str, Any]:
         "partitions": queue.partitions,
         "state": queue.state,
         "config": dict(queue.config),
+        **({"creator": queue.creator} if queue.creator else {}),
     }
 
 

@@ -183,7 +183,7 @@ class QueueSummary:
     config: Mapping[str, Any]
     partitions: int
     state: str
-    creator: str | None = None
+    creator: str | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +227,7 @@ def summary_of(queue: dict[str, Any]) -> QueueSummary:
             queue["config"],
             len(queue["partitions"]),
             queue["state"],
-            queue.get("creator"),
+            creator=queue.get("creator"),
         )
     except (KeyError, TypeError) as error:
         raise ProtocolError(f"malformed queue description: {error}") from error

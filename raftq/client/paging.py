@@ -14,7 +14,7 @@ _GROUP_LISTS: Final = ("groups", "placement", "changing", "dead_groups")
 async def fetch_pages(call: Call, request: Map, **paging_fields: Any) -> list[Map]:
     """The responses to `request`, in order. Only nodes that page are sent `paging_fields`."""
     pages: list[Map] = []
-    after = -1
+    after: int | None = -1
     while after is not None:
         try:
             page = await call(request | paging_fields | {"after": after})

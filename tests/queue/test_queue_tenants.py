@@ -10,7 +10,6 @@ from raftq.errors import Busy, Throttled, UnsupportedVersion
 from raftq.limits import PRODUCER_EXPIRES_MICROS, SECOND
 from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
-from raftq.queue.commands.claim import encode_claim
 from raftq.queue.commands.tenant import Tenant, encode_open_as
 from raftq.queue.replies import ProducerOpened, SessionOpened
 from raftq.security.permissions import NODE_USER
@@ -89,7 +88,7 @@ def test_a_deleted_users_sessions_give_way(world):
 def test_at_the_limit_an_idle_session_is_replaced_but_not_one_with_messages(world):
     world.publish()
     holder = Client(world)
-    world.apply(encode_claim(BOB, holder.session))
+    holder.session = world.apply(session(BOB, 2)).session
     holder.receive()
     idle = world.apply(session(BOB, 2)).session
     assert isinstance(world.apply(session(BOB, 2)), Throttled)
@@ -109,7 +108,6 @@ def test_a_restored_replica_decides_alike(world, seed):
             (
                 session(*tenant),
                 opening(chance.randrange(1, 20), *tenant, epoch=chance.randrange(3)),
-                encode_claim(user, chance.randrange(1, 20), QUEUE),
                 commands.encode_tick(),
             )
         )

@@ -54,7 +54,7 @@ def test_partitions_cursors_and_groups_are_listed_in_pages(world):
     described = world.call(lambda c: c.describe_queue("wide", subscription="billing"))
     assert [each.partition for each in described.partitions] == list(range(9))
     assert described.ready == 7
-    assert described.oldest_ready_age is not None
+    assert described.outlook.oldest_ready_age is not None
 
     assert len(admin.control(do="cursors", name="wide", after=-1)["cursors"]["c"]) == 3
     assert world.call(lambda c: c.cursors("wide")) == {"c": dict.fromkeys(range(9), 0)}

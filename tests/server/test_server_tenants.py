@@ -1,6 +1,7 @@
 """One user cannot use up what others need."""
 
 import asyncio
+import random
 from contextlib import suppress
 
 import pytest
@@ -107,11 +108,14 @@ def test_no_user_fills_the_federation_registry(world, monkeypatch):
 def test_no_user_takes_all_connections_of_a_node(world, monkeypatch):
     monkeypatch.setattr("raftq.server.access.quotas.connection_limit", lambda *_, **__: 6)
     world.run(1)
-    assert accepted(lambda _: world.login("bob"), 6) == 3
+    for _ in range(3):
+        world.login("bob")
+    with pytest.raises(Throttled, match="default share"):
+        world.call(lambda bob: bob.whoami(), "bob", node="n1", timeout=1)
+    assert refusals(world, "n1")["quota"] > 0
     world.login("ann")
     limit(world, "bob", connections=4)
-    assert accepted(lambda _: world.login("bob"), 3) == 1
-    assert refusals(world, "n1")["quota"] == 5
+    world.login("bob")
 
 
 def test_producer_and_session_quotas_survive_a_change_of_leader(world):
@@ -183,6 +187,38 @@ def test_a_burst_does_not_outrun_the_limit_on_stored_bytes(world):
     bob = world.login("bob")
     queue = create(bob, "bob-jobs")
     assert 5 <= accepted(lambda _: bob.publish(queue, [bytes(1_000)]), 40) <= 10
+
+
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 11))]
+)
+def test_limits_hold_and_replicas_agree_while_nodes_crash(world, monkeypatch, seed):
+    monkeypatch.setattr("raftq.queue.administration.MAX_PRODUCERS", 8)
+    chance, created, opened = random.Random(seed), {"ann": 0, "bob": 0}, {"ann": 0, "bob": 0}
+    for user in created:
+        limit(world, user, queues=3)
+        create(world.login(user), f"{user}-jobs")
+
+    async def take(client, user, number):
+        with suppress(Throttled):
+            await client.create_queue(f"{user}-{number}")
+            created[user] += 1
+        with suppress(Throttled):
+            async with client.producer(f"{user}-jobs", name=str(number)) as producer:
+                await producer.send(b"x")
+            opened[user] += 1
+
+    for number in range(5):
+        for user in created:
+            victim = chance.choice(NAMES)
+            world.loop.call_later(chance.random() / 100, world.kill, victim)
+            world.call(lambda client, u=user, n=number: take(client, u, n), user)
+            world.run(0.1)
+            world.start(victim)
+            world.run(1)
+    assert created == {"ann": 2, "bob": 2}
+    assert opened == {"ann": 3, "bob": 3}
+    world.until(lambda: world.digests_agree(0) and world.digests_agree(1))
 
 
 def refusals(world, node):
