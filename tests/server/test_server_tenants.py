@@ -182,6 +182,19 @@ def test_stored_bytes_are_limited_across_nodes_and_queues(world, kept_as):
     assert accepted(send, 3) == (0 if kept_as == "log" else 3)
 
 
+def test_dead_letters_move_between_the_queues_of_a_user_who_is_at_the_limit(world):
+    limit(world, "bob", stored_bytes=1_000)
+
+    async def expire(bob):
+        await bob.create_queue("bob-dead")
+        await bob.create_queue("bob-jobs", dead_letter_queue="bob-dead", message_ttl=1)
+        await bob.send("bob-jobs", bytes(2_000))
+        await asyncio.sleep(3)
+        return (await bob.describe_queue("bob-dead")).ready
+
+    assert world.call(expire, "bob") == 1
+
+
 def test_a_burst_does_not_outrun_the_limit_on_stored_bytes(world):
     limit(world, "bob", stored_bytes=10_000)
     bob = world.login("bob")

@@ -49,7 +49,7 @@ class ForwardingAccess:
             raise AccessDenied(f"{denied(user.name, 'send', target)}, or {take_over}")
         if missing := forwarding.missing_on_source(user, source.name, source.forwarder):
             raise AccessDenied(f"{denied(user.name, missing, source.name)}, or {take_over}")
-        self._services.quotas.check(user.name, target)
+        self._services.quotas.check(user.name, target, source=source.name)
         return user.name
 
     def batch_limits(self, user: str | None, target: str, limits: list[int]) -> list[int]:

@@ -54,13 +54,17 @@ class Quotas:
             {subject.removeprefix("user:") for subject, row in rows.items() if row.stored_bytes}
         )
 
-    def check(self, user: str, queue: str) -> None:
-        """Raises: Throttled if the user may not send to the queue now."""
+    def check(self, user: str, queue: str, *, source: str = "") -> None:
+        """Raises: Throttled if the user may not send to the queue now.
+
+        Dead letters from a `source` queue of the same creator add no stored bytes.
+        """
         for subject in (f"user:{user}", f"queue:{queue}"):
             for unit, bucket in self.buckets.get(subject, {}).items():
                 if wait := bucket.wait(self._context.now()):
                     raise _over(subject, f"{bucket.rate} {_UNITS[unit]} per second", wait + 0.001)
-        if creator := self._stored.creator(queue):
+        creator = self._stored.creator(queue)
+        if creator and creator != self._stored.creator(source):
             limit = self._rows[f"user:{creator}"].stored_bytes
             if self._stored.used(creator) >= limit:
                 raise Throttled(
