@@ -22,6 +22,7 @@ from raftq.metadata import (
 from raftq.metadata.commands import Avoid, GrowQueue
 from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
+from raftq.server.admin import colocation
 from raftq.server.admin.growth import QueueGrowth
 from raftq.server.admin.metadata_proposer import LEADERLESS, MetadataProposer
 from raftq.server.admin.paging import PAGE_BYTES, take_page
@@ -81,6 +82,8 @@ class QueueOperations:
         if self._router.leading(METADATA_GROUP) is None:
             self._router.forward(request, METADATA_GROUP)
             return
+        if self._router.metadata().queue_by_name(name) is None:
+            colocation.check_neighbor(self._router.metadata(), request.principal, config)
         creator = creator_of(request, self._router.metadata())
 
         def propose(avoid: Avoid | UnsetType) -> None:
@@ -138,7 +141,11 @@ class QueueOperations:
             self._proposer.propose_queue(request, encode(command), settled)
 
         def grow(command: GrowQueue) -> None:
-            propose(replace(command, forwarding_user=user))
+            machine = self._router.metadata()
+            guests = (
+                colocation.guests(machine, request.principal, present) if machine.level >= 3 else ()
+            )
+            propose(replace(command, forwarding_user=user, ignored=guests or UNSET))
 
         if config.get("partitions") == present.config.get("partitions"):
             propose(update)

@@ -1,0 +1,43 @@
+"""Keeps `colocate_with` from constraining a queue on behalf of a user who may not manage it."""
+
+from typing import Any
+
+from raftq.errors import AccessDenied
+from raftq.ids import QueueId
+from raftq.metadata import MetadataMachine, Queue
+from raftq.security.permissions import User
+
+
+def check_neighbor(metadata: MetadataMachine, caller: User, config: dict[str, Any]) -> None:
+    """Raises: AccessDenied if a mere sender asks to share a queue's dedicated groups."""
+    neighbor = metadata.queue_by_name(config.get("colocate_with") or "")
+    if neighbor is None or not neighbor.config.get("dedicated"):
+        return
+    if not (caller.may("receive", neighbor.name) or caller.may("manage", neighbor.name)):
+        raise AccessDenied(
+            f"queue {neighbor.name!r} has dedicated groups; colocating with it needs the receive "
+            "or manage permission on it"
+        )
+
+
+def guests(metadata: MetadataMachine, caller: User, queue: Queue) -> tuple[QueueId, ...]:
+    """The colocated queues that must not keep `queue` from growing.
+
+    Their creators may not manage `queue`. Where none is recorded, the caller may not manage them.
+    """
+
+    def is_guest(other: Queue) -> bool:
+        creator = metadata.directory.accounts.get(other.creator)
+        if creator is None:
+            return not caller.may("manage", other.name)
+        return not creator.user.may("manage", queue.name)
+
+    chosen = queue.config.get("colocate_with")
+    return tuple(
+        other.queue
+        for other in metadata.queues()
+        if other.groups == queue.groups
+        and other.config.get("colocate_with")
+        and other.name not in {queue.name, chosen}
+        and is_guest(other)
+    )
