@@ -6,6 +6,7 @@ no consumer of the real one receives.
 
 import asyncio
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Final
 
 from raftq.client.connection import Connection
@@ -32,9 +33,9 @@ async def check_agreement(
 
     Raises: ClusterMismatch.
     """
-    if not openings:
-        return
-    await asyncio.wait(openings, timeout=seconds)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await asyncio.shield(asyncio.gather(*openings, return_exceptions=True))
     finished = [each for each in openings if each.done() and not each.cancelled()]
     for error in filter(None, map(disagreement, finished)):
         raise error

@@ -222,9 +222,13 @@ class CopyGuard:
         identity, deadline = self._links.identity, self._started_at + STRAGGLER_SECONDS * SECOND
         others = [member for member in identity.members if member.name != identity.name]
         asking = [self._links.loop.create_task(insist(member)) for member in others]
+        news = asyncio.Event()
+        for each in asking:
+            each.add_done_callback(lambda _: news.set())
         try:
-            while not self.has_heard_enough() and (left := [t for t in asking if not t.done()]):
-                await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
+            while not self.has_heard_enough() and not all(each.done() for each in asking):
+                await news.wait()
+                news.clear()
         finally:
             for each in asking:
                 each.cancel()

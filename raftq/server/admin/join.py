@@ -68,8 +68,8 @@ class JoinOperation:
         if self._context.host.identity.state == "empty":
             await start()
             joining = self._joining = self._context.loop.create_task(self._join(send))
-            while not joining.done() and not self._is_known():
-                await asyncio.wait([joining], timeout=_POLL_SECONDS)
+            while not joining.done() and not self._is_known():  # noqa: ASYNC110 - several sources.
+                await asyncio.sleep(_POLL_SECONDS)
             if joining.done() and not joining.cancelled():
                 joining.result()
             if self._context.host.identity.cluster:
