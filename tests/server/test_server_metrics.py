@@ -4,16 +4,20 @@ import asyncio
 import re
 import shutil
 import subprocess
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from server_world import SHORT_LOGS, World
 
 from raftq.embedded.metrics import metrics_page
+from raftq.embedded.security_metrics import SecurityCollector
 from raftq.machine import Meta
 from raftq.metadata import CreateQueue, PartitionReady, encode
+from raftq.observability.admin_port import AdminPort
 from raftq.queue.commands import encode_configure
 from raftq.queue.config import QueueConfig
 from raftq.server.stats import queue_metrics
@@ -25,7 +29,12 @@ ALERTS = ROOT / "deploy/prometheus/alerts.yml"
 class Scraper:
     def __init__(self, world):
         self.world = world
-        self.pages = {name: metrics_page(node, lambda: 0) for name, node in world.nodes.items()}
+        certificate = Mock(expiry_timestamp=lambda: 0, is_stale=lambda: False)
+        tls = Mock(identities=[certificate], failures=Counter())
+        self.pages = {
+            name: metrics_page(node, SecurityCollector(node, AdminPort({}), tls))
+            for name, node in world.nodes.items()
+        }
 
     async def scrape(self):
         self.texts = [(await self.pages[name]()).body.decode() for name in self.world.nodes]
