@@ -86,7 +86,8 @@ async def ask(provider: Provider, user: str | None) -> tuple[str | None, str]:
     limit = asyncio.timeout(PROVIDER_SECONDS)
     try:
         async with limit:
-            given = await offload(_call, provider)
+            is_async = inspect.iscoroutinefunction(provider)
+            given = provider() if is_async else await offload(_call, provider)
             given = await given if inspect.isawaitable(given) else given
     except Exception as error:
         if isinstance(provider, TokenFile) and isinstance(error, AuthenticationFailed):
