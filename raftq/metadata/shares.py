@@ -33,7 +33,7 @@ def check_partitions(
     advice = "delete queues, or use fewer partitions"
     _check(tables, creator, "partitions", advice, held=held, free=free, adding=adding)
     if is_dedicated:
-        groups = {group for queue in own for group in queue.groups + queue.adding}
+        groups = dict.fromkeys(group for queue in own for group in queue.groups + queue.adding)
         held = sum(tables.groups[group].is_dedicated for group in groups)
         free = MAX_GROUPS - sum(
             not group.is_dedicated or bool(tables.load.get(group.group))

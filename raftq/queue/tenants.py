@@ -56,7 +56,7 @@ def make_room_for_session(state: State, tenant: Tenant, size: int, now: int) -> 
         advice = "share or close clients, or ask an administrator for `raftq quota set --sessions`"
         what = "sessions in this group"
         return share_used_up(
-            "this user", what, held=held, quota=tenant.quota, advice=advice, retry_after=0.5
+            "this user", what, held=held, quota=tenant.quota, advice=advice, retry_after=1
         )
     if abandoned:
         _end_idle_session(state, max(tenant.deleted_users, key=holdings.count), now, 0)
