@@ -126,8 +126,6 @@ class _PartitionCheck:
     async def run(self, *, has_dead: bool) -> None:
         needed, page = await self._needed()
         self._history = OptionHistory.read(page, self._queue.config)
-        if "options" not in page:  # Release 0.2.0: only expired lifetimes give a change away.
-            self._history = self._history.assuming(self._history.current)
         copied, unsettled_from = needed, needed[0].start if needed else page["end"]
         if self._is_log:
             first = (await self._source.bounds(self._queue))[self._partition].start
@@ -190,7 +188,7 @@ class _PartitionCheck:
         advice = "wait until they are gone, or remove message_ttl for the move"
         if options is None and ttl:
             raise _LossError(
-                "its options were changed below feature level 3, so some messages may be older "
+                "its options may have changed below feature level 3, so some messages may be older "
                 f"than its message_ttl and would expire early; {advice}"
             )
         ends = self._history.at(base).expiry(batch, appended, part)
