@@ -1,6 +1,7 @@
 """`raftq send` against a real node: all input is sent or named, and a failure can be resumed."""
 
 import json
+import logging
 import re
 import time
 from itertools import count
@@ -17,9 +18,13 @@ DOCS = Path(__file__).parents[2] / "docs" / "reference" / "input.md"
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with Node(data=tmp_path_factory.mktemp("send"), groups=2) as node:
-        node.ready()
-        yield node
+    logging.disable()  # The node's log would mix with the command's standard error.
+    try:
+        with Node(data=tmp_path_factory.mktemp("send"), groups=2) as node:
+            node.ready()
+            yield node
+    finally:
+        logging.disable(logging.NOTSET)
 
 
 @pytest.fixture(scope="module")
