@@ -56,8 +56,8 @@ def test_every_import_is_declared(imported):
 
 
 def test_every_dependency_is_imported(imported):
-    # uvicorn imports httptools, and Celery imports the transport.
-    assert DECLARED.difference(*imported.values()) == {"httptools", "celery"}
+    # uvicorn imports httptools.
+    assert DECLARED.difference(*imported.values()) == {"httptools"}
 
 
 def test_every_dependency_has_a_lower_bound():
