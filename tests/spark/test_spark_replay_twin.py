@@ -7,6 +7,7 @@ The intended differences are these:
 - A message's own delay is not replayed, so it does not change the order in the target.
 """
 
+import json
 import random
 import time
 from collections import defaultdict
@@ -22,6 +23,7 @@ from spark_live import InProcess, live_cluster, wait_until
 
 from raftq import batch
 from raftq.spark.pipeline import blocks, jobs
+from raftq.spark.pipeline.archive import MANIFEST, read_manifest
 from raftq.spark.pipeline.dedup_ids import IS_REPEAT, Repeats, TargetIds
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.replay import replay
@@ -215,20 +217,63 @@ def test_a_target_without_deduplication_gets_no_duplicates(cluster):
     assert cluster.numbers(f"copy-{name}") == [1]
 
 
-@pytest.mark.parametrize("has_duplicate", [False, True])
-def test_a_window_that_was_lengthened_hides_no_message(cluster, tmp_path, has_duplicate):
+def reuse_an_id(cluster, later_window):
+    """A queue that delivers a, a, b and c. It has also discarded a duplicate and a cancelled message."""
     name, client = cluster.queue(dedup_window=0.001), cluster.client
-    client.send(name, b"1", dedup_id="x")
-    time.sleep(0.1)
-    assert not client.send(name, b"2", dedup_id="x").duplicate
+    for body in (b"a", b"a", b"b"):
+        time.sleep(0.01)
+        assert not client.send(name, body, dedup_id="x").duplicate
+    client.cancel(name, client.send(name, b"c", delay=3600))
     client.update_queue(name, dedup_window=3600)
-    if has_duplicate:
-        assert client.send(name, b"3", dedup_id="x").duplicate
+    assert client.send(name, b"duplicate", dedup_id="x").duplicate
+    client.update_queue(name, dedup_window=later_window)
+    return name
+
+
+@pytest.mark.parametrize("later_window", [7200, 0.001, None])
+def test_a_changed_window_changes_nothing_that_is_delivered(cluster, tmp_path, later_window):
+    name = reuse_an_id(cluster, later_window)
+    export(cluster.url, tmp_path / "live", queues=[name])
+    export(cluster.data, tmp_path / "files", queues=[name])
+    for at, source in enumerate((cluster.url, cluster.data, tmp_path / "live", tmp_path / "files")):
+        assert copy(cluster, [name], f"copy{at}-", source).verified
+        bodies = [each.body for each in drain(cluster.client, f"copy{at}-{name}")]
+        assert bodies == [b"a", b"a", b"b", b"c"]
+
+
+def test_an_export_that_does_not_record_duplicates_is_not_verified(cluster, tmp_path):
+    name = reuse_an_id(cluster, 3600)
     export(cluster.url, tmp_path, queues=[name])
+    manifest = json.loads((tmp_path / MANIFEST).read_text())
+    for field in ("discarded", "repeats", "has_one_window"):
+        del manifest["queues"][name][field]
+    (tmp_path / MANIFEST).write_text(json.dumps(manifest))
     report = copy(cluster, [name], source=tmp_path)
-    assert report.verified is not has_duplicate
-    if report.verified:
-        assert [each.body for each in drain(client, f"copy-{name}")] == [b"1", b"2"]
+    assert report.verified is False
+    assert "does not record" in report.mismatches[0]
+    assert {each.body for each in drain(cluster.client, f"copy-{name}")} >= {b"a", b"b", b"c"}
+    export(cluster.url, tmp_path, queues=[name])
+    assert copy(cluster, [name], "again-", tmp_path).verified
+
+
+def test_records_of_duplicates_span_pages_and_export_runs(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftq.queue.unsettled._PAGE_RANGES", 2)
+    name = cluster.queue(dedup_window=3600)
+    for ids in ("aabbccdd", "eeff"):
+        cluster.client.send_many(name, [b""] * len(ids), dedup_id=list(ids))
+        export(cluster.url, tmp_path, queues=[name])
+    record = read_manifest(tmp_path).queues[name].repeats[0]
+    assert [record.is_repeat(offset) for offset in range(13)] == [False, True] * 6 + [None]
+
+
+@pytest.mark.parametrize(
+    ("discarded", "expected", "is_doubtful"),
+    [(0, [0, 0, 0], False), (1, [0, 1, 0], True), (2, [0, 1, 1], False), (3, [0, 1, 1], True)],
+)
+def test_guessed_duplicates_must_add_up_to_the_discarded_ones(discarded, expected, is_doubtful):
+    repeats = Repeats(10, (0, discarded))
+    marked = repeats.mark(block_of([(at, b"%d" % at, b"x" * 16, 1) for at in (1, 2, 3)]))
+    assert (marked[IS_REPEAT].to_pylist(), repeats.is_doubtful) == (expected, is_doubtful)
 
 
 def block_of(messages, first=0):
@@ -248,7 +293,7 @@ def block_of(messages, first=0):
 def test_an_id_whose_first_use_may_be_gone_hides_only_equal_messages(first, expected):
     sent = zip((1, 2, 9, 11, 12), (b"a", b"a", b"b", b"b", b"c"), strict=True)
     block = block_of([(at, body, b"x" * 16, 1) for at, body in sent], first)
-    assert Repeats(10, None).mark(block)[IS_REPEAT].to_pylist() == expected
+    assert Repeats(10, None, has_one_window=True).mark(block)[IS_REPEAT].to_pylist() == expected
 
 
 def test_an_id_is_sent_again_only_when_the_target_surely_knows_or_has_forgotten_it():

@@ -7,7 +7,8 @@
     recording    a recorded log; `sources` opens one in a cluster, in `log_files` or in an export (`archive`)
     export       a recording to partitioned Parquet
     replay       a recording to a cluster: `player` runs on executors, `measurements` is what it returns.
-                 `dedup_ids` and `time_order` repeat the source's decisions; `deliverable` checks the target's
+                 `dedup_ids`, `repeat_records` and `time_order` repeat the source's decisions;
+                 `deliverable` checks the target's
     jobs         running tasks on Spark
 
 Only `jobs` needs a JVM. Everything that runs in a task is plain Python and Arrow.

@@ -37,6 +37,7 @@ from raftq.spark.pipeline.recording import (
     Window,
     select,
 )
+from raftq.spark.pipeline.repeat_records import RepeatRecord
 
 MANIFEST: Final = "_raftq_export.json"
 FILE_BYTES: Final = 256 * MIB
@@ -54,7 +55,7 @@ _SCHEMA: Final = pa.schema([("partition", pa.int64()), *blocks.BLOCK, ("headers"
 class ExportedQueue(msgspec.Struct):
     """`offsets` has the first exported offset and the end, by partition.
 
-    The other fields are those of `RecordedQueue`, as of the last run.
+    The other fields are those of `RecordedQueue`, as of the last run. `repeats` covers all runs.
     """
 
     id: str
@@ -62,6 +63,8 @@ class ExportedQueue(msgspec.Struct):
     config: dict[str, Any]
     offsets: dict[int, tuple[int, int]] = {}
     discarded: dict[int, tuple[int, int]] = {}
+    repeats: dict[int, RepeatRecord] = {}
+    has_one_window: bool = False
 
 
 class Manifest(msgspec.Struct):
@@ -177,7 +180,14 @@ def open_export(root: Path, wanted: Sequence[str], *, allow_gaps: bool) -> Recor
     manifest, queues, shards = read_manifest(root), {}, []
     for name in select(manifest.queues, wanted, str(root)):
         queue = manifest.queues[name]
-        queues[name] = RecordedQueue(queue.id, queue.partitions, queue.config, queue.discarded)
+        queues[name] = RecordedQueue(
+            queue.id,
+            queue.partitions,
+            queue.config,
+            queue.discarded,
+            queue.repeats,
+            queue.has_one_window,
+        )
         shards += exported_partitions(root, name, queue)
     for shard in () if allow_gaps else shards:
         position = shard.held.start

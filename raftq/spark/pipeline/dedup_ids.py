@@ -1,8 +1,8 @@
 """Makes the target of a replay discard the same duplicates as its source did.
 
 The target cannot decide that by itself, because its `dedup_window` runs by the time of the replay.
-`Repeats` applies the source's window to the recorded log times. `TargetIds` then chooses ids that
-lead the target to the same result.
+`Repeats` finds the messages that the source discarded. `TargetIds` then chooses ids that lead the
+target to the same result.
 """
 
 from collections import OrderedDict
@@ -14,6 +14,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.batch import ALWAYS_REPEATED, NO_DEDUP
 from raftq.limits import SECOND
 from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.repeat_records import RepeatRecord
 
 IS_REPEAT: Final = "is_repeat"
 """The column that `Repeats` adds."""
@@ -25,22 +26,39 @@ _IN_FLIGHT_SECONDS: Final = 30.0
 class Repeats:
     """For one source partition, read in order.
 
-    `discarded` is as in `RecordedQueue`. More repeats than that mean that the window was shorter when
-    the messages were sent; those beyond it are delivered.
+    The arguments are as in `RecordedQueue`. Where `record` says nothing, the window is applied to the
+    log times. That is a guess, unless the window has never changed or the guesses add up to
+    `discarded`. Repeats beyond that number are delivered.
     """
 
-    def __init__(self, window_us: int, discarded: tuple[int, int] | None) -> None:
-        self.is_doubtful = False
-        """Whether a message that the source delivered may have been taken for a repeat."""
+    def __init__(
+        self,
+        window_us: int,
+        discarded: tuple[int, int] | None,
+        record: RepeatRecord | None = None,
+        *,
+        has_one_window: bool = False,
+    ) -> None:
         self._window_us = window_us
+        self._record = record or RepeatRecord([], [])
+        self._has_one_window = has_one_window
         self._counted_from = discarded[0] if discarded else 0
         self._limit = discarded[1] if discarded else None
         self._counted = 0
+        """Repeats from `_counted_from` on, recorded or guessed."""
+        self._has_guessed = False
+        self._is_unconfirmed = False
+        """Whether `discarded` does not cover some guess."""
         self._next_offset = 0
         self._blind_until = 0
         """Until this log time the source may have known ids of messages that are not recorded."""
         self._first_uses: OrderedDict[bytes, tuple[int, int | None]] = OrderedDict()
         """Log time, and the hash of the body if this may not have been the first use."""
+
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether a guess may differ from what the source did. Final at the end of the partition."""
+        return self._is_unconfirmed or (self._has_guessed and self._counted != self._limit)
 
     def mark(self, block: pa.RecordBatch) -> pa.RecordBatch:
         """The block with the column `IS_REPEAT`."""
@@ -63,24 +81,34 @@ class Repeats:
         while uses and next(iter(uses.values()))[0] <= time - self._window_us:
             uses.popitem(last=False)
         is_blind = time < self._blind_until
+        if recorded := self._record.is_repeat(offset):
+            self._counted += offset >= self._counted_from
+            return True
         if dedup in uses:
             # If the start of the id's window is unknown, only an equal message is safe to drop.
             body_hash = uses[dedup][1]
-            if (body_hash is None or body_hash == xxh3_64_intdigest(body)) and self._count(offset):
-                return True
+            if recorded is None:
+                is_equal = body_hash is None or body_hash == xxh3_64_intdigest(body)
+                if self._guess(offset, is_equal=is_equal):
+                    return True
             is_blind |= uses.pop(dedup)[1] is not None
+        # The same holds if nothing can confirm the length of the window.
+        is_blind |= self._limit is None and not self._has_one_window
         uses[dedup] = time, xxh3_64_intdigest(body) if is_blind else None
         return False
 
-    def _count(self, offset: int) -> bool:
-        """Whether the source can have discarded one more message."""
+    def _guess(self, offset: int, *, is_equal: bool) -> bool:
+        """Whether to drop a message whose id was used within the latest window."""
+        if self._has_one_window:
+            return is_equal
         if self._limit is None or offset < self._counted_from:
-            return True
-        if self._counted == self._limit:
-            self.is_doubtful |= self._counted > 0
+            self._is_unconfirmed = True
+            return is_equal
+        if not (is_equal and self._limit):
             return False
+        self._has_guessed = True
         self._counted += 1
-        return True
+        return self._counted <= self._limit
 
 
 class TargetIds:

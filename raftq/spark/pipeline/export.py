@@ -135,6 +135,9 @@ def _prepare(root: Path, recording: Recording) -> archive.Manifest:
                 "cluster; export it to a new directory"
             )
         known.config, known.discarded = queue.config, dict(queue.discarded)
+        known.has_one_window = queue.has_one_window
+        for partition, record in queue.repeats.items():
+            known.repeats[partition] = record.merged(known.repeats.get(partition, record))
     archive.write_manifest(root, manifest)
     return manifest
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from functools import cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -10,9 +11,17 @@ from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.limits import MIB
 from raftq.past.inventory import NodeFiles, local_nodes
-from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline import blocks, repeat_records
 from raftq.spark.pipeline.recording import QueuePartition, RecordedQueue, Recording, Window, select
-from raftq.spark.plan import Chunk, catalog_of, data_directories, distinct_chunks, plan_nodes
+from raftq.spark.plan import (
+    Chunk,
+    Planned,
+    catalog_of,
+    data_directories,
+    distinct_chunks,
+    most_recent,
+    plan_nodes,
+)
 from raftq.spark.rows import batch_rows, entry_rows
 
 _WINDOW_BYTES: Final = MIB
@@ -74,7 +83,7 @@ def _corrupted(directory: object, problem: str) -> Corrupted:
     )
 
 
-def _chunks(nodes: Sequence[NodeFiles], group: int) -> list[Chunk]:
+def _replicas(nodes: Sequence[NodeFiles], group: int) -> list[Planned]:
     planned = plan_nodes(nodes, frozenset([group]))
     if not planned:
         raise InvalidArgument(f"no replica of group {group} was found; name every data directory")
@@ -83,7 +92,7 @@ def _chunks(nodes: Sequence[NodeFiles], group: int) -> list[Chunk]:
             raise _corrupted(
                 one.directory, "; ".join(one.replica.problems) or "a segment is missing"
             )
-    return list(distinct_chunks(planned))
+    return planned
 
 
 def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
@@ -101,12 +110,24 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
         raise InvalidArgument(f"{where} must hold readable metadata of exactly one cluster")
     cluster = next(node.identity.cluster for node in nodes if node.identity)
     queues, shards = {}, dict[int, _GroupLog]()
+    replicas = cache(partial(_replicas, nodes))
+    records = cache(lambda group: repeat_records.read_replica(most_recent(replicas(group))))
     for name in select(set(catalog.names.values()), wanted, where):
         info = catalog.queues[catalog.queue_id(name)]
-        queues[name] = RecordedQueue(f"{cluster:032x}/{info.queue}", len(info.groups), info.config)
+        has_one_window, repeats = info.version == 1, {}
         for partition, group in enumerate(info.groups):
             if group not in shards:
-                shards[group] = _GroupLog(_chunks(nodes, group), {}, {})
+                shards[group] = _GroupLog(list(distinct_chunks(replicas(group))), {}, {})
             shards[group].names[info.queue] = name
             shards[group].offsets[name, partition] = None
+            if not has_one_window and (record := records(group).get((info.queue, partition))):
+                repeats[partition] = record
+        queues[name] = RecordedQueue(
+            f"{cluster:032x}/{info.queue}",
+            len(info.groups),
+            info.config,
+            {},
+            repeats,
+            has_one_window,
+        )
     return Recording(where, queues, list(shards.values()))

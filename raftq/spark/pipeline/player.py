@@ -109,8 +109,12 @@ class _Feed:
     """Turns the blocks of one source partition into the rows to publish, marked by `Repeats`."""
 
     def __init__(self, source: RecordedQueue, partition: int, target: QueueInfo) -> None:
-        window_us = source.config.get("dedup_window_us", 0)
-        self.repeats = Repeats(window_us, source.discarded.get(partition))
+        self.repeats = Repeats(
+            source.config.get("dedup_window_us", 0),
+            source.discarded.get(partition),
+            source.repeats.get(partition),
+            has_one_window=source.has_one_window,
+        )
         self._sends_repeats = bool(target.config.get("dedup_window_us"))
         self._order = None
         if source.config.get("ordering") == "timestamp" != target.config.get("ordering"):

@@ -12,6 +12,7 @@ from raftq.errors import QueueNotFound
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.repeat_records import RepeatRecord
 
 QueuePartition = tuple[str, int]
 Window = dict[QueuePartition, list[pa.RecordBatch]]
@@ -24,13 +25,16 @@ class RecordedQueue(NamedTuple):
     """`id` names the cluster and the queue; `config` is as the metadata stores it.
 
     `discarded` has, by partition, an offset and the most messages from there on that the queue has
-    discarded, for any reason. It is known only for some sources.
+    discarded, for any reason. It is known only for some sources, and so are the `repeats` of each
+    partition. `has_one_window` means that the queue's `dedup_window` has never changed.
     """
 
     id: str
     partitions: int
     config: dict[str, Any]
     discarded: Mapping[int, tuple[int, int]] = {}
+    repeats: Mapping[int, RepeatRecord] = {}
+    has_one_window: bool = False
 
 
 class Shard(Protocol):

@@ -238,8 +238,9 @@ def _verify(
     shares = [checks[at::count] for at in range(count)]
     results = executors.map(partial(player.verify, target.connection), shares)
     doubts = [
-        f"queue {name!r}, partition {partition} of the source had a shorter dedup_window earlier, "
-        "so messages that it delivered may have been replayed as duplicates"
+        f"queue {name!r}, partition {partition} of the source repeats dedup ids, and does not record "
+        "which of those messages it delivered; if its dedup_window was ever changed, the target "
+        "may deliver others. Replay from a cluster of release 0.3.0 or later, or a new export of it"
         for each in played
         for name, partition in each.doubts
     ]

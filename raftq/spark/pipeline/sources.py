@@ -12,7 +12,7 @@ from raftq.client.partitions import PartitionClient
 from raftq.client.queue_info import QueueInfo
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_path
-from raftq.spark.pipeline import archive, blocks, log_files
+from raftq.spark.pipeline import archive, blocks, log_files, repeat_records
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.recording import QueuePartition, RecordedQueue, Recording, Window
 
@@ -93,8 +93,9 @@ async def _open_cluster(
         for partition, held in enumerate(await client.bounds(info)):
             shards.append(_LivePartition(info, partition, held))
         discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
+        repeats = await repeat_records.read_cluster(client, name, len(info.groups))
         queues[name] = RecordedQueue(
-            f"{cluster}/{info.id}", len(info.groups), info.config, discarded
+            f"{cluster}/{info.id}", len(info.groups), info.config, discarded, repeats
         )
     return Recording(str(connection), queues, shards, connection)
 
