@@ -104,12 +104,15 @@ class Mirror:
         """By partition, the source offset up to which the target has acknowledged."""
         self._starting: set[int] = set()
         """The partitions that are mirrored for the first time, until something is copied."""
+        self._opened: tuple[QueueInfo, ...] = ()
+        """The source's and the target's queue, once a session has been opened."""
 
     async def run(self, *, once: bool = False) -> None:
         """Copy until cancelled, waiting through outages; with `once`, up to the present end.
 
         Raises:
             ProducerFenced: Another mirror has taken over.
+            QueueNotFound: The source's queue is missing, or either queue was deleted meanwhile.
             QueueNotEmpty: The target holds messages from elsewhere.
             OffsetOutOfRange: Retention removed messages that were not copied yet.
             InvalidArgument: The mirror would close a loop.
@@ -119,11 +122,28 @@ class Mirror:
             try:
                 if await self._run_session(once=once):
                     return
+            except QueueNotFound as error:
+                raise await self._explain_missing(error) from None
             except RaftqError as error:
                 if once or not error.retriable:
                     raise
                 log.warning("mirroring %r is interrupted: %s", self._queue, error)
                 await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _explain_missing(self, error: QueueNotFound) -> QueueNotFound:
+        """Name the side whose queue went away while it was mirrored."""
+        sides = ("source", self._source), ("target", self._target)
+        for (side, client), queue in zip(sides, self._opened, strict=False):
+            with suppress(QueueNotFound):
+                if (await client.current_queue(queue.name)).id == queue.id:
+                    continue
+            advice = (
+                "the copy is unchanged; mirror a new queue of that name with another --target-queue"
+                if side == "source"
+                else "start the mirror again to copy what the source still stores"
+            )
+            return QueueNotFound(f"the {side}'s queue {queue.name!r} was deleted; {advice}")
+        return error
 
     async def measure(self) -> MirrorStats:
         """Update the lag. It needs only the source, so it rises while the target is down."""
@@ -282,6 +302,7 @@ class Mirror:
             if copy.partition in self._starting and copy.position < held.start:
                 await copy.open(held.start)
         self._stored = {copy.partition: copy.position for copy in copies}
+        self._opened = queue, other
         return _Session(queue, other, copies, hold, lineage)
 
     async def _closes_loop(self, lineage: Lineage) -> bool:
@@ -308,7 +329,8 @@ class Mirror:
                     return header.sequence + header.count
         raise QueueNotEmpty(
             f"the target's queue {queue.name!r} has had messages, and no position of this mirror; "
-            "delete it, or name another with --target-queue"
+            "name another with --target-queue. If the source's queue was recreated, this one "
+            "may be the only copy of its earlier messages"
         )
 
     async def _prepare(self, queue: QueueInfo) -> QueueInfo:

@@ -308,3 +308,31 @@ def test_the_audit_finds_an_equal_copy_that_is_not_delivered(options, columns, f
         assert await audit(a, b) == {"matched": 1, finding: 1}
 
     run(scenario)
+
+
+@pytest.mark.parametrize("side", ["source", "target"])
+def test_a_queue_that_is_deleted_under_a_mirror_is_named(side):
+    async def scenario(world, a, b):
+        await a.create_queue("q")
+        await a.send("q", b"1")
+        mirror = Mirror(a, b, "q")
+        running = asyncio.create_task(mirror.run())
+        await asyncio.sleep(5)
+        assert mirror.stats.copied == 1
+        await (a if side == "source" else b).delete_queue("q", force=True)
+        with pytest.raises(raftq.QueueNotFound, match=f"the {side}'s queue 'q' was deleted"):
+            await running
+
+    run(scenario)
+
+
+@on_two_clusters
+async def test_the_copy_of_a_recreated_queue_is_not_to_be_deleted(world, a, b):
+    await a.create_queue("q")
+    await a.send("q", b"1")
+    await Mirror(a, b, "q").run(once=True)
+    await a.delete_queue("q", force=True)
+    await a.create_queue("q")
+    with pytest.raises(raftq.QueueNotEmpty, match="only copy") as refused:
+        await Mirror(a, b, "q").run(once=True)
+    assert "delete" not in str(refused.value)
