@@ -160,8 +160,13 @@ def send(
         sender = Sender(client, progress, shared, dedup_id=dedup_id, is_numbered=is_numbered)
         if as_json or from_json:
             await sender.producer()
+        end = 1
         async for portion in portions:
             await sender.send(portion)
+            end = portion.end
+        if first_line > 1 and first_line >= end:
+            text = f"--start-line {first_line} is past the end of the input (lines: {end - 1})"
+            print_warning(text, as_json=as_json)
 
     with nullcontext() if bodies else _open(file) as stream, progress.reporting():
         if from_json:

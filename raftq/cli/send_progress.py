@@ -6,7 +6,7 @@ that has a new option, or is the largest so far, is sent alone.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import typer
@@ -263,6 +263,9 @@ class Sender:
                     later.append(number)
                 else:
                     self._advance(number + 1)
+        if failure:
+            with suppress(ExceptionGroup):  # Else closing the client logs the same failure again.
+                await producer.flush()
         if failure := failure or refused:
             raise self._progress.failed(*failure, later) from failure[0]
 

@@ -254,6 +254,18 @@ def test_resuming_keeps_the_numbers_of_dedup_ids(queue, library):
     assert library.describe_queue(name).ready == 4
 
 
+def test_a_start_line_past_the_end_draws_a_warning(queue):
+    _, send = queue()
+    assert "past the end of the input (lines: 2)" in send(b"1\n2\n", "--start-line", 3).stderr
+    assert "warning" not in send(b"1\n2\n", "--start-line", 2).stderr
+
+
+def test_a_line_that_the_queue_refuses_is_reported_once(queue, caplog):
+    _, send = queue()
+    said = send(json_lines({"body": "1"}, {"body": "2", "priority": 1}), "--from-json").stderr
+    assert (said + caplog.text).count("has no priorities") == 1
+
+
 def test_an_endless_line_can_be_skipped(queue, library):
     name, send = queue()
     data = b"1\n" + b"x" * 2**25 + b"\n3\n"
