@@ -20,6 +20,7 @@ from raftq.cli.output import print_error, print_json, print_table, print_text
 from raftq.cli.recover import recover
 from raftq.cli.relocate import relocate
 from raftq.client.client import AsyncClient
+from raftq.errors import ConnectionFailed, NoQuorum, Timeout
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -173,7 +174,7 @@ def replace(
     raftq cluster status
     ```
     """
-    groups = with_client(Servers(url, timeout), lambda client: client.replace_node(node))
+    groups = with_client(Servers(url, timeout), lambda client: _replace(client, node))
     if as_json:
         print_json({"node": node, "groups": groups})
         return
@@ -181,6 +182,19 @@ def replace(
         f"node {node} is being replaced, in {len(groups)} groups; `raftq cluster status` "
         "shows the progress"
     )
+
+
+async def _replace(client: AsyncClient, node: str) -> list[int]:
+    try:
+        return await client.replace_node(node)
+    except ConnectionFailed:
+        raise
+    except (NoQuorum, Timeout) as error:
+        raise type(error)(
+            f"{error.args[0]}. Replacing needs a majority of group 0; if that is lost for good, see "
+            "`raftq cluster recover --help`",
+            outcome=error.outcome,
+        ) from error
 
 
 def _feature_level_line(found: dict[str, Any]) -> str:

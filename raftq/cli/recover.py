@@ -77,6 +77,12 @@ RejoinOption = Annotated[
         "--rejoin", help="Become this node's replacement, and bring its queue groups along."
     ),
 ]
+UndoOption = Annotated[
+    bool,
+    typer.Option(
+        "--undo-rejoin", help="Restore the replicas of a node that still waits to be replaced."
+    ),
+]
 FromOption = Annotated[
     str | None,
     typer.Option(
@@ -117,6 +123,7 @@ def recover(
     rejoin: RejoinOption = False,
     skip: SkipOption = None,
     source: FromOption = None,
+    undo_rejoin: UndoOption = False,
 ) -> None:
     """Recover from permanent quorum loss, using the surviving replicas. This can lose data.
 
@@ -132,13 +139,19 @@ def recover(
     named = [GroupId(number) for number in sorted(set(group or ()))]
     skipped = [GroupId(number) for number in skip or ()]
     given = {"--group": named, "--all": everything, "--rejoin": rejoin, "--skip": skipped}
-    _check_options({**given, "--survivors": survivors, "--from": source is not None}, len(named))
+    others = {"--survivors": survivors, "--from": source is not None, "--undo-rejoin": undo_rejoin}
+    _check_options({**given, **others}, len(named))
     with Recovery(data) as recovery:
         pending = recovery.pending()
         if pending is not None:
             _finish_first(recovery, pending, dry_run=dry_run, as_json=as_json)
             return
         name, holdings = recovery.look()
+        if undo_rejoin:
+            _undo_rejoin(recovery, name, dry_run=dry_run, as_json=as_json)
+            return
+        if rejoin:
+            recovery.check_rejoin()
         if source is not None:
             holdings = recovery.look_aside(named[0], source)
         if survivors is not None:
@@ -167,7 +180,8 @@ def recover(
 def _check_options(options: Mapping[str, object], groups: int) -> None:
     given = [name for name, value in options.items() if value]
     excluded = [("--all", "--group"), ("--all", "--rejoin"), ("--skip", "--group")]
-    excluded += [("--survivors", other) for other in given if other != "--survivors"]
+    for alone in ("--survivors", "--undo-rejoin"):
+        excluded += [(alone, other) for other in given if other != alone]
     for one, other in excluded:
         if one in given and other in given:
             raise InvalidArgument(f"{one} cannot be combined with {other}")
@@ -243,6 +257,19 @@ def _finish_first(recovery: Recovery, pending: Decision, *, dry_run: bool, as_js
         print_text(f"an interrupted recovery will finish at the next start: groups {groups}")
     else:
         print_text(f"finished an interrupted recovery: groups {groups}; start the node")
+
+
+def _undo_rejoin(recovery: Recovery, name: str, *, dry_run: bool, as_json: bool) -> None:
+    recovery.undo_rejoin(dry_run=dry_run)
+    if as_json:
+        print_json({"node": name, "undone": not dry_run})
+    elif dry_run:
+        print_text(f"{name} would get back its identity and the replicas that were moved aside")
+    else:
+        print_text(
+            f"{name} has its identity and replicas back. Before you start it, recover the cluster "
+            "with --all or --survivors"
+        )
 
 
 def _show(name: str, holdings: list[ReplicaReport], aside: list[str], plan: _Plan) -> None:

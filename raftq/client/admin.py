@@ -473,7 +473,10 @@ class Administration:
 
     async def status(self) -> dict[str, Any]:
         """Return the nodes, groups and warnings of the cluster, as the responding node sees them."""
-        return await self._call({"do": "status"})
+        found = await self._call({"do": "status"})
+        if not found["cluster"] and await self._router.find_member(self._seconds):
+            return await self._call({"do": "status"})
+        return found
 
     async def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         return await self._router.call(request, self._seconds)

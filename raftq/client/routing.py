@@ -320,6 +320,19 @@ class Router:
         self._asked = found.address
         return found
 
+    async def find_member(self, seconds: float) -> bool:
+        """Try the URL's addresses until a node names a cluster; whether one has.
+
+        Requests for any node then go to members, and not to an empty node that waits for its place.
+        """
+        waiting = list(dict.fromkeys(self._servers.addresses))
+        while waiting and not self.cluster:
+            found, _ = await self._first_to_answer(waiting, min(seconds, SLOW_SECONDS))
+            if found is None:
+                break
+            waiting.remove(found.address)
+        return bool(self.cluster)
+
     async def to_address(self, address: Address, seconds: float) -> Connection:
         """A connection to the node at `address` and no other; raises as `to_leader` does."""
         found, failures = await self._first_to_answer([address], seconds)

@@ -15,7 +15,7 @@ from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.parsing import parse_path
-from raftq.server.replicas import manifest, recover
+from raftq.server.replicas import manifest, recover, rejoin
 from raftq.server.replicas.inspection import ReplicaReport
 from raftq.server.replicas.recover import Decision, whole_node
 from raftq.server.replicas.survivors import Survivor, share_of, survivor
@@ -106,7 +106,36 @@ class Recovery:
 
         Raises: InvalidArgument.
         """
+        assert self._identity is not None, "looked at first"
+        name = self._identity.name
+        if rejoin.can_undo(self._disk, self._identity):
+            raise InvalidArgument(
+                f"node {name!r} is already prepared to rejoin. Keep its data directory, start it "
+                f"and run `raftq cluster replace {name}`. If no other node has group 0, use "
+                "--undo-rejoin and then recover the whole cluster"
+            )
         recover.check(self._identity, self._holdings, groups, skipped)
+
+    def check_rejoin(self) -> None:
+        """Raises: InvalidArgument if there is no other member that could adopt this node."""
+        assert self._identity is not None, "looked at first"
+        has_metadata = any(not held.group and not held.obstacle for held in self._holdings)
+        if len(self._identity.members) == 1 and has_metadata:
+            raise InvalidArgument(
+                f"node {self._identity.name!r} is the only member of its cluster, so there is none "
+                "to rejoin; use --group or --all"
+            )
+
+    def undo_rejoin(self, *, dry_run: bool = False) -> None:
+        """Restore the identity and the replicas that a rejoin moved aside.
+
+        Raises: Corrupted, InvalidArgument, OSError.
+        """
+        assert self._identity is not None, "looked at first"
+        if not rejoin.can_undo(self._disk, self._identity):
+            raise InvalidArgument(f"node {self._identity.name!r} is not waiting to rejoin")
+        if not dry_run:
+            rejoin.undo(self._disk)
 
     def decide(self, groups: list[GroupId], *, rejoins: bool = False) -> Decision:
         """Let them go on from here: durable on return, and to be finished.

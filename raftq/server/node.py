@@ -130,6 +130,8 @@ class Node:
             self.host.bootstrap_state.refused(rival.waiting_text(config.name))
         self.host.on_removed = self._removed
         self._retiring: asyncio.Task[None] | None = None
+        self._stored_metadata_index = 0
+        """The last index of the metadata log when it was opened."""
         self.metadata = MetadataView()
         self.context = NodeContext(
             config, environment, self.loop, self.host, self.metadata, config.listen
@@ -258,7 +260,10 @@ class Node:
     def _has_queues(self) -> bool:
         """Whether the cluster may have a user's queue; true while that is not known."""
         machine, group = self.metadata.machine, self.host.groups.get(METADATA_GROUP)
-        if machine is None or group is None or group.applied_index < group.raft.last_index:
+        if machine is None or group is None:
+            return True
+        # A queue that was created in this run takes no messages before its entry is applied.
+        if group.applied_index < min(group.raft.last_index, self._stored_metadata_index):
             return True
         return any(queue.name not in SYSTEM_QUEUES for queue in machine.queues())
 
@@ -268,6 +273,7 @@ class Node:
     def _activated(self, identity: Identity) -> None:
         self.identity = identity
         self.replicas.open_metadata(identity)
+        self._stored_metadata_index = self.host.groups[METADATA_GROUP].raft.last_index
         self.applied(self.host.groups[METADATA_GROUP])  # It may have loaded a snapshot.
         self.host.links.members_changed()
 

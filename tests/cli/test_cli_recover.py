@@ -77,6 +77,8 @@ def test_nothing_is_done_without_being_confirmed(survivor, run, monkeypatch):
         (("--all", "--rejoin"), "cannot be combined with --rejoin"),
         (("--all", "--survivors", "x"), "cannot be combined with --all"),
         (("--all", "--skip", "9"), "no replica here"),
+        (("--undo-rejoin",), "not waiting to rejoin"),
+        (("--undo-rejoin", "--all"), "cannot be combined with --all"),
         (("--skip", "1"), "needs --all or --rejoin"),
         (("--from", "x"), "exactly one --group"),
         (("--group", "1", "--from", "../n2"), "not a directory of group 1"),
@@ -165,13 +167,14 @@ def test_survivors_get_one_plan_from_their_reports(written, tmp_path, run, objec
     for each in directories:
         again = run(*words, each)
         assert again.exit_code == 1
-        assert "changed since" in again.stderr or "belongs to no cluster" in again.stderr
+        assert "changed since" in again.stderr or "already prepared to rejoin" in again.stderr
 
 
 @pytest.mark.parametrize(
     ("change", "says"),
     [
         (lambda text: "", "not among the survivors"),
+        (lambda text: text + '{"node": "n2", "origin": "00", "groups": []}', "'n2' is empty"),
         (lambda text: text * 2, "reported twice"),
         (lambda text: "n1 holds:", "must hold the output"),
         (lambda text: text.replace('"origin": "', '"origin": "f'), "another cluster"),
@@ -203,3 +206,49 @@ def test_a_group_can_be_skipped_or_taken_from_a_directory_moved_aside(survivor, 
 def test_abandon_needs_groups_or_all_lost(run, words):
     done = run("cluster", "abandon", *words, "--yes", "--json")
     assert "but not both" in json.loads(done.stderr)["message"]
+
+
+@pytest.mark.parametrize("skip", [(), ("--skip", "1")])
+def test_the_last_survivor_can_undo_a_rejoin_and_recover(survivor, run, skip):
+    words = ("cluster", "recover", "--data", survivor, "--yes")
+    assert run(*words, "--rejoin", *skip).exit_code == 0
+    assert "--undo-rejoin" in run(*words, "--all").stderr
+    before = contents(survivor)
+    assert run(*words, "--undo-rejoin", "--dry-run").exit_code == 0
+    assert contents(survivor) == before
+    assert run(*words, "--undo-rejoin").exit_code == 0
+    assert not [*survivor.glob("*.former"), *survivor.glob("*.forgot-*")]
+    assert run(*words, "--all").exit_code == 0
+
+    async def main():
+        async with Node("n1", data=survivor) as node, node.client() as client:
+            return await client.receive("orders", max_messages=100, wait=30)
+
+    assert len(asyncio.run(main())) == 100
+
+
+def test_a_single_node_cannot_rejoin(tmp_path, run):
+    with Node("n1", data=tmp_path) as node:
+        node.ready()
+    before = contents(tmp_path)
+    done = run("cluster", "recover", "--data", tmp_path, "--rejoin", "--yes")
+    assert (done.exit_code, "the only member" in done.stderr) == (1, True)
+    assert contents(tmp_path) == before
+
+
+def test_replace_without_a_quorum_points_to_recovery(tmp_path, run):
+    async def main():
+        async with Cluster(3, data=tmp_path, groups=1) as cluster:
+            cluster.kill_node("n2")
+            cluster.kill_node("n3")
+            shutil.rmtree(tmp_path / "n2")
+            await cluster.start_node("n2")
+            words = ("cluster", "replace", "n2", "--url", cluster.url, "--timeout", "1")
+            while True:
+                done = await asyncio.to_thread(run, *words)
+                if not done.stderr.startswith("InvalidArgument"):  # n1 has reached the empty n2.
+                    return done
+
+    done = asyncio.run(main())
+    assert done.exit_code == 1
+    assert "raftq cluster recover" in " ".join(done.stderr.split())

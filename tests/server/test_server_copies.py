@@ -256,3 +256,33 @@ def test_a_new_client_does_not_wait_for_a_silent_node():
         assert max([await in_a_client(site, timed) for _ in range(10)]) < 800_000
 
     play(scenario)
+
+
+def test_a_wiped_founder_never_claims_messages_while_it_starts():
+    async def scenario(site):
+        site.kill(*site.nodes)
+        site.restore("n1", {})
+        site.start("n1")
+        claims = []
+        for _ in range(5000):
+            await asyncio.sleep(0.0002)
+            if "n1" in site.servers and (group := site.servers["n1"].host.groups.get(0)):
+                is_applying = group.applied_index < group.raft.last_index
+                claims += [site.servers["n1"]._has_queues()] * is_applying
+        assert set(claims) == {False}
+
+    play(scenario, ["n1"], ["n2", "n3"])
+
+
+def test_status_comes_from_a_member_if_the_url_also_names_empty_nodes():
+    async def scenario(site):
+        site.kill("n1", "n2")
+        for name in ("n1", "n2"):
+            site.restore(name, {})
+        site.start("n1", "n2")
+        await asyncio.sleep(5)
+        for _ in range(10):
+            assert (await site.call("status", lambda client: client.status()))["node"] == "n3"
+        assert (await site.call("status", lambda client: client.status(), ["n1"]))["node"] == "n1"
+
+    play(scenario)

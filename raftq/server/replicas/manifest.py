@@ -42,9 +42,9 @@ class ManifestEntry(NamedTuple):
 NOTHING: Final = ManifestEntry(NOBODY, is_finished=False, incarnation=0)
 
 
-def load(disk: Disk) -> dict[GroupId, ManifestEntry]:
+def load(disk: Disk, path: str = _PATH) -> dict[GroupId, ManifestEntry]:
     """Raises: Corrupted, OSError."""
-    stored = small_file.load(disk, _PATH)
+    stored = small_file.load(disk, path)
     rows = cbor2.loads(stored) if stored is not None else []
     return {
         group: ManifestEntry(
@@ -54,12 +54,12 @@ def load(disk: Disk) -> dict[GroupId, ManifestEntry]:
     }
 
 
-def save(disk: Disk, made: dict[GroupId, ManifestEntry]) -> None:
+def save(disk: Disk, made: dict[GroupId, ManifestEntry], path: str = _PATH) -> None:
     """Durable on return. Raises: OSError."""
     rows = [
         [group, *(each if each.is_dropped else each[:-1])] for group, each in sorted(made.items())
     ]
-    small_file.save(disk, _PATH, cbor2.dumps(rows))
+    small_file.save(disk, path, cbor2.dumps(rows))
 
 
 def amnesia_path(group: GroupId) -> str:

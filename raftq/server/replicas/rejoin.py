@@ -3,7 +3,8 @@
 The directory gets a new, empty identity, so the cluster adopts it through `raftq cluster replace` like
 any other replacement. Group 0 and every replica that was not recovered are moved aside. The previous
 identity is kept in the file `node.former` for as long as the recovered replicas wait to be accepted:
-it says which cluster they may be offered to.
+it says which cluster they may be offered to. With the previous manifest, `replicas.former`, it also lets
+the operator undo the step until the cluster has adopted the node.
 """
 
 from collections.abc import Collection
@@ -12,13 +13,14 @@ from typing import Final
 from raftq.env import Disk
 from raftq.host import identity as identities
 from raftq.host.copies.guard import REFUSED
-from raftq.host.identity import Identity
-from raftq.ids import ClusterId, GroupId, NodeIncarnation
+from raftq.host.identity import Identity, group_directory
+from raftq.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation
 from raftq.server.replicas import manifest
 from raftq.server.replicas.inspection import groups_here
 from raftq.storage import small_file
 
 PATH: Final = "node.former"
+_MANIFEST: Final = "replicas.former"
 
 
 def become_replacement(
@@ -28,6 +30,8 @@ def become_replacement(
     stored = small_file.load(disk, identities.PATH)
     assert stored is not None, "the identity was read from it"
     small_file.save(disk, PATH, stored)
+    # A repetition after a crash may find the manifest reduced already.
+    manifest.save(disk, manifest.load(disk, _MANIFEST) | manifest.load(disk), _MANIFEST)
     # The checksums of these logs are seeded with the incarnation that the node gives up.
     rows = {
         group: row._replace(incarnation=row.incarnation or identity.incarnation)
@@ -44,6 +48,39 @@ def become_replacement(
         identity.name, incarnation, identity.boot, ClusterId(0), "empty", identity.members
     )
     identities.save(disk, empty)
+
+
+def can_undo(disk: Disk, identity: Identity) -> bool:
+    """Whether the directory was made a replacement, and no cluster has adopted it yet."""
+    return identity.state == "empty" and PATH in disk.names("")
+
+
+def undo(disk: Disk) -> None:
+    """Restore the previous identity and the replicas that were moved aside. Needs `can_undo`.
+
+    Durable on return, and safe to repeat after a crash. Raises: Corrupted, OSError.
+    """
+    stored = small_file.load(disk, PATH)
+    assert stored is not None, "checked by can_undo"
+    incarnation, rows = identities.decode(stored).incarnation, manifest.load(disk, _MANIFEST)
+    names = disk.names("")
+    for group in sorted({METADATA_GROUP, *rows}):
+        aside = manifest.aside(group, rows.get(group, manifest.NOTHING).incarnation or incarnation)
+        if aside in names and group_directory(group) not in names:
+            disk.rename(aside, group_directory(group))
+    disk.sync_directory("")
+    manifest.save(disk, rows)
+    disk.rename(PATH, identities.PATH)
+    disk.sync_directory("")
+    end(disk)
+
+
+def end(disk: Disk) -> None:
+    """Forget the previous identity and manifest. Raises: OSError."""
+    names = disk.names("")
+    for path in (_MANIFEST, PATH):
+        if path in names:
+            disk.remove(path)
 
 
 def origin(disk: Disk) -> ClusterId | None:

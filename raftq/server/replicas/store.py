@@ -390,7 +390,7 @@ class ReplicaStore:
     def end_rejoin(self) -> None:
         """No recovered replica waits any more. Raises: OSError."""
         if self._origin is not None:
-            self._context.environment.disk.remove(rejoin.PATH)
+            rejoin.end(self._context.environment.disk)
             self._origin = None
 
 

@@ -37,6 +37,11 @@ def share_of(own: Survivor, survivors: Sequence[Survivor]) -> Share:
     names = [each.node for each in survivors]
     if twice := [name for name in names if names.count(name) > 1]:
         raise InvalidArgument(f"node {twice[0]!r} is reported twice; keep its newest report only")
+    if empty := [each.node for each in survivors if not each.origin.strip("0")]:
+        raise InvalidArgument(
+            f"node {empty[0]!r} is empty or waits to be replaced; leave its report out. If it was "
+            "prepared to rejoin, use --undo-rejoin on it and collect its report again"
+        )
     if foreign := [each.node for each in survivors if each.origin != own.origin]:
         raise InvalidArgument(
             f"node {foreign[0]!r} belongs to another cluster than node {own.node!r}; leave its "
