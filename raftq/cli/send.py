@@ -137,12 +137,7 @@ def send(
     tail -f access.log | raftq send access
     ```
     """
-    if bodies and file is not None:
-        raise typer.BadParameter("give bodies or --file, not both")
-    if from_json and (bodies or raw):
-        raise typer.BadParameter("--from-json reads --file or standard input, without --raw")
-    if lines and bodies:
-        raise typer.BadParameter("--lines goes with --file or standard input")
+    _check_input(bodies, file, lines=lines, from_json=from_json, raw=raw)
     is_lines = not bodies and (file is None or lines or from_json)
     if start_line is not None and not is_lines:
         raise typer.BadParameter("--start-line goes with --lines, --from-json or standard input")
@@ -180,6 +175,17 @@ def send(
         with_client(Servers(url, timeout), partial(work, portions=given))
     if options["delay"] or options["at"]:
         progress.say_how_to_cancel()
+
+
+def _check_input(
+    bodies: list[str] | None, file: Path | None, *, lines: bool, from_json: bool, raw: bool
+) -> None:
+    if bodies and file is not None:
+        raise typer.BadParameter("give bodies or --file, not both")
+    if from_json and (bodies or raw):
+        raise typer.BadParameter("--from-json reads --file or standard input, without --raw")
+    if lines and bodies:
+        raise typer.BadParameter("--lines goes with --file or standard input")
 
 
 def _shared(
