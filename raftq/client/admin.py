@@ -481,7 +481,10 @@ class Administration:
 
     async def status(self) -> dict[str, Any]:
         """Return the nodes, groups and warnings of the cluster, as the responding node sees them."""
-        return await fetch_status(self._call)
+        found = await fetch_status(self._call)
+        if not found["cluster"] and await self._router.find_member(self._seconds):
+            return await fetch_status(self._call)
+        return found
 
     async def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         return await self._router.call(request, self._seconds)
