@@ -288,6 +288,7 @@ def test_gateway_and_dashboard(planted):
 
 
 def test_what_kombu_and_celery_report(planted):
+    celery.signals.worker_init.send(None)
     url, token = planted.node.url, planted.token
     logins = [{"token": token}, {"user": "admin", "password": PASSWORD}]
     settings = [
@@ -316,7 +317,11 @@ def test_what_kombu_and_celery_report(planted):
 
 def test_a_copy_of_a_kombu_connection_still_logs_in(planted):
     original = Connection(planted.urls[1])
-    for link in (original.clone(), pickle.loads(pickle.dumps(original))):
+    for link in (
+        original.clone(),
+        pickle.loads(pickle.dumps(original)),
+        Connection(**original.info()),
+    ):
         with link:
             assert link.connect()
     assert Connection("memory://a:b@c").info()["password"] == "b"

@@ -1,13 +1,14 @@
 """Keeps raftq's secrets out of `celery inspect stats`, `inspect conf` and `report`.
 
 Celery sends `Connection.info()` and its settings to whoever asks. It masks the passwords that it
-can find, but kombu keeps a raftq URL whole, and neither offers a transport a hook. The two
+can find, but kombu keeps a raftq URL whole, and neither offers a transport a hook. Their
 functions are therefore wrapped; their results for other brokers stay the same.
 """
 
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Final
 
 from kombu import Connection
@@ -19,29 +20,58 @@ from raftq.redaction import MASK, redact_all
 _SECRET_KEYS: Final = ("password", "token", "credentials")
 
 
+class _Info(dict[str, Any]):
+    """The result of `Connection.info()`. Programs connect with its values, so only its text is masked."""
+
+    def __init__(self, connection: Any, values: dict[str, Any]) -> None:
+        super().__init__(values)
+        self._shown = _masked_info(connection, values)
+
+    def __repr__(self) -> str:
+        return repr({name: self._shown.get(name, value) for name, value in self.items()})
+
+
 def install() -> None:
-    """Wrap `kombu.Connection.info` and, if Celery is installed, its settings filter."""
-    info, reduce = Connection.info, Connection.__reduce__
+    """Wrap `kombu.Connection.info` and, if Celery is installed, its reports."""
+    info = Connection.info
 
     @wraps(info)
-    def masked_info(connection: Any) -> Any:
+    def printable_info(connection: Any) -> Any:
         values = info(connection)
-        is_ours = isinstance(connection.transport, Transport)
-        return _masked_info(connection, values) if is_ours else values
+        return _Info(connection, values) if _is_ours(connection) else values
 
-    @wraps(reduce)
-    def reduce_unmasked(connection: Any) -> Any:
-        """A connection is pickled as its `info()`."""
-        if isinstance(connection.transport, Transport):
-            return type(connection), tuple(info(connection).values()), None
-        return reduce(connection)
-
-    Connection.info, Connection.__reduce__ = masked_info, reduce_unmasked
+    Connection.info = printable_info
     with suppress(ImportError):
-        from celery.app import utils  # noqa: PLC0415 - kombu works without Celery.
+        from celery import signals  # noqa: PLC0415 - kombu works without Celery.
+        from celery.app import utils  # noqa: PLC0415
 
         hide = utils.filter_hidden_settings
         utils.filter_hidden_settings = wraps(hide)(lambda conf: _masked_settings(hide(conf)))
+        signals.worker_init.connect(lambda **_: _mask_worker_stats(), weak=False)
+        if "celery.worker.consumer.connection" in sys.modules:
+            _mask_worker_stats()
+
+
+@cache
+def _mask_worker_stats() -> None:
+    from celery.worker.consumer import connection  # noqa: PLC0415 - only workers need it.
+
+    info = connection.Connection.info
+
+    @wraps(info)
+    def masked_info(step: Any, consumer: Any) -> Any:
+        link = consumer.connection
+        if not link or not _is_ours(link):
+            return info(step, consumer)
+        shown = _masked_info(link, link.info())
+        del shown["password"]
+        return {"broker": shown}
+
+    connection.Connection.info = masked_info
+
+
+def _is_ours(connection: Any) -> bool:
+    return isinstance(connection.transport, Transport)
 
 
 def _masked_info(connection: Any, values: dict[str, Any]) -> dict[str, Any]:
