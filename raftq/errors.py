@@ -220,6 +220,13 @@ class TlsError(ConnectionFailed):
     retriable = False
 
 
+class CertificateExpired(TlsError):
+    """A node that this client reached before has an expired or not yet valid certificate; renew it."""
+
+    code = 54
+    retriable = True
+
+
 class NotInstalled(RaftqError, ImportError):
     """An optional dependency is missing; the message gives the command that installs it."""
 

@@ -35,6 +35,7 @@ from raftq.client.url import Address, Servers
 from raftq.env import Network
 from raftq.env.network import is_wildcard
 from raftq.errors import (
+    CertificateExpired,
     ClusterMismatch,
     ConnectionFailed,
     InvalidArgument,
@@ -322,7 +323,8 @@ class Router:
                 is_stranger = self.cluster and isinstance(failure, ClusterMismatch | TlsError)
                 if type(failure) is not ConnectionFailed and (is_lost or not is_stranger):
                     raise failure
-            raise ConnectionFailed(f"no node could be reached: {'; '.join(map(str, failures))}")
+            kind = CertificateExpired if any(map(is_lapse, failures)) else ConnectionFailed
+            raise kind(f"no node could be reached: {'; '.join(map(str, failures))}")
         self._asked = found.address
         return found
 

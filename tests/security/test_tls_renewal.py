@@ -227,6 +227,8 @@ def test_consumers_wait_through_a_lapse(tmp_path, caplog):
                 ):
                     assert not any(task.done() for task in tasks)
                     await asyncio.sleep(0.05)
+                with pytest.raises(raftq.TlsError, match="has expired"):
+                    await early.list_queues()
                 install(tmp_path, [ROOT], leaf(ROOT))
                 for queue in ("early", "late"):
                     await client.send(queue, b"x")
