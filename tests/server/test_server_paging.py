@@ -66,6 +66,19 @@ def test_partitions_cursors_and_groups_are_listed_in_pages(world):
         assert sorted(each["group"] for each in status[name]) == [0, 1, 2]
 
 
+def test_why_fetches_only_the_subscription_in_question(world, monkeypatch):
+    admin = world.login()
+    admin.control(do="create_queue", name="wide", config={"partitions": 8})
+    for number in range(12):
+        admin.control(do="subscribe", name="wide", subscription=f"s{number}", start="earliest")
+    world.call(lambda c: c.send_many("wide", [b"x"] * 7))
+    monkeypatch.setattr("raftq.server.admin.fan_out.MAX_ANSWER_BYTES", 2_000)
+    [reason] = admin.control(do="why", name="wide", subscription="s3")["reasons"]
+    assert reason["facts"].get("ready") == 7
+    with pytest.raises(InvalidArgument, match="only default, s0, s1"):
+        admin.control(do="why", name="wide", subscription="typo")
+
+
 def test_an_older_node_in_the_middle_of_a_listing_supplies_all_of_it():
     replies = [{"queues": [1], "next": 1}, None, {"queues": [1, 2]}]
 

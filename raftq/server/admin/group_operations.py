@@ -112,7 +112,31 @@ class GroupOperations:
                 raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
             return stats
 
+        names: set[str] = set()
+
+        def narrowed(stats: PartitionStats, name: str) -> PartitionStats:
+            names.update(each.name for each in stats.subscriptions)
+            kept = [at for at, each in enumerate(stats.subscriptions) if each.name == name]
+            return stats._replace(
+                subscriptions=tuple(stats.subscriptions[at] for at in kept),
+                prospects=tuple(stats.prospects[at] for at in kept),
+            )
+
+        def read_one_subscription() -> Map:
+            """One row for each partition always fits a response."""
+            name = wanted["only"]
+            found = [narrowed(stats_of(number), name) for number in wanted["partitions"]]
+            rows = [self._describe(group, stats) for stats in found]
+            for row in rows:
+                row["not_forwarded"] = {k: v for k, v in row["not_forwarded"].items() if k == name}
+            outlooks = subscription_statuses(
+                self._stats.counts, self._receive_handler.waiting, group, found
+            )
+            return {"partitions": rows, "outlooks": outlooks, "subscriptions": sorted(names)}
+
         def read() -> Map:
+            if "only" in wanted:
+                return read_one_subscription()
             after, only = wanted.get("after"), wanted.get("subscription")
             found: Iterable[PartitionStats]
             if after is None or after < 0:

@@ -47,7 +47,7 @@ class WhyOperation:
         question = _Question(
             self._context, self._stats, self._health, self._context.metadata.queue(wanted["name"])
         )
-        parts = describing(question.queue)
+        parts = [part | {"only": wanted["subscription"]} for part in describing(question.queue)]
         replies: dict[int, Reply] = {}
 
         def heard(position: int, reply: Reply) -> None:
@@ -83,20 +83,23 @@ class _Question:
         """Raises: Busy while a partition is being opened; InvalidArgument for the subscription."""
         rows: list[Map] = []
         groups_outlooks: list[dict[str, Map]] = []
+        names: set[str] = set()
         leaderless = []
         for part, reply in answers:
             if isinstance(reply, dict):
                 rows += reply["partitions"]
                 groups_outlooks.append(reply["outlooks"])
+                # An older node ignores `only` and sends the outlook of every subscription.
+                names.update(reply.get("subscriptions") or reply["outlooks"])
             elif isinstance(reply, Busy):
                 raise reply
             else:
                 leaderless.append(self._leaderless(GroupId(part["group"]), part["partitions"]))
         outlooks = joined_by_name(groups_outlooks)
-        if outlooks and subscription not in outlooks:
+        if names and subscription not in names:
             raise InvalidArgument(
                 f"queue {self.queue.name!r} has no subscription {subscription!r}, only "
-                f"{', '.join(sorted(outlooks))}; subscribe or receive to create it"
+                f"{', '.join(sorted(names))}; subscribe or receive to create it"
             )
         groups = [GroupId(part["group"]) for part, _ in answers]
         leaders = {row["group"]: row["leader"] for row in rows}
