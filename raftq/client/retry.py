@@ -26,6 +26,7 @@ from raftq.errors import (
     ProtocolError,
     QueueFull,
     RaftqError,
+    Throttled,
     Timeout,
     TlsError,
 )
@@ -130,8 +131,9 @@ def final_error(error: WireError | None, seconds: float, *, unknown: bool) -> Ra
     elif error is None or (isinstance(error, Timeout) and not isinstance(error, ConnectionFailed)):
         found = Timeout(f"no answer within {seconds:g} s", outcome=outcome)
     else:
+        is_hopeless = isinstance(error, Throttled) and error.retry_after > seconds
         found = type(error)(
-            f"{error} (tried for {seconds:g} s)",
+            str(error) if is_hopeless else f"{error} (tried for {seconds:g} s)",
             outcome=outcome,
             retry_after=error.retry_after,
             failed=error.failed,

@@ -52,7 +52,7 @@ from raftq.queue.settle import GIVEN_UP, bury, give_back
 from raftq.queue.spans import Span
 from raftq.queue.state import DELETED_QUEUES, State
 from raftq.queue.subscription import Subscription
-from raftq.queue.tenants import make_room_for_producer
+from raftq.queue.tenants import displaces, make_room_for_producer
 
 MAX_SUBSCRIPTIONS: Final = 256
 """Of one partition: a publish and a settling look at each."""
@@ -244,10 +244,18 @@ def open_producer(state: State, meta: Meta, command: OpenProducer) -> Applied:
         return Applied(not_here(command.queue, command.partition))
     producer = partition.producers.get(command.producer)
     unnamed = state.evicts and command.opener == command.producer
-    is_new_name = producer is None and not unnamed
+    is_taken = (
+        producer is not None
+        and producer.epoch == command.epoch
+        and displaces(command.tenant, producer.owner)
+    )
+    is_new_name = (producer is None or is_taken) and not unnamed
     if is_new_name and (refusal := make_room_for_producer(state, command.tenant, MAX_PRODUCERS)):
         return Applied(refusal)
     state.touch(partition)
+    if is_taken:
+        state.remove_producer(partition, command.producer)
+        producer = None
     opened = producer is None or producer.epoch == command.epoch
     if producer is None:
         partition.epoch += 1

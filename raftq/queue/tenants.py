@@ -1,7 +1,8 @@
 """From feature level 3: each user's share of a group's named producers and sessions.
 
 A deleted user's entries count as free. The producers stay until their room is needed, so that another
-user can take over a name and continue its sequence. The nodes' own producers have a table of their own.
+user can take over a name and continue its sequence. The producers that forward dead letters have a table of
+their own, in which each user who set up forwarding has the default share.
 """
 
 from typing import Final
@@ -19,16 +20,35 @@ _IDLE_MICROS: Final = 60 * SECOND
 
 _SESSION_TRIES: Final = 64
 
+_FORWARDING: Final = 1 << 31
+"""Set in the owner of a producer that forwards dead letters, as in NODE_USER. No user's id has it."""
+
+
+def forwarding_owner(user: int) -> int:
+    """The owner of the producers that forward dead letters for `user`, or for nobody (0)."""
+    return _FORWARDING | user if user else NODE_USER
+
+
+def is_forwarding(owner: int) -> bool:
+    return owner >= _FORWARDING
+
+
+def displaces(tenant: Tenant | None, owner: int) -> bool:
+    """Whether the tenant takes a producer name from another user, and so must not inherit its sequence."""
+    if tenant is None or is_forwarding(owner):
+        return False
+    return owner not in (0, tenant.user, *tenant.deleted_users)
+
 
 def make_room_for_producer(state: State, tenant: Tenant | None, size: int) -> RaftqError | None:
     """Why a new named producer is refused, if it is. `size` is that of the clients' table."""
     holdings = state.producer_holdings
-    internal = holdings.count(NODE_USER) if state.level >= 3 else 0
+    internal = holdings.count(*filter(is_forwarding, holdings.owners())) if state.level >= 3 else 0
     free = size - (state.producers - internal)
     if tenant is None:
         return None if free > 0 else table_full(size)
-    if tenant.user == NODE_USER:
-        return None if internal < MAX_NODE_PRODUCERS else table_full(MAX_NODE_PRODUCERS)
+    if is_forwarding(tenant.user):
+        return _refuse_forwarding(tenant.user, holdings.count(tenant.user), internal)
     held, abandoned = holdings.count(tenant.user), holdings.count(*tenant.deleted_users)
     if exceeds_share(held=held, free=free + abandoned, quota=tenant.quota):
         advice = "reuse producer names, or ask an administrator for `raftq quota set --producers`"
@@ -43,6 +63,15 @@ def make_room_for_producer(state: State, tenant: Tenant | None, size: int) -> Ra
     state.touch(partition)
     state.remove_producer(partition, producer)
     return None
+
+
+def _refuse_forwarding(owner: int, held: int, in_all: int) -> RaftqError | None:
+    free = MAX_NODE_PRODUCERS - in_all
+    if owner != NODE_USER and exceeds_share(held=held, free=free):
+        who, what = "the user who set it up", "producers that forward dead letters to this group"
+        advice = "wait until idle ones expire, or take forwarding over as another user"
+        return share_used_up(who, what, held=held, quota=0, advice=advice, retry_after=30)
+    return None if free > 0 else table_full(MAX_NODE_PRODUCERS)
 
 
 def make_room_for_session(state: State, tenant: Tenant, size: int, now: int) -> RaftqError | None:

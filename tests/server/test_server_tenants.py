@@ -59,7 +59,7 @@ def test_queues_count_against_their_creator_until_either_is_deleted(world):
     for number, node in enumerate(NAMES[:2]):
         assert create(world.login("bob", node), f"bob-{number}")["creator"] == "bob"
     began = world.loop.now
-    with pytest.raises(Throttled, match="quota of 2"):
+    with pytest.raises(Throttled, match=r"quota of 2;.* --queues`$"):
         world.call(lambda bob: bob.create_queue("bob-2"), "bob")
     assert world.loop.now - began < 2_000_000
     assert world.call(lambda bob: bob.create_queue("bob-0"), "bob").creator == "bob"
@@ -155,6 +155,41 @@ def test_a_full_producer_table_spares_dead_letters_and_frees_a_deleted_user(worl
     assert world.call(expire, "ann") == 1
     world.call(lambda admin: admin.delete_user("bob"))
     world.call(send, "ann")
+
+
+def test_one_users_forwarding_leaves_room_for_that_of_others(world, monkeypatch):
+    monkeypatch.setattr("raftq.queue.tenants.MAX_NODE_PRODUCERS", 4)
+
+    async def churn(client):
+        user = (await client.whoami()).name
+        await client.create_queue(f"{user}-dead")
+        for name in (f"{user}-{number}" for number in range(4)):
+            await client.create_queue(name, dead_letter_queue=f"{user}-dead", message_ttl=0.1)
+            await client.send(name, b"expires")
+            await asyncio.sleep(1.5)
+        assert "default share" in (await client.why(name))[0].text
+        return (await client.describe_queue(f"{user}-dead")).ready
+
+    assert [world.call(churn, user) for user in ("bob", "ann")] == [2, 1]
+
+
+def test_the_creator_takes_a_producer_name_from_a_sender_but_not_its_sequence(world):
+    world.add_user("eve", send="ann-*")
+    world.add_user("ops", send="ann-*", receive="ann-*")
+    ann, eve, ops = world.login("ann"), world.login("eve", "n2"), world.login("ops")
+    queue = create(ann, "ann-jobs")
+    epoch = open_producer(eve, queue, 5)["epoch"]
+    eve.publish(queue, [b"first"], producer=5, epoch=epoch)
+    open_producer(ops, queue, 6)
+    for wire, number in ((ops, 5), (ann, 6)):
+        with pytest.raises(AccessDenied, match="another user"):
+            open_producer(wire, queue, number)
+    fields = {"queue": queue["id"], "partition": 0, "producer": 5, "epoch": epoch, "opener": 99}
+    taken = ann.control(do="open_producer", **fields)
+    assert (taken["opened"], taken["last_sequence"]) == (True, -1)
+    assert ann.publish(queue, [b"second"], producer=5, epoch=taken["epoch"]).base_offset == 1
+    with pytest.raises(AccessDenied, match="another user"):
+        open_producer(eve, queue, 5)
 
 
 @pytest.mark.parametrize("kept_as", ["backlog", "dead letters", "log"])

@@ -2,7 +2,8 @@
 
 Sessions and opened producers have their owner in the group's state. A producer that was never opened
 has a random id, and the leader remembers in memory who used it first. What was opened before the
-cluster was secured, or by a user who has been deleted, has no owner.
+cluster was secured, or by a user who has been deleted, has no owner. A queue's creator may take a
+producer name from a user who may only send.
 """
 
 from collections import OrderedDict
@@ -15,6 +16,7 @@ from raftq.ids import GroupId, Partition, QueueId, SessionId
 from raftq.queue.machine import QueueMachine
 from raftq.queue.owners import Owners
 from raftq.queue.sessions import unknown_session
+from raftq.queue.tenants import is_forwarding
 from raftq.security.permissions import NODE_USER
 from raftq.server.access.policy import Policy
 from raftq.server.context import NodeContext
@@ -60,8 +62,22 @@ class Ownership:
     def _check_control(self, user: int, fields: dict[str, Any]) -> None:
         if fields.get("session") and fields.get("group"):
             self._check_session(user, fields["group"], fields["session"])
-        if fields["do"] == "open_producer":
+        if fields["do"] == "open_producer" and not self._may_take_name(user, fields):
             self._check_producer(user, fields["queue"], fields["partition"], fields["producer"])
+
+    def _may_take_name(self, user: int, opening: dict[str, Any]) -> bool:
+        metadata, number = self._context.metadata, opening["producer"]
+        queue = metadata.machine.queue_by_id(opening["queue"]) if metadata.machine else None
+        caller = self._policy.user(user)
+        if queue is None or queue.creator != caller.name or not caller.may("manage", queue.name):
+            return False
+        owners = self._owners(metadata.group_of(queue.queue, opening["partition"]))
+        owner = owners.producer(queue.queue, opening["partition"], number) if owners else 0
+        owner = owner or self._unopened.get((queue.queue, number), 0)
+        holder = self._policy.user(owner)
+        # A mirror, whose sequence is its position, may also receive.
+        is_trusted = holder.may("receive", queue.name) or holder.may("manage", queue.name)
+        return not (is_trusted or is_forwarding(owner))
 
     def check_batch(self, user: int, header: batch.Header) -> None:
         key = (header.queue, header.producer)

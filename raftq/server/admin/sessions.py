@@ -10,7 +10,7 @@ from raftq.queue.commands.claim import encode_claim
 from raftq.queue.commands.tenant import encode_open_as
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Attached, Delivery, ProducerOpened, SessionOpened
-from raftq.security.permissions import NODE_USER
+from raftq.queue.tenants import forwarding_owner
 from raftq.server.admin.fan_out import Map
 from raftq.server.admin.tenants import Table, tenant_of
 from raftq.server.context import NodeContext
@@ -49,7 +49,8 @@ class SessionOperations:
             return
         assert isinstance(group.machine, QueueMachine)
         claimant, table = request.user_id, _TABLES.get(wanted["do"])
-        owner = NODE_USER if wanted["do"] == "open_node_producer" else request.user_id
+        is_forwarder = wanted["do"] == "open_node_producer"
+        owner = forwarding_owner(wanted.get("user", 0)) if is_forwarder else request.user_id
         if owner and table and group.machine.level >= 3:
             tenant = tenant_of(
                 self._router.metadata().directory, group.machine.owners, owner, table

@@ -288,6 +288,9 @@ class _SubscriptionForwarder:
             "producer": self._number,
             "opener": self._context.environment.entropy.bits(64),
         }
+        own = self._metadata.queue_by_id(self._source[0])
+        if self._machine.level >= 3 and own is not None and own.forwarder is not None:
+            request["user"] = own.forwarder.user
         reply: dict[str, Any] = {"opened": False, "epoch": 0}
         while not reply["opened"]:
             wanted = cbor.encode(request | {"epoch": reply["epoch"]})
