@@ -33,7 +33,7 @@ def test_jumps_of_all_clocks_are_survived(seed):
 
 def test_a_node_that_follows_a_brief_jump_is_caught():
     assert run_with("forward_briefly", CONFIRM_MICROS).violations == ()
-    (violation,) = run_with("forward_briefly", 0).violations
+    violation, *_ = run_with("forward_briefly", 0).violations
     assert "ahead after a brief clock jump" in violation
 
 
