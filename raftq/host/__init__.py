@@ -19,6 +19,7 @@ one pass leaves as one write; heartbeats of all groups leave as one frame of row
 Layout, highest first
 ---------------------
     host, changes, bootstrap     the node's replicas, membership changes, cluster formation
+    copies                       keeps copies of a data directory from acting as the member
     group                        one replica; it owns the components of the next two rows
     repair, snapshots, leader    see the replica through `view.ReplicaView`
     proposals                    pending writes and reads
@@ -33,7 +34,8 @@ Rules
 3. A proposal is answered exactly once: with the machine's reply once applied, or with an error
    whose `outcome` is true: ``not_applied`` only if it never entered the log here. Who wants less than
    a commit hears earlier (`proposals/acks.py`). Several commands of one proposal enter one entry, or none.
-4. A link is accepted only from a node that the cluster knows, with the incarnation it knows.
+4. A link is accepted only from a node that the cluster knows, with the incarnation it knows, and not
+   from a copy of it (`copies/`).
 5. A failed disk stops the node. A diverged or contradictory replica is quarantined: it takes no part
    any more, says so in its status, and deletes nothing. One that lost something inside goes on,
    does not lead, and fetches it from the others (`repair/`).

@@ -57,7 +57,16 @@ def test_a_power_loss_never_takes_a_synced_generation_back(seed):
 def test_one_damaged_sector_costs_no_history():
     disk = new_disk()
     GenerationStore(disk).write_history(history := after((), 1, 2, 2))
-    disk.flip_bit(PATH, 20)
+    disk.flip_bit(PATH, 4096 + 20)
+    assert GenerationStore(disk).history == history
+
+
+def test_a_torn_write_leaves_the_previous_history():
+    store = GenerationStore(disk := new_disk())
+    store.write_history(history := after((), 1))
+    store.write_history(after(history, 1))
+    for position in (0, 8192):
+        disk.flip_bit(PATH, position + 20)
     assert GenerationStore(disk).history == history
 
 
@@ -69,7 +78,7 @@ def test_records_of_former_members_are_reused_and_a_recovery_voids_all():
     store = GenerationStore(disk)
     assert [store.seen(each, 0) for each in (1, 198, 199)] == [(5, 199), None, (6, 1)]
     assert store.seen(1, 1) is None
-    assert len(disk.contents(PATH)) < 9_000
+    assert len(disk.contents(PATH)) < 17_000
 
 
 def test_a_lineage_survives_the_wire_and_a_malformed_one_is_refused():

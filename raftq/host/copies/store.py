@@ -1,10 +1,10 @@
 """The file `generations`, which is updated in place so that no write waits for a directory sync.
 
-    0, 4096      this directory's history, twice: checksum u64 | runs u64 | (run u64, number u64) ...
-    8192 + 64 i  one peer: checksum u64 | incarnation u64 | recoveries u64 | run u64 | number u64
+    4096 i, i < 4  this directory's history: checksum u64 | runs u64 | (run u64, number u64) ...
+    16384 + 64 i   one peer: checksum u64 | incarnation u64 | recoveries u64 | run u64 | number u64
 
-Little-endian; a checksum is the xxh3_64 of the rest of its record. No record crosses a 512-byte
-sector, so a power loss leaves the old or the new one. Damaged records are ignored.
+Little-endian; a checksum is the xxh3_64 of the rest of its record. Damaged records are ignored. A
+history is written twice, against corruption, and never over the previous one, against torn writes.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -20,9 +20,9 @@ from raftq.wire.handshake import RUNS_MAX, Generation
 
 PATH: Final = "generations"
 
-_HISTORY_POSITIONS: Final = (0, 4096)
+_HISTORY_POSITIONS: Final = (0, 4096, 8192, 12288)
 _HISTORY: Final = Struct(f"<{1 + 2 * RUNS_MAX}Q")
-_PEERS_POSITION: Final = 8192
+_PEERS_POSITION: Final = 16384
 _PEER_BYTES: Final = 64
 _PEER: Final = Struct("<4Q")
 _CHECKSUM: Final = Struct("<Q")
@@ -67,7 +67,7 @@ class GenerationStore:
     def write_history(self, history: History) -> None:
         padding = (0,) * (2 * (RUNS_MAX - len(history)))
         record = _encode(_HISTORY, (len(history), *chain(*history), *padding))
-        for position in _HISTORY_POSITIONS:
+        for position in _HISTORY_POSITIONS[history[-1].number % 2 :: 2]:
             self._open().write(position, (record,))
         self.history = history
 
