@@ -253,6 +253,9 @@ class FakeProducer:
         self.count += 1
         return self._answer(self.count - 1, options)
 
+    async def flush(self):
+        pass
+
     async def _answer(self, offset, options):
         if offset >= self.client.room:
             raise QueueFull("no room")

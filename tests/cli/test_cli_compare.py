@@ -275,9 +275,11 @@ def test_children_are_counted_and_killed_with_what_they_started(tmp_path):
     children = Children(tmp_path)
     children.start("n", ["sh", "-c", "sleep 60 & sleep 60"], {})
     leader = children.process_id("n")
-    assert costs_of([leader]).resident_bytes > 0
+    deadline = time.monotonic() + 20
+    while not costs_of([leader]).resident_bytes:  # It has no pages in the middle of exec.
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
     children.kill_all()
-    deadline = time.monotonic() + 5
     while costs_of([leader]).resident_bytes:
         assert time.monotonic() < deadline
         time.sleep(0.01)

@@ -9,7 +9,8 @@ import threading
 import pytest
 
 import raftq
-from raftq.embedded import Cluster
+from raftq.client.client import BaseClient
+from raftq.embedded import Cluster, Node
 
 KEYS = {"q": b"k" * 32}
 PRELUDE = f"""
@@ -187,3 +188,19 @@ def test_a_call_from_another_running_loop_is_refused(run):
                     await asyncio.to_thread(asyncio.run, call)
 
     assert run(scenario) == [b"own"]
+
+
+def test_a_failed_with_statement_closes_a_connection_that_came_too_late(tmp_path, monkeypatch):
+    connect, routers = raftq.AsyncClient.connect, []
+
+    async def too_late(self):
+        await connect(self)
+        routers.append(self._router)
+        raise raftq.Timeout("no answer")
+
+    with Node(data=tmp_path) as node:
+        node.ready()
+        monkeypatch.setattr(BaseClient, "connect", too_late)
+        with pytest.raises(raftq.Timeout), raftq.Client(node.url):
+            pass
+    assert [router.is_closed for router in routers] == [True]

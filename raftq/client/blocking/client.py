@@ -125,7 +125,7 @@ class Client(BlockingUserAdministration):
         try:
             return self.connect()
         except BaseException:
-            self._bridge.stop()
+            self.close(flush=False)  # A dial may have succeeded just after the timeout.
             raise
 
     def __exit__(
