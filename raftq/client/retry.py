@@ -19,6 +19,7 @@ from raftq.client.ports import SECOND_US, Outside
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
+    CertificateExpired,
     ClusterMismatch,
     ConnectionFailed,
     NoQuorum,
@@ -45,12 +46,22 @@ _REFUSALS: Final = (AccessDenied, AuthenticationFailed, ClusterMismatch, Protoco
 class Patience:
     """The time of one call. Ask `after` whenever an attempt fails."""
 
-    __slots__ = ("_call_until", "_outside", "_seconds", "_tries", "full", "unknown", "until")
+    __slots__ = (
+        "_call_until",
+        "_lapse",
+        "_outside",
+        "_seconds",
+        "_tries",
+        "full",
+        "unknown",
+        "until",
+    )
 
     def __init__(self, outside: Outside, seconds: float) -> None:
         self._outside = outside
         self._seconds = seconds
         self._tries = 0
+        self._lapse: CertificateExpired | None = None
         self.until = outside.clock.monotonic() + int(seconds * SECOND_US)
         """No attempt begins after this."""
         self._call_until = self.until
@@ -101,7 +112,10 @@ class Patience:
         pause = pause_before(self._outside, self._tries, error)
         self._tries += 1
         if self._outside.clock.monotonic() + pause >= self.until:
-            raise self.final(error)
+            # The last attempt may have had too little time for a handshake.
+            raise self.final((self._lapse or error) if type(error) is ConnectionFailed else error)
+        if type(error) is not ConnectionFailed:
+            self._lapse = error if isinstance(error, CertificateExpired) else None
         return pause
 
     def final(self, error: WireError | None) -> RaftqError:
