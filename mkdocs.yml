@@ -120,4 +120,5 @@ nav:
       - 0016 Deliver in the entry that publishes: decisions/0016-standing-credit.md
       - 0017 Let acks share the next log entry: decisions/0017-lazy-acks.md
       - 0018 Save and load large state in steps: decisions/0018-snapshots-in-steps.md
+      - 0019 Partition moves: decisions/0019-partition-moves.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -62,8 +62,10 @@ __all__ = [
     "EXPIRE",
     "HEADERS",
     "HEADER_BYTES",
+    "IMPORTED",
     "KEEPS_AGE",
     "KEYS",
+    "MAX_ARRIVAL",
     "NO_DEDUP",
     "PRIORITIES",
     "PUBLISH",
@@ -243,12 +245,19 @@ def unpacked(data: Buffer, header: Header) -> tuple[Buffer, Header]:
 #
 #     0      1         2       4        8            12       16            24             32
 #     +------+---------+-------+--------+------------+--------+-------------+--------------+
-#     | kind | version | flags | queue  | partition  | count  | base_offset | eight zeros  |
-#     | u8=1 | u8      | u16   | u32    | u32        | u32    | u64         | reserved     |
+#     | kind | version | flags | queue  | partition  | count  | base_offset | appended_at  |
+#     | u8=1 | u8      | u16   | u32    | u32        | u32    | u64         | u64          |
 #     +------+---------+-------+--------+------------+--------+-------------+--------------+
+#
+# `flags` and `appended_at` are 0 unless the partition has moved into this log.
 
 PUBLISH: Final = 1
 """Kind of the command whose body is a batch and whose header is a stamp."""
+
+IMPORTED: Final = 1 << 15
+"""The flag of a batch that a move has copied from another log."""
+MAX_ARRIVAL: Final = IMPORTED - 1
+"""The other bits of `flags` count the moves of the partition into this log, including cancelled ones."""
 
 _STAMP: Final = Struct("<BBHIIIQQ")
 STAMP_BYTES: Final = _STAMP.size
@@ -263,13 +272,30 @@ class Stamp(NamedTuple):
     base_offset: Offset
     count: int  # type: ignore[assignment]  # As in Header.
     flags: int
+    appended_at: int = 0
+    """For an imported batch, the log time of its publish."""
+
+    @property
+    def is_imported(self) -> bool:
+        return bool(self.flags & IMPORTED)
+
+    @property
+    def arrival(self) -> int:
+        return self.flags & MAX_ARRIVAL
 
 
 def encode_stamp(
-    queue: QueueId, partition: Partition, base_offset: Offset, count: int, flags: int = 0
+    queue: QueueId,
+    partition: Partition,
+    base_offset: Offset,
+    count: int,
+    flags: int = 0,
+    appended_at: int = 0,
 ) -> bytes:
     """The complete header of a PUBLISH command."""
-    return _STAMP.pack(PUBLISH, FORMAT_VERSION, flags, queue, partition, count, base_offset, 0)
+    return _STAMP.pack(
+        PUBLISH, FORMAT_VERSION, flags, queue, partition, count, base_offset, appended_at
+    )
 
 
 def read_stamp(command_header: bytes) -> Stamp:
@@ -279,13 +305,13 @@ def read_stamp(command_header: bytes) -> Stamp:
     """
     if len(command_header) != STAMP_BYTES:
         raise Corrupted(f"a stamp has {STAMP_BYTES} bytes, not {len(command_header)}")
-    kind, version, flags, queue, partition, count, base_offset, reserved = _STAMP.unpack(
+    kind, version, flags, queue, partition, count, base_offset, appended_at = _STAMP.unpack(
         command_header
     )
-    if kind != PUBLISH or reserved:
+    if kind != PUBLISH or (appended_at and not flags & IMPORTED):
         raise Corrupted(f"a command of kind {kind} is not a publish, or its reserved bytes are set")
     if version != FORMAT_VERSION:
         raise UnsupportedVersion(f"stamp format {version} is not known, only {FORMAT_VERSION}")
     if not 1 <= count <= MAX_BATCH_MESSAGES:
         raise Corrupted(f"a stamp names 1 to {MAX_BATCH_MESSAGES} messages, not {count}")
-    return Stamp(queue, partition, base_offset, count, flags)
+    return Stamp(queue, partition, base_offset, count, flags, appended_at)
