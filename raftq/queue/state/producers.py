@@ -207,12 +207,12 @@ class Evicted:
 
     def __init__(self) -> None:
         self.periods: dict[int, int] = {}
-        """The highest time by period of log time, for the last two periods."""
+        """The highest time by period of log time, for the last two periods. A move may add the next."""
 
     def add(self, max_time: int, now: int) -> None:
         period = now // UNNAMED_PRODUCER_EXPIRES_MICROS
         if period not in self.periods:
-            self.periods = {at: time for at, time in self.periods.items() if at == period - 1}
+            self.periods = {at: time for at, time in self.periods.items() if at >= period - 1}
         self.periods[period] = max(self.periods.get(period, -1), max_time)
 
     def max_time(self, now: int) -> int:

@@ -21,13 +21,14 @@ def _key(key: Integers) -> bytes:
 class IntegerRows:
     """Rows in ascending order, whose first `unique` columns differ. A *key* is a row's first columns."""
 
-    __slots__ = ("_first", "_layout", "packed")
+    __slots__ = ("_first", "_key_bytes", "_layout", "packed")
 
     def __init__(self, columns: int, *, unique: int) -> None:
         self._layout = _layout(columns)
         self._first: Integers | None = None
         """A cache."""
-        self.packed = PackedRows(8 * unique)
+        self._key_bytes = 8 * unique
+        self.packed = PackedRows(self._key_bytes)
 
     def __len__(self) -> int:
         return len(self.packed)
@@ -43,6 +44,12 @@ class IntegerRows:
         """Remove rows that are in the set."""
         pack, self._first = self._layout.pack, None
         self.packed.discard([(pack(*row), b"") for row in rows])
+
+    def take_all(self) -> Iterator[Integers]:
+        """Empty the set at once, and return the rows that it had."""
+        rows, self._first = iter(self), None
+        self.packed = PackedRows(self._key_bytes)
+        return rows
 
     def first(self) -> Integers | None:
         if self._first is None and self.packed:

@@ -1,0 +1,1 @@
+"""Moves a partition from one group to another."""

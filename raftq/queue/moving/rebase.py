@@ -1,0 +1,70 @@
+"""Adapts a decoded partition to the group that it arrives in: its sessions, log time and log indexes."""
+
+from array import array
+from collections.abc import Generator, Mapping
+
+from raftq.queue.moving.rewrite import rewrite_column
+from raftq.queue.moving.shift import Shift
+from raftq.queue.state import deliveries
+from raftq.queue.state.deliveries import Deliveries
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.producers import Producers, StoredBatch
+from raftq.queue.structures.chunks import Steps, batches
+
+
+def rebase(
+    partition: Partition, *, shift: int, sessions: Mapping[int, int], index: int, keeps_owners: bool
+) -> Generator[None, None, Partition]:
+    """Change a partition that was just decoded and is in no group, in steps.
+
+    Args:
+        partition: The partition to change and return.
+        shift: Microseconds to add to its log times.
+        sessions: The new holder of each session's deliveries. Attempt histories keep the old ids.
+        index: The log index that a retry of any earlier batch waits for.
+        keeps_owners: False if user ids mean something else here, as in another cluster.
+    """
+    yield from _rebase_producers(partition.producers, index, keeps_owners=keeps_owners)
+    for subscription in partition.subscriptions.values() if sessions else ():
+        yield from _hand_over(subscription.in_flight, sessions)
+    if shift:
+        yield from Shift(shift).partition(partition)
+    partition.digest = b""
+    return partition
+
+
+def _rebase_producers(producers: Producers, index: int, *, keeps_owners: bool) -> Steps:
+    fields, column = len(StoredBatch._fields), StoredBatch._fields.index("index")
+    one = array("Q", [index])
+    for some in batches(producers.values()):
+        for producer in some:
+            producer.window[column::fields] = one * (len(producer.window) // fields)
+            if not keeps_owners:
+                producer.owner = 0
+        yield
+
+
+def _hand_over(in_flight: Deliveries, sessions: Mapping[int, int]) -> Steps:
+    def holder(session: int) -> int:
+        return session and sessions.get(session, session)
+
+    rows, column = in_flight._rows, deliveries._SESSION  # noqa: SLF001
+    for positions in batches(rows.positions()):
+        for at in positions:
+            rows.set(at, column, holder(rows.value(at, column)))
+        yield
+    for flights in batches(in_flight._objects.values()):  # noqa: SLF001
+        for flight in flights:
+            flight.session = holder(flight.session)
+        yield
+    stored = in_flight.stored
+    if stored is None or all(holder(session) == session for session in stored.holders):
+        return
+    yield from rewrite_column(stored._heads, 1, holder)  # noqa: SLF001
+    yield from rewrite_column(stored._by_session, 0, holder)  # noqa: SLF001
+    merged: dict[int, list[int]] = {}
+    for session, (count, messages) in stored.holders.items():
+        totals = merged.setdefault(holder(session), [0, 0])
+        totals[0] += count
+        totals[1] += messages
+    stored.holders = dict(sorted(merged.items()))
