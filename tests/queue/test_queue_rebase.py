@@ -106,8 +106,9 @@ def rebased(world, key=(QUEUE, 0), **options):
 
 
 def digest(partition):
-    """Without the checksums of batches, which cover the times in them."""
+    """Without what depends on the clocks of producers: their times, and the checksums of batches."""
     for producer in partition.producers.values():
+        producer.max_time = None
         producer.window[4::5] = array("Q", [0] * (len(producer.window) // 5))
     return finish(encoding.capture(partition, 3).digest())
 
