@@ -9,8 +9,8 @@ not copied: encoders return a list of vectors, and decoders return slices.
                | repeated u32 | repeated x { position u32 | offset u64 }
     RECEIVE    group u32 | session u64 | attachment u32 | number u64 | wanted u64 | queue u32
                | max_messages u32 | max_bytes u32 | visibility i64 | wait i64
-               | flags u8 (1 notify only, 2 existing, 4 prefetch) | subscription_length u8 | partitions u16
-               | subscription, UTF-8 | partitions x u32
+               | flags u8 (1 notify only, 2 existing, 4 prefetch, 8 placement) | subscription_length u8
+               | partitions u16 | subscription, UTF-8 | partitions x u32 | placement u32, with flag 8 only
     DELIVERED  deliveries u32 | batches u32
                | deliveries x { partition u32 | delivery u64 | deadline i64 | ranges u32
                                 | ranges x { start u64 | stop u64 | delivery_count u32 } }
@@ -65,6 +65,7 @@ ISOLATE: Final = 2
 _NOTIFY_ONLY: Final = 1
 _EXISTING: Final = 2
 _PREFETCH: Final = 4
+_PLACEMENT: Final = 8
 _SUSPICION_SHIFT: Final = 30
 _COUNT_MAX: Final = (1 << _SUSPICION_SHIFT) - 1
 _COUNTS: Final = 1
@@ -140,6 +141,8 @@ class Receive(NamedTuple):
     existing: bool = False
     prefetch: bool = False
     """If the delivery expires or the client vanishes, only messages named by a START have failed."""
+    placement: int = 0
+    """The queue's `placement`, as the client knows it. A request with an outdated one gets Moved."""
 
 
 class Range(NamedTuple):
@@ -290,10 +293,12 @@ def encode_receive(request: Receive) -> list[Buffer]:
         request.group, request.session, request.attachment, request.number, request.wanted,
         request.queue, request.max_messages, request.max_bytes, request.visibility_us,
         request.wait_us,
-        request.notify_only * _NOTIFY_ONLY | request.existing * _EXISTING | request.prefetch * _PREFETCH,
+        request.notify_only * _NOTIFY_ONLY | request.existing * _EXISTING | request.prefetch * _PREFETCH
+        | (_PLACEMENT if request.placement else 0),
         len(subscription), len(partitions),
     )  # fmt: skip
-    return [b"".join([fixed, subscription, Struct(f"<{len(partitions)}I").pack(*partitions)])]
+    numbers = (*partitions, request.placement) if request.placement else partitions
+    return [b"".join([fixed, subscription, Struct(f"<{len(numbers)}I").pack(*numbers)])]
 
 
 def decode_receive(body: memoryview) -> Receive:
@@ -304,15 +309,19 @@ def decode_receive(body: memoryview) -> Receive:
         wait, flags, subscription_length, count,
     ) = _RECEIVE.unpack_from(body)  # fmt: skip
     begin = _RECEIVE.size + subscription_length
-    if len(body) != begin + 4 * count or count > MAX_PARTITIONS:
+    end = begin + 4 * count
+    if len(body) != (end + 4 if flags & _PLACEMENT else end) or count > MAX_PARTITIONS:
         raise ProtocolError(f"a RECEIVE of {len(body)} bytes does not add up")
-    if flags & ~(_NOTIFY_ONLY | _EXISTING | _PREFETCH) or visibility < 0 or wait < 0:
+    if flags & ~(_NOTIFY_ONLY | _EXISTING | _PREFETCH | _PLACEMENT) or visibility < 0 or wait < 0:
         raise ProtocolError("a RECEIVE has unknown flags or a negative time")
+    placement = 0
+    if flags & _PLACEMENT and not (placement := _COUNT.unpack_from(body, end)[0]):
+        raise ProtocolError("a RECEIVE has the placement flag and placement 0")
     return Receive(
         group, session, attachment, number, wanted, queue,
         read_text(body[_RECEIVE.size : begin], MAX_QUEUE_NAME), max_messages, max_bytes, visibility,
         wait, bool(flags & _NOTIFY_ONLY), Struct(f"<{count}I").unpack_from(body, begin),
-        bool(flags & _EXISTING), bool(flags & _PREFETCH),
+        bool(flags & _EXISTING), bool(flags & _PREFETCH), placement,
     )  # fmt: skip
 
 
