@@ -2,6 +2,9 @@
 
 Batches in patches are in an overlay that takes precedence over the segments, so a repair moves
 nothing. This module reads no files and verifies nothing.
+
+A partition that moves into this log more than once stores the same offsets again. Each *arrival* is
+therefore indexed separately, and lookups use the highest. Offsets ascend within one arrival.
 """
 
 from array import array
@@ -13,18 +16,22 @@ from operator import itemgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raftq.batch import PUBLISH, STAMP_BYTES
+from raftq.batch import MAX_ARRIVAL, PUBLISH, STAMP_BYTES
 from raftq.ids import Index, Offset, Partition, QueueId
-from raftq.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER, Buffer
+from raftq.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER, Buffer, Entry
 from raftq.storage.index import EntryRun, Location
 
 _STAMP: Final = Struct("<BBHIIIQ8x")
 assert _STAMP.size == STAMP_BYTES
+_COMPACTED_STAMP: Final = STAMP_BYTES | BODY_IS_DIGEST
 _PAIR: Final = Struct("<II")
 _MANY: Final = 6
 """From this many batches in an entry, reading them as columns is faster than one by one."""
 _FIRST: Final = itemgetter(0)
 _SECOND: Final = itemgetter(1)
+
+_Key = tuple[int, int, int]
+"""Queue, partition and arrival."""
 
 
 class BatchLocation(NamedTuple):
@@ -36,7 +43,7 @@ class BatchLocation(NamedTuple):
 
 
 class BatchRun(NamedTuple):
-    """The batches of one partition in one segment."""
+    """The batches of one arrival of a partition in one segment."""
 
     queue: QueueId
     partition: Partition
@@ -44,6 +51,7 @@ class BatchRun(NamedTuple):
     counts: "array[int]"
     positions: "array[int]"
     lengths: "array[int]"
+    arrival: int
 
     def chunks(self, messages: int) -> Iterator[tuple[Offset, Offset]]:
         """Split the run at batch boundaries into offset ranges of about `messages` messages."""
@@ -66,12 +74,16 @@ class BatchRun(NamedTuple):
         start = len(self.positions)
         if entries.positions:
             start = bisect_left(self.positions, entries.positions[0])
-        columns = (self.bases, self.counts, self.positions, self.lengths)
-        return BatchRun(self.queue, self.partition, *[values[start:] for values in columns])
+        return self._replace(
+            bases=self.bases[start:],
+            counts=self.counts[start:],
+            positions=self.positions[start:],
+            lengths=self.lengths[start:],
+        )
 
 
 class _Column:
-    """The batches of one partition, in offset order."""
+    """The batches of one arrival of a partition, in offset order."""
 
     __slots__ = ("bases", "counts", "lengths", "positions", "segments", "sizes")
 
@@ -139,16 +151,39 @@ class _Column:
 class BatchIndex:
     """Locations of stored batches by queue, partition and offset."""
 
-    __slots__ = ("_columns", "_patched")
+    __slots__ = ("_arrivals", "_columns", "_patched")
 
     def __init__(self) -> None:
-        self._columns: dict[tuple[int, int], _Column] = {}
-        self._patched: dict[tuple[int, int], list[BatchLocation]] = {}
+        self._columns: dict[_Key, _Column] = {}
+        self._patched: dict[_Key, list[BatchLocation]] = {}
         """The batches in patches, by offset. They take precedence over those in segments."""
+        self._arrivals: dict[tuple[int, int], int] = {}
+        """The highest arrival of each partition that has moved into this log."""
 
     def clear(self) -> None:
         self._columns.clear()
         self._patched.clear()
+        self._arrivals.clear()
+
+    def arrival(self, queue: QueueId, partition: Partition) -> int:
+        """The partition's highest arrival in this log. Batches of lower ones are never needed."""
+        return self._arrivals.get((queue, partition), 0)
+
+    def _note_arrival(self, key: _Key) -> None:
+        if key[2] > self._arrivals.get(key[:2], 0):
+            self._arrivals[key[:2]] = key[2]
+
+    def _add_column(self, key: _Key) -> _Column:
+        self._note_arrival(key)
+        column = self._columns[key] = _Column()
+        return column
+
+    def _current(
+        self, queue: QueueId, partition: Partition
+    ) -> tuple[_Column, Sequence[BatchLocation]]:
+        """The batches of the highest arrival: those in segments, and those in patches."""
+        key = (queue, partition, self._arrivals.get((queue, partition), 0))
+        return self._columns.get(key, _NO_COLUMN), self._patched.get(key, ())
 
     def add_entry(self, head: Buffer, segment: int, position: int) -> None:
         """Index the batches of the entry at `position`; `head` has its table and command headers."""
@@ -159,7 +194,7 @@ class BatchIndex:
         for key, base, messages, body_at, body_bytes in _batches_of(head, position):
             column = self._columns.get(key)
             if column is None:
-                column = self._columns[key] = _Column()
+                column = self._add_column(key)
             if not column.segments or column.segments[-1][1] != segment:
                 column.segments.append((len(column.bases), segment))
                 column.sizes.append(0)
@@ -171,9 +206,15 @@ class BatchIndex:
 
     def patch_entry(self, head: Buffer, file: int, position: int) -> None:
         """Like `add_entry`, for an entry in a patch."""
-        for key, base, messages, body_at, body_bytes in _batches_of(head, position):
+        for key, base, messages, body_at, body_bytes in _batches_of(head, position, digests=True):
+            locations = self._patched.get(key)
+            if locations is None:
+                # Even if all its bodies are compacted, an arrival hides the earlier ones.
+                self._note_arrival(key)
+                locations = self._patched[key] = []
+            if not body_bytes:
+                continue
             found = BatchLocation(Offset(base), messages, Location(file, body_at, body_bytes))
-            locations = self._patched.setdefault(key, [])
             at = bisect_left(locations, base, key=_FIRST)
             if at < len(locations) and locations[at].base_offset == base:
                 locations[at] = found
@@ -198,18 +239,25 @@ class BatchIndex:
     def runs_of(self, segment: int) -> list[BatchRun]:
         """The batches in a segment, excluding those in patches."""
         runs = []
-        for (queue, partition), column in self._columns.items():
+        for (queue, partition, arrival), column in self._columns.items():
             low, high = column.run(segment)
             if low < high:
-                columns = (column.bases, column.counts, column.positions, column.lengths)
-                found = [values[low:high] for values in columns]
-                runs.append(BatchRun(QueueId(queue), Partition(partition), *found))
+                run = BatchRun(
+                    QueueId(queue),
+                    Partition(partition),
+                    column.bases[low:high],
+                    column.counts[low:high],
+                    column.positions[low:high],
+                    column.lengths[low:high],
+                    arrival,
+                )
+                runs.append(run)
         return runs
 
     def runs_in_patches(self) -> dict[int, list[BatchRun]]:
         """The batches in patches, by patch number."""
         found: dict[int, list[BatchRun]] = {}
-        for (queue, partition), batches in self._patched.items():
+        for (queue, partition, arrival), batches in self._patched.items():
             for patch, in_patch in groupby(batches, key=lambda batch: batch.location.segment):
                 bases, counts, locations = zip(*in_patch, strict=True)
                 run = BatchRun(
@@ -219,14 +267,14 @@ class BatchIndex:
                     array("I", counts),
                     array("I", [location.position for location in locations]),
                     array("I", [location.length for location in locations]),
+                    arrival,
                 )
                 found.setdefault(patch, []).append(run)
         return found
 
     def begin_of_newest(self, queue: QueueId, partition: Partition, newest_bytes: int) -> Offset:
         """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""
-        column = self._columns.get((queue, partition), _NO_COLUMN)
-        patched = self._patched.get((queue, partition), ())
+        column, patched = self._current(queue, partition)
         left, stop, patched_stop = newest_bytes, len(column.bases), len(patched)
 
         def fit(start: int, size: int) -> bool:
@@ -269,8 +317,7 @@ class BatchIndex:
         index_at: Callable[[Location], Index],
     ) -> Offset | None:
         """The first offset in the entries after `index`; `index_at` gives a batch's entry."""
-        column = self._columns.get((queue, partition), _NO_COLUMN)
-        patched = self._patched.get((queue, partition), ())
+        column, patched = self._current(queue, partition)
         ordinals = range(len(column.bases))
         at = bisect_right(ordinals, index, key=lambda ordinal: index_at(column.location(ordinal)))
         found = [column.bases[at]] if at < len(ordinals) else []
@@ -282,9 +329,10 @@ class BatchIndex:
         """Append a whole run to its partition."""
         if not run.bases:
             return
-        column = self._columns.get((run.queue, run.partition))
+        key = (run.queue, run.partition, run.arrival)
+        column = self._columns.get(key)
         if column is None:
-            column = self._columns[run.queue, run.partition] = _Column()
+            column = self._add_column(key)
         if not column.segments or column.segments[-1][1] != segment:
             column.segments.append((len(column.bases), segment))
             column.sizes.append(0)
@@ -301,16 +349,24 @@ class BatchIndex:
 
     def truncate(self, segment: int, position: int) -> None:
         """Remove the batches at or after the position."""
-        for column in self._columns.values():
+        undone = []
+        for key, column in self._columns.items():
             while column.reaches(segment, position):
                 column.pop()
+                if key[2] and not column.bases and key not in self._patched:
+                    undone.append(key)
+        if undone:
+            for key in undone:
+                del self._columns[key]
+            self._arrivals.clear()
+            for key in (*self._columns, *self._patched):
+                self._note_arrival(key)
 
     def find(
         self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int
     ) -> list[BatchLocation]:
         """Batches that overlap [start, stop), in order, cut at max_bytes but at least one."""
-        column = self._columns.get((queue, partition), _NO_COLUMN)
-        patched = self._patched.get((queue, partition), ())
+        column, patched = self._current(queue, partition)
         found: list[BatchLocation] = []
         size = 0
         batch = _first_from(column, patched, start)
@@ -326,8 +382,7 @@ class BatchIndex:
         self, queue: QueueId, partition: Partition, offset: Offset
     ) -> tuple[Location | None, Location | None]:
         """The locations of the last batch that starts before `offset` and the first from it on."""
-        column = self._columns.get((queue, partition), _NO_COLUMN)
-        patched = self._patched.get((queue, partition), ())
+        column, patched = self._current(queue, partition)
         after = _first_from(column, patched, offset)
         at = bisect_left(column.bases, offset) - 1
         before = [
@@ -341,8 +396,7 @@ class BatchIndex:
 
     def bounds(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
         """The first stored offset, and the one after the last; None if there is no batch."""
-        column = self._columns.get((queue, partition), _NO_COLUMN)
-        patched = self._patched.get((queue, partition), ())
+        column, patched = self._current(queue, partition)
         firsts, ends = list(column.bases[:1]), []
         if column.bases:
             ends.append(column.bases[-1] + column.counts[-1])
@@ -350,10 +404,6 @@ class BatchIndex:
             firsts.append(patched[0].base_offset)
             ends.append(patched[-1].base_offset + patched[-1].count)
         return (Offset(min(firsts)), Offset(max(ends))) if firsts else None
-
-    def partitions(self) -> list[tuple[QueueId, Partition]]:
-        known = {**self._columns, **self._patched}
-        return [(QueueId(q), Partition(p)) for q, p in known]
 
 
 _NO_COLUMN: Final = _Column()
@@ -407,13 +457,18 @@ def _run_of(head: Buffer, position: int) -> BatchRun | None:
         return None
     positions = array("I", accumulate(lengths[:-1], initial=position + headers_at + headers_bytes))
     bases = array("Q", stamps)[2::4]
-    return BatchRun(QueueId(queue), Partition(partition), bases, words[3::8], positions, lengths)
+    counts, arrival = words[3::8], first >> 16 & MAX_ARRIVAL
+    return BatchRun(
+        QueueId(queue), Partition(partition), bases, counts, positions, lengths, arrival
+    )
 
 
 def _batches_of(
-    head: Buffer, position: int
-) -> Iterator[tuple[tuple[int, int], int, int, int, int]]:
-    """((queue, partition), base offset, messages, position, length) of an entry's batches.
+    head: Buffer, position: int, *, digests: bool = False
+) -> Iterator[tuple[_Key, int, int, int, int]]:
+    """(key, base offset, messages, position, length) of an entry's batches.
+
+    With `digests`, compacted batches of partitions that have moved are included, with length 0.
 
     The leader writes only well-formed stamps. Any other is skipped here, and left to the state
     machine.
@@ -425,8 +480,12 @@ def _batches_of(
     for table_at in range(ENTRY_HEADER_BYTES, header_at, 8):
         header_bytes, body_bytes = _PAIR.unpack_from(head, table_at)
         if header_bytes == STAMP_BYTES and head[header_at] == PUBLISH and body_bytes:
-            _, _, _, queue, partition, messages, base = _STAMP.unpack_from(head, header_at)
-            yield (queue, partition), base, messages, body_at, body_bytes
+            _, _, flags, queue, partition, messages, base = _STAMP.unpack_from(head, header_at)
+            yield (queue, partition, flags & MAX_ARRIVAL), base, messages, body_at, body_bytes
+        elif digests and header_bytes == _COMPACTED_STAMP and head[header_at] == PUBLISH:
+            _, _, flags, queue, partition, messages, base = _STAMP.unpack_from(head, header_at)
+            if flags:
+                yield (queue, partition, flags & MAX_ARRIVAL), base, messages, body_at, 0
         header_at += header_bytes & ~BODY_IS_DIGEST
         body_at += body_bytes
 
@@ -437,6 +496,17 @@ def stamped(header: bytes) -> tuple[QueueId, Partition, Offset, Offset] | None:
         return None
     _, _, _, queue, partition, messages, base = _STAMP.unpack(header)
     return QueueId(queue), Partition(partition), Offset(base), Offset(base + messages)
+
+
+def arrival_of(stamp: bytes) -> int:
+    """The arrival number in a publish header."""
+    return int.from_bytes(stamp[2:4], "little") & MAX_ARRIVAL
+
+
+def highest_arrival(entries: Sequence[Entry], queue: QueueId, partition: Partition) -> int:
+    """The partition's highest arrival in entries that are not indexed yet."""
+    keys = (found[0] for entry in entries for found in _batches_of(entry.vectors[0], 0))
+    return max((key[2] for key in keys if key[2] and key[:2] == (queue, partition)), default=0)
 
 
 def up_to_gap(locations: list[BatchLocation]) -> list[BatchLocation]:

@@ -17,6 +17,8 @@ Rules
 4. A file with a hole is not packed, and no file that could fill a hole is deleted.
 5. A pass is a generator. It yields the bytes read or examined in each step, and 0 while it waits
    for the disk. It stops if the log is reset.
+6. Once a partition has moved into the log again, all batches of its earlier arrivals are dead. The
+   new batches were appended after the earlier departure was committed.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -30,7 +32,7 @@ from raftq.raft.entry import Entry, without_bodies
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import horizon as horizons
 from raftq.storage.append import Appender
-from raftq.storage.batch_index import BatchRun, stamped
+from raftq.storage.batch_index import BatchIndex, BatchRun, arrival_of, stamped
 from raftq.storage.damage import Damage
 from raftq.storage.horizon import Horizon, Packed
 from raftq.storage.index import PATCH, Hole
@@ -268,7 +270,8 @@ class Compaction:
             if not needs_snapshot and not needs_roll:
                 continue
             size = contents.entries.bytes_in(*indexes)
-            dead = yield from _dead_bytes(contents.batches.runs_of(segment), find_dead, indexes[1])
+            runs = contents.batches.runs_of(segment)
+            dead = yield from _dead_bytes(contents.batches, runs, find_dead, indexes[1])
             if contents.resets != resets or self.closed:
                 return Blocked()
             if 2 * dead >= size:
@@ -301,7 +304,7 @@ class Compaction:
         if self._has_hole(file) or file.first <= contents.base.index:
             return
         runs = contents.batches.runs_of(file.number) if file.number < PATCH else in_patch
-        dead = yield from _dead_bytes(runs, find_dead, file.last)
+        dead = yield from _dead_bytes(contents.batches, runs, find_dead, file.last)
         if dead and 2 * dead >= contents.entries.bytes_in(file.first, file.last):
             yield from self._rewrite(file, find_dead)
         else:
@@ -318,6 +321,7 @@ class Compaction:
         index = file.first
         previous = self._patches.chain_before(index)
         buffered: list[Entry] = []
+        is_dead = _dead_in(self._contents.batches, find_dead, file.last)
         while index <= file.last:
             locations = self._files.locations(index, Index(file.last + 1), READ_BYTES)
             try:
@@ -328,7 +332,7 @@ class Compaction:
             if previous is None or not found:
                 return
             read = sum(entry.size for entry in found)
-            buffered += [without_bodies(entry, _dead_in(find_dead, file.last)) for entry in found]
+            buffered += [without_bodies(entry, is_dead) for entry in found]
             index = Index(found[-1].index + 1)
             yield read
             if index > file.last or sum(entry.size for entry in buffered) >= REWRITE_BYTES:
@@ -453,11 +457,14 @@ class Compaction:
 
 
 def _dead_bytes(
-    runs: list[BatchRun], find_dead: DeadRangeFinder, last: Index
+    batches: BatchIndex, runs: list[BatchRun], find_dead: DeadRangeFinder, last: Index
 ) -> Generator[int, None, int]:
     """The size of the batches that are entirely dead. Time is linear in the dead ranges."""
     dead = parts = 0
     for run in runs:
+        if run.arrival < batches.arrival(run.queue, run.partition):
+            dead += sum(run.lengths)
+            continue
         for chunk in run.chunks(SCAN_MESSAGES):
             found = find_dead(run.queue, run.partition, *chunk, last)
             dead += sum(run.bytes_within(*part) for part in found)
@@ -469,9 +476,16 @@ def _dead_bytes(
     return dead
 
 
-def _dead_in(find_dead: DeadRangeFinder, last: Index) -> Callable[[bytes], bool]:
+def _dead_in(
+    batches: BatchIndex, find_dead: DeadRangeFinder, last: Index
+) -> Callable[[bytes], bool]:
     def is_dead(header: bytes) -> bool:
         stamp = stamped(header)
-        return stamp is not None and [*find_dead(*stamp, last)] == [stamp[2:]]
+        if stamp is None:
+            return False
+        arrival = batches.arrival(stamp[0], stamp[1])
+        if arrival and arrival_of(header) < arrival:
+            return True
+        return [*find_dead(*stamp, last)] == [stamp[2:]]
 
     return is_dead

@@ -13,6 +13,7 @@ Rule 4. After `on_failure` nothing more is written or reported, and the node sto
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
 from raftq.env import Clock, Disk
 from raftq.errors import Corrupted
@@ -21,9 +22,10 @@ from raftq.raft.entry import Entry
 from raftq.raft.membership import Membership
 from raftq.raft.ready import HardState, SnapshotMeta
 from raftq.storage import recovery
-from raftq.storage.batch_index import BatchLocation, up_to_gap
+from raftq.storage.batch_index import BatchLocation, highest_arrival, up_to_gap
 from raftq.storage.compaction import Compaction
 from raftq.storage.damage import Damage
+from raftq.storage.imported import PublishTimes
 from raftq.storage.index import Hole, Location
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patch import Patch
@@ -39,9 +41,20 @@ from raftq.storage.walk import Condition
 
 __all__ = ["Condition", "GroupLog", "Sizes", "StoredBatch"]
 
+_NO_END: Final = Offset(1 << 64)
+
 
 def _raise_failure(error: OSError) -> None:
     raise error
+
+
+class Since(NamedTuple):
+    """Where a log, and one partition in it, reach a log time."""
+
+    entry: Index
+    """The first entry at or after that time, or the last index plus one."""
+    offset: Offset | None
+    """The first stored offset published at or after that time, if any."""
 
 
 class Extent:
@@ -50,9 +63,10 @@ class Extent:
     Queued writes count as newer than any argument. The result is None where entries are lost.
     """
 
-    def __init__(self, contents: Contents, files: LogFiles) -> None:
+    def __init__(self, contents: Contents, files: LogFiles, times: PublishTimes) -> None:
         self._contents = contents
         self._files = files
+        self._times = times
 
     @property
     def gone_through(self) -> Index:
@@ -81,6 +95,29 @@ class Extent:
         try:
             indexes = range(entries.first_index, entries.last_index + 1)
             return Index(entries.first_index + bisect_left(indexes, timestamp, key=log_time))
+        except Corrupted:
+            return None
+
+    def first_offset_since(
+        self, queue: QueueId, partition: Partition, timestamp: Micros
+    ) -> Since | None:
+        """Look up a time in a partition. Imported batches count with their original times."""
+        index = self.first_index_since(timestamp)
+        if index is None:
+            return None
+        first = self.first_offset_after(queue, partition, Index(index - 1))
+        if first is None or not self._times.may_be_imported(queue, partition, first):
+            return Since(index, first)
+        try:
+            return Since(index, self._times.first_since(queue, partition, first, timestamp))
+        except Corrupted:
+            return None
+
+    def published_at(self, queue: QueueId, partition: Partition, offset: Offset) -> Micros | None:
+        """The log time at which `offset`, or else the next stored one, was first published."""
+        found = self._contents.batches.find(queue, partition, offset, _NO_END, 0)
+        try:
+            return self._times.of(queue, partition, found[0]) if found else None
         except Corrupted:
             return None
 
@@ -142,7 +179,8 @@ class GroupLog(LogWriter):
         )
         for problem in self._patches.load():
             self._damage.note_harmless(problem)
-        self.extent = Extent(recovered.contents, self._files)
+        self._times = PublishTimes(recovered.contents, self._files)
+        self.extent = Extent(recovered.contents, self._files, self._times)
         self.compaction = Compaction(
             disk,
             directory,
@@ -399,6 +437,10 @@ class GroupLog(LogWriter):
             return []
         contents = self._contents
         locations = contents.batches.find(queue, partition, start, stop, max_bytes)
+        arrival = contents.batches.arrival(queue, partition)
+        waiting = list(self.pending.values()) if self.pending else None
+        if waiting and (queued := highest_arrival(waiting, queue, partition)) > arrival:
+            arrival, locations = queued, []
         has_holes = bool(contents.entries.holes)
         if has_holes:
             is_gap = not locations or locations[0].base_offset > start
@@ -407,14 +449,15 @@ class GroupLog(LogWriter):
             locations = up_to_gap(locations)
         try:
             found = self._files.batches(locations)
+            if arrival:
+                self._times.restore(queue, partition, locations, found)
         except Corrupted as error:
             self._suspect_batches(locations, str(error))
             raise
-        if self.pending:
+        if waiting:
             size = sum([len(batch.data) for batch in found])
             after = found[-1].base_offset + found[-1].count if found else start
-            waiting = list(self.pending.values())
-            for batch in batches_in(waiting, queue, partition, Offset(after), stop):
+            for batch in batches_in(waiting, queue, partition, Offset(after), stop, arrival):
                 if (found and size + len(batch.data) > max_bytes) or (
                     has_holes and batch.base_offset > after
                 ):

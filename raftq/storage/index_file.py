@@ -10,7 +10,7 @@
      +-----------------------------------------------------------------------------+
      | terms x { u64 first index | u64 term }                                      |
      | positions u32 x entries | lengths u32 x entries                             |
-     | partitions x { u32 queue | u32 partition | u32 batches | u32 0              |
+     | partitions x { u32 queue | u32 partition | u32 batches | u32 arrival        |
      |                | u64 base offset x batches | u32 count x batches            |
      |                | u32 position x batches | u32 length x batches }            |
      | checksum u64 of all before it, seeded like the segment's                    |
@@ -121,7 +121,9 @@ def encode(
         run.lengths.tobytes(),
     ]
     for column in columns:
-        parts.append(_PARTITION.pack(column.queue, column.partition, len(column.bases), 0))
+        parts.append(
+            _PARTITION.pack(column.queue, column.partition, len(column.bases), column.arrival)
+        )
         parts += [
             values.tobytes()
             for values in (column.bases, column.counts, column.positions, column.lengths)
@@ -192,7 +194,7 @@ def _decode(cursor: _Cursor, head: Sequence[object]) -> SealedIndex:
     )
     columns = []
     for _ in range(partitions):
-        queue, partition, count, _ = cursor.struct(_PARTITION)
+        queue, partition, count, arrival = cursor.struct(_PARTITION)
         columns.append(
             BatchRun(
                 QueueId(queue),
@@ -201,6 +203,7 @@ def _decode(cursor: _Cursor, head: Sequence[object]) -> SealedIndex:
                 cursor.array("I", count),
                 cursor.array("I", count),
                 cursor.array("I", count),
+                arrival,
             )
         )
     return SealedIndex(

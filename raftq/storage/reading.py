@@ -52,6 +52,7 @@ class StoredBatch(NamedTuple):
     count: int  # type: ignore[assignment] # A tuple's count() and index() are not missed.
     index: Index  # type: ignore[assignment]
     log_time: Micros
+    """When it was published; for an imported batch, that is before its entry's log time."""
     data: Buffer
 
 
@@ -154,6 +155,19 @@ class LogFiles:
         if fields[5] != index:
             raise Corrupted(f"segment {location.segment} holds no entry {index} at {start}")
         return fields
+
+    def head(self, index: Index) -> tuple[Location, memoryview]:
+        """An entry's location, and its unverified bytes up to the first body.
+
+        Raises: Corrupted.
+        """
+        location, fields = self._contents.entries.location(index), self._header(index)
+        if location is None or fields is None:
+            raise Corrupted(f"entry {index} was lost to corruption")
+        length = ENTRY_HEADER_BYTES + 8 * fields[8] + fields[9]
+        if length > location.length:
+            raise Corrupted(f"the command headers of entry {index} are longer than the entry")
+        return location, self._read(location.segment, location.position, location.position + length)
 
     def _stated_chain(self, index: Index) -> bytes | None:
         """The unverified chain value at `index`, from its entry or else from a snapshot."""
@@ -330,9 +344,14 @@ def _check_batch(data: Buffer, base_offset: Offset, count: int) -> None:
 
 
 def batches_in(
-    entries: Sequence[Entry], queue: QueueId, partition: Partition, start: Offset, stop: Offset
+    entries: Sequence[Entry],
+    queue: QueueId,
+    partition: Partition,
+    start: Offset,
+    stop: Offset,
+    arrival: int = 0,
 ) -> Iterator[StoredBatch]:
-    """The batches of entries in memory that overlap [start, stop).
+    """The batches of one arrival, in entries in memory, that overlap [start, stop).
 
     Entries with compacted bodies are skipped; newly written ones have all their bodies.
     """
@@ -343,7 +362,13 @@ def batches_in(
             if not body or len(header) != batch.STAMP_BYTES or header[0] != batch.PUBLISH:
                 continue
             stamp = batch.read_stamp(header)
-            if (stamp.queue, stamp.partition) == (queue, partition) and (
+            if (stamp.queue, stamp.partition, stamp.arrival) == (queue, partition, arrival) and (
                 stamp.base_offset < stop and stamp.base_offset + stamp.count > start
             ):
-                yield StoredBatch(stamp.base_offset, stamp.count, entry.index, entry.log_time, body)
+                log_time = published_at(stamp, entry.log_time)
+                yield StoredBatch(stamp.base_offset, stamp.count, entry.index, log_time, body)
+
+
+def published_at(stamp: batch.Stamp, entry_time: Micros) -> Micros:
+    """The log time of a batch's publish, given that of its entry in this log."""
+    return Micros(min(stamp.appended_at, entry_time)) if stamp.is_imported else entry_time

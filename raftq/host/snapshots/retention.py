@@ -218,13 +218,10 @@ class Retention:
             lowest = Offset(0)
             if each.expire_micros is not None:
                 timestamp = Micros(self._log_time() - each.expire_micros)
-                index = log.extent.first_index_since(timestamp)
-                if index is not None:
-                    before = Index(index - 1)
-                    first = log.extent.first_offset_after(each.queue, each.partition, before)
-                    lowest = (
-                        _end(log.offsets(each.queue, each.partition)) if first is None else first
-                    )
+                since = log.extent.first_offset_since(each.queue, each.partition, timestamp)
+                if since is not None:
+                    end = _end(log.offsets(each.queue, each.partition))
+                    lowest = end if since.offset is None else since.offset
             if each.expire_bytes is not None:
                 newest = log.extent.begin_of_newest(each.queue, each.partition, each.expire_bytes)
                 lowest = max(lowest, newest)

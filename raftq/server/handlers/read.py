@@ -8,7 +8,7 @@ from asyncio import TimerHandle
 
 from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.host import Group
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_WAIT_MICROS
 from raftq.queue.machine import QueueMachine
 from raftq.server.context import NodeContext
@@ -148,10 +148,9 @@ def offset_at(
     # correction the offset is too early, never too late.
     if lead is not None and time >= lead.wall:
         time = Micros(lead.log_time_of(time))
-    index = extent.first_index_since(time)
-    if index is None:
+    since = extent.first_offset_since(queue, partition, time)
+    if since is None:
         raise ReplicaDamaged("the leader is repairing lost entries; retry shortly")
     first = first_readable(group, queue, partition, Offset(end))
-    found = extent.first_offset_after(queue, partition, Index(index - 1))
-    offset = Offset(min(max(first, end if found is None else found), end))
-    return offset, not offset or offset > first or index > group.log.last_index
+    offset = Offset(min(max(first, end if since.offset is None else since.offset), end))
+    return offset, not offset or offset > first or since.entry > group.log.last_index

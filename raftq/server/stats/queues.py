@@ -4,7 +4,6 @@ from collections.abc import Container, Mapping
 
 from msgspec import Struct
 
-from raftq.errors import Corrupted
 from raftq.host import Group
 from raftq.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
 from raftq.presence import Row
@@ -107,14 +106,10 @@ def sample_queue(
 def published_at(
     group: Group, queue: QueueId, partition: Partition, offset: int | None
 ) -> Micros | None:
-    """When a message entered the log, if this replica can read its entry."""
+    """When a message was published, if this replica can read its entry."""
     if offset is None:
         return None
-    index = group.log.extent.index_of(queue, partition, Offset(offset))
-    try:
-        return None if index is None else group.log.log_time(index)
-    except Corrupted:
-        return None
+    return group.log.extent.published_at(queue, partition, Offset(offset))
 
 
 class ConsumerCounts:

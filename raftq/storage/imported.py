@@ -1,0 +1,133 @@
+"""Reads the original log times of batches that a move has copied into this log.
+
+The times are in the batches' stamps, which the index does not hold. Within an arrival, all imported
+batches precede those published here, so stamps are read only below the first of the latter.
+"""
+
+from array import array
+from bisect import bisect_right
+from itertools import accumulate
+
+from raftq.batch import STAMP_BYTES, Stamp, read_stamp
+from raftq.errors import Corrupted, RaftqError
+from raftq.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER
+from raftq.storage.batch_index import BatchLocation
+from raftq.storage.index import Location
+from raftq.storage.reading import LogFiles, StoredBatch, published_at
+from raftq.storage.replay import Contents
+
+
+class _Stamps:
+    """Finds the stamps of one stored entry by the positions of their batches."""
+
+    def __init__(self, index: Index, location: Location, head: memoryview) -> None:
+        fields = HEADER.unpack_from(head)
+        self.index = index
+        self.log_time = Micros(fields[7])
+        self._head = head
+        headers_at = ENTRY_HEADER_BYTES + 8 * fields[8]
+        table = array("I", bytes(head[ENTRY_HEADER_BYTES:headers_at]))
+        self._headers = list(accumulate(table[::2], initial=headers_at))
+        self._bodies = list(accumulate(table[1::2], initial=location.position + len(head)))
+
+    def of(self, batch: BatchLocation) -> Stamp:
+        """Raises: Corrupted."""
+        ordinal = bisect_right(self._bodies, batch.location.position) - 1
+        start = self._headers[ordinal] % BODY_IS_DIGEST  # The sum includes the digest flags.
+        try:
+            stamp = read_stamp(bytes(self._head[start : start + STAMP_BYTES]))
+        except RaftqError as error:
+            raise Corrupted(f"entry {self.index} has an invalid stamp: {error}") from error
+        if stamp.base_offset != batch.base_offset:
+            raise Corrupted(f"entry {self.index} has no stamp for offset {batch.base_offset}")
+        return stamp
+
+
+class PublishTimes:
+    """The log times at which the batches of one log were published, here or in another group."""
+
+    def __init__(self, contents: Contents, files: LogFiles) -> None:
+        self._contents = contents
+        self._files = files
+        self._local_from: dict[tuple[QueueId, Partition, int], Offset] = {}
+        """For each arrival, the lowest offset known to have been published here."""
+
+    def may_be_imported(self, queue: QueueId, partition: Partition, offset: Offset) -> bool:
+        arrival = self._contents.batches.arrival(queue, partition)
+        local_from = self._local_from.get((queue, partition, arrival))
+        return arrival > 0 and (local_from is None or offset < local_from)
+
+    def restore(
+        self,
+        queue: QueueId,
+        partition: Partition,
+        locations: list[BatchLocation],
+        found: list[StoredBatch],
+    ) -> None:
+        """Replace the log times of the imported batches in `found`, which are at `locations`.
+
+        Raises: Corrupted.
+        """
+        if not found or not self.may_be_imported(queue, partition, found[0].base_offset):
+            return
+        stamps = self._stamps(found[0].index)
+        for at, (base_offset, count, index, entry_time, data) in enumerate(found):
+            if index != stamps.index:
+                stamps = self._stamps(index)
+            stamp = stamps.of(locations[at])
+            if not stamp.is_imported:
+                self._note_local(stamp)
+                return
+            found[at] = StoredBatch(
+                base_offset, count, index, published_at(stamp, entry_time), data
+            )
+
+    def of(self, queue: QueueId, partition: Partition, batch: BatchLocation) -> Micros:
+        """The log time of one batch's publish.
+
+        Raises: Corrupted.
+        """
+        index = self._contents.entries.index_at(batch.location.segment, batch.location.position)
+        assert index is not None, "a batch is part of an entry"
+        if not self.may_be_imported(queue, partition, batch.base_offset):
+            log_time = self._files.log_time(index)
+            if log_time is None:
+                raise Corrupted(f"entry {index} was lost to corruption")
+            return log_time
+        stamps = self._stamps(index)
+        stamp = stamps.of(batch)
+        if not stamp.is_imported:
+            self._note_local(stamp)
+        return published_at(stamp, stamps.log_time)
+
+    def first_since(
+        self, queue: QueueId, partition: Partition, start: Offset, timestamp: Micros
+    ) -> Offset | None:
+        """The first batch from `start` on that was published at or after `timestamp`, or None.
+
+        Raises: Corrupted.
+        """
+        batches = self._contents.batches
+        bounds = batches.bounds(queue, partition)
+        low, high = start, start if bounds is None else bounds[1]
+        first = None
+        probe = low  # Usually the result, unless the import is recent.
+        while low < high:
+            found = batches.find(queue, partition, probe, high, 0)
+            if not found:
+                high = probe
+            elif self.of(queue, partition, found[0]) >= timestamp:
+                first = found[0].base_offset
+                high = min(probe, first)
+            else:
+                low = Offset(found[0].base_offset + found[0].count)
+            probe = Offset((low + high) // 2)
+        return first
+
+    def _stamps(self, index: Index) -> _Stamps:
+        return _Stamps(index, *self._files.head(index))
+
+    def _note_local(self, stamp: Stamp) -> None:
+        key = (stamp.queue, stamp.partition, stamp.arrival)
+        self._local_from[key] = min(self._local_from.get(key, stamp.base_offset), stamp.base_offset)
