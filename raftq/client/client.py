@@ -332,7 +332,6 @@ class BaseClient(
         return await self._receivers.receive(
             queue,
             subscription,
-            lambda _: None,
             max_messages=max_messages,
             wait=wait,
             seconds=self.timeout,

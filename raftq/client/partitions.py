@@ -218,7 +218,6 @@ class PartitionWriter:
             identity,
             queue=queue.id,
             partition=partition,
-            group=queue.groups[partition],
             compression=queue.compression,
             window=WINDOW,
             seconds=seconds,

@@ -121,6 +121,7 @@ class Flow(Generic[AnyMessage]):
         fetch: Fetch[AnyMessage],
         demand: Demand[AnyMessage],
         one_group: bool,
+        placement: int,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._now = router.outside.clock.monotonic
@@ -133,7 +134,12 @@ class Flow(Generic[AnyMessage]):
         self._lanes = {group: _Lane(sessions.of(group)) for group in groups}
         """In the order of their next takes."""
         self._watches = Watches(
-            router, info, subscription, on_ready=self._notified, on_end=self._watch_ended
+            router,
+            info,
+            subscription,
+            on_ready=self._notified,
+            on_end=self._watch_ended,
+            placement=placement,
         )
         self._asked = 0
         self._is_taking = False

@@ -15,6 +15,7 @@ from raftq.client.options import duration_us, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import Credit
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import CommandHeader, Sessions
@@ -91,11 +92,12 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         if reply is None:
             raise NoQuorum(f"group {group} has no quorum; see `raftq cluster status`")
         for handle, first in leases.ROW.iter_unpack(reply["leases"]):
-            self._rows[group, leases.read(handle).delivery] = (handle, first)
+            lease = leases.read(handle)
+            self._rows[lease.partition, lease.delivery] = (handle, first)
         return wanted.session, requests.decode_delivered(memoryview(reply["delivered"]))
 
     def lease_of(self, message: BaseMessage) -> Lease:
-        handle, first = self._rows[message.source.target.group, message.source.delivery]
+        handle, first = self._rows[message.partition, message.source.delivery]
         return Lease(_PREFIX + b64encode(handle, b"-_").decode(), message, first / SECOND_US)
 
 
@@ -214,6 +216,15 @@ class Leasing:
             QueueNotFound: There is no such queue.
         """
         info = await self._router.queue(queue, self.timeout, refresh=True)
+        purged = 0
+        while True:
+            purged += await self._purge_leases(info, subscription)
+            await self._router.locate(queue, self.timeout)
+            if self._router.latest(info) is info:
+                return purged
+            info = self._router.latest(info)  # A partition may have moved past the requests.
+
+    async def _purge_leases(self, info: QueueInfo, subscription: str) -> int:
         purged = 0
         for group in info.by_group():
             fields = ops.PURGE_LEASES(group=group, queue=info.id, subscription=subscription)

@@ -27,7 +27,7 @@ from raftq.client.options import Start, read_start
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo, queue_info
 from raftq.client.transport.retry import RetryDeadline
-from raftq.client.transport.routing import Router
+from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError, QueueNotFound
 from raftq.ids import Offset, Partition, QueueId, SessionId
 from raftq.wire import operations as ops
@@ -251,7 +251,7 @@ async def fetch(
     wait_us: int = 0,
 ) -> Batches:
     """One READ from the partition's leader, retried for up to `seconds`."""
-    group = info.groups[partition]
+    group = router.latest(info).groups[partition]
 
     async def attempt(deadline: RetryDeadline) -> Batches:
         connection = await router.to_leader(group, deadline.attempt())
@@ -259,6 +259,7 @@ async def fetch(
         frame = await connection.request(FrameKind.READ, parts, deadline.attempt())
         if frame.was_forwarded:
             router.find_leader_later(group)
+            router.suspect_move(info.name, QUEUE_CACHE_US)
         return reading.decode_batches(frame.body)
 
     return await router.with_retries(attempt, seconds, group=group)

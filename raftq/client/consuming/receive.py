@@ -14,6 +14,8 @@ Rules:
    client could decode is rejected.
 4. The first receive creates a missing subscription. If it is deleted later, the receiver gets an
    error.
+5. Each request states the placement that it was planned with. After a later move it gets Moved, and
+   the receiver looks the groups up again. Until it knows of a first move, the old group relays.
 """
 
 import asyncio
@@ -46,7 +48,7 @@ from raftq.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICRO
 from raftq.parsing import Duration, parse_duration
 from raftq.wire import operations as ops
 from raftq.wire import requests
-from raftq.wire.errors import WireError
+from raftq.wire.errors import Moved, WireError
 from raftq.wire.requests import Item, Receive
 
 WATCH_SECONDS_MAX: Final = 20.0
@@ -90,6 +92,8 @@ class Receiver(Generic[AnyMessage]):
         self._skipped_until: dict[GroupId, int] = {}
         """Unavailable groups, and until when each is skipped."""
         self._is_pinned = False
+        self._is_relayed = False
+        """Its requests state no placement, so the group relays them for partitions that have left it."""
         self._tries = 0
         """How many watches in a row ended with an error."""
 
@@ -163,7 +167,7 @@ class Receiver(Generic[AnyMessage]):
         flow = self.flow(demand, seconds=seconds, visibility_us=visibility_us, prefetch=False)
         try:
             await self.run(flow, wait)
-        except RaftqError:
+        except (RaftqError, Moved):
             if not found:
                 raise
         except asyncio.CancelledError:
@@ -181,7 +185,7 @@ class Receiver(Generic[AnyMessage]):
             group: GroupId, wanted: int, max_bytes: int, credit: Credit | None
         ) -> list[AnyMessage] | None:
             if credit is None:  # A group with a backlog has no watch that would report growth.
-                await self._follow_growth(min(seconds / 2, GROUP_RETRY_SECONDS))
+                await self._follow_queue(min(seconds / 2, GROUP_RETRY_SECONDS))
             if self._info is not info:
                 return None
             deadline = RetryDeadline(self._router.outside, seconds)
@@ -196,6 +200,9 @@ class Receiver(Generic[AnyMessage]):
                     prefetch=prefetch,
                     credit=credit,
                 )
+            except Moved:
+                await self._follow_move(info, seconds)
+                return None
             except RaftqError as error:
                 if not error.retriable or len(self._groups) == 1:
                     raise
@@ -209,34 +216,50 @@ class Receiver(Generic[AnyMessage]):
             fetch=fetch,
             demand=demand,
             one_group=not prefetch,
+            placement=self._placement,
         )
 
     async def run(self, flow: Flow[AnyMessage], seconds: float | None = None) -> None:
         """Run the flow until it ends, or a skipped group is due again. Raises: RaftqError."""
-        begun = self._router.outside.clock.monotonic()
+        begun, info = self._router.outside.clock.monotonic(), self._info
         await flow.run(self._until_skip_ends(seconds))
         if self._router.outside.clock.monotonic() - begun >= SECOND_US:
             self._tries = 0
-        await self._back_off(flow.problem, begun, seconds)
+        await self._back_off(flow.problem, info, begun, seconds)
 
-    def pin_to(self, group: GroupId) -> bool:
-        """Receive only from this group from now on. Returns False if it has no partition of the queue."""
-        if group in self._groups:
-            self._groups, self._turn = [group], 0
-            self._is_pinned = True
-        return self._groups == [group]
+    @property
+    def info(self) -> QueueInfo:
+        return self._info
+
+    @property
+    def _placement(self) -> int:
+        return 0 if self._is_relayed else self._info.placement
+
+    def pin_to(self, group: GroupId, *, is_relayed: bool = False) -> None:
+        """Receive only through this group from now on.
+
+        With `is_relayed`, that includes the partitions that have left it. Otherwise a move makes
+        `receive` raise Moved.
+        """
+        self._info = self._router.latest(self._info)
+        self._groups, self._turn = [group], 0
+        self._is_pinned, self._is_relayed = True, is_relayed
 
     async def wait_ready(self, seconds: float) -> None:
         """Wait up to `seconds` until a message may be ready. Nothing is delivered."""
-        begun = self._router.outside.clock.monotonic()
+        begun, info = self._router.outside.clock.monotonic(), self._info
         ready, problem = await self._watch(self._until_skip_ends(seconds) or seconds)
-        if ready is not None:
+        if ready in self._groups:
             self._turn = self._groups.index(ready)
-        await self._back_off(problem, begun, seconds)
+        await self._back_off(problem, info, begun, seconds)
 
-    async def _back_off(self, problem: WireError | None, begun: int, seconds: float | None) -> None:
-        """Pause after a failed watch, at most until `seconds` after it had `begun`."""
-        if problem is None:
+    async def _back_off(
+        self, problem: WireError | None, info: QueueInfo, begun: int, seconds: float | None
+    ) -> None:
+        """Pause after a failed watch, at most until `seconds` after it had `begun` with `info`."""
+        if isinstance(problem, Moved):
+            await self._follow_move(info, seconds or GROUP_RETRY_SECONDS)
+        if problem is None or self._info is not info:
             self._tries = 0
             return
         pause = pause_before(self._router.outside, self._tries, problem)
@@ -273,17 +296,20 @@ class Receiver(Generic[AnyMessage]):
         """
         clock = self._router.outside.clock
         deadline = RetryDeadline(self._router.outside, seconds)
-        await self._follow_growth(min(seconds / 2, GROUP_RETRY_SECONDS))
+        await self._follow_queue(min(seconds / 2, GROUP_RETRY_SECONDS))
         found: list[AnyMessage] = []
         has_response = False
         while True:
             problem: RaftqError | None = None
-            order = self._groups_to_poll()
+            has_moved = False
+            order, info = self._groups_to_poll(), self._info
             self._turn = (self._turn + 1) % len(self._groups)
             for group in order:
                 wanted = max_messages - len(found)
                 if wanted <= 0 or max_bytes <= 0 or (found and one_group):
                     break
+                if self._info is not info:
+                    break  # Another call has followed a move.
                 tried = deadline if len(order) == 1 else deadline.part(GROUP_RETRY_SECONDS)
                 try:
                     some = await self._take_from(
@@ -295,6 +321,14 @@ class Receiver(Generic[AnyMessage]):
                         existing=existing,
                         prefetch=prefetch,
                     )
+                except Moved as error:
+                    if found:
+                        return found
+                    await self._follow_move(info, deadline.left())
+                    if self._info is info:
+                        await deadline.after(error)
+                    has_moved = True
+                    break
                 except RaftqError as error:
                     if not error.retriable and not found:
                         raise
@@ -307,6 +341,8 @@ class Receiver(Generic[AnyMessage]):
                 has_response = True
                 found += some
                 max_bytes -= sum(len(message.body) for message in some) if len(order) > 1 else 0
+            if not found and (has_moved or self._info is not info):
+                continue
             if has_response or problem is None:
                 return found
             if deadline.left() <= GROUP_RETRY_SECONDS:
@@ -320,14 +356,31 @@ class Receiver(Generic[AnyMessage]):
                 return info
         return None
 
-    async def _follow_growth(self, seconds: float) -> None:
-        """Include partitions that were added to the queue."""
+    async def _follow_queue(self, seconds: float) -> None:
+        """Follow partitions that were added to the queue, or have moved."""
         with suppress(RaftqError):  # The receive that follows reports what is wrong.
-            info = await self._router.queue(self._info.name, seconds)
-            if info.id == self._info.id and len(info.groups) > len(self._info.groups):
-                self._info = info
-                if not self._is_pinned:
-                    self._groups = list(info.by_group())
+            self._adopt(await self._router.queue(self._info.name, seconds))
+
+    async def _follow_move(self, outdated: QueueInfo, seconds: float) -> None:
+        """Look the groups up after Moved, unless that has happened since `outdated` was current."""
+        if self._info is outdated:
+            await self._follow_queue(min(seconds / 2, GROUP_RETRY_SECONDS))
+        if self._info is outdated:  # The node that was asked lags.
+            await self._router.locate(outdated.name, seconds / 2)
+            self._adopt(self._router.latest(outdated))
+
+    def _adopt(self, info: QueueInfo) -> None:
+        """Raises: Moved if it is pinned to a group that may no longer be the right one."""
+        known = self._info
+        is_newer = (info.placement, len(info.groups)) > (known.placement, len(known.groups))
+        if info.id != known.id or not is_newer:
+            return
+        self._info = info
+        if not self._is_pinned:
+            self._groups = list(info.by_group())
+            self._skipped_until = {}
+        elif info.placement != known.placement and not self._is_relayed:
+            raise Moved
 
     def _groups_to_poll(self) -> list[GroupId]:
         """The groups in round-robin order, without dead and skipped ones unless no others remain."""
@@ -353,11 +406,13 @@ class Receiver(Generic[AnyMessage]):
         prefetch: bool,
         credit: Credit | None = None,
     ) -> list[AnyMessage]:
+        placement = self._placement
+
         def request(header: CommandHeader) -> Receive:
             return Receive(
                 group, header.session, header.attachment, header.number, header.wanted, self._info.id,
                 self._subscription, wanted, max_bytes, visibility_us, 0,
-                existing=existing, prefetch=prefetch,
+                existing=existing, prefetch=prefetch, placement=placement,
             )  # fmt: skip
 
         session, reply = await self._fetch(group, request, deadline, credit)
@@ -458,7 +513,12 @@ class Receiver(Generic[AnyMessage]):
                 future.set_result((None, error))
 
         watches = Watches(
-            self._router, self._info, self._subscription, on_ready=on_ready, on_end=on_end
+            self._router,
+            self._info,
+            self._subscription,
+            on_ready=on_ready,
+            on_end=on_end,
+            placement=self._placement,
         )
         try:
             await watches.connect(groups, seconds)
@@ -501,7 +561,7 @@ class Receivers(Generic[AnyMessage]):
         self,
         queue: str,
         subscription: str,
-        check: Callable[[Receiver[AnyMessage]], None],
+        check: Callable[[Receiver[AnyMessage]], Awaitable[None]] | None = None,
         **how: Any,
     ) -> list[AnyMessage]:
         """Receive through the cached receiver. `check` may refuse it; `how` is passed to its
@@ -516,9 +576,12 @@ class Receivers(Generic[AnyMessage]):
                 is_new = self._router.known(queue) is None
                 receiver, _ = await self._find(queue, subscription, self._settler)
                 self._known[key] = receiver
-            check(receiver)
+            if check is not None:
+                await check(receiver)
             try:
                 return await receiver.receive(**how)
+            except Moved:
+                continue  # It is pinned, and `check` pins it again.
             except QueueNotFound:
                 # The cache may be stale: the queue may have been recreated.
                 self._known.pop(key, None)

@@ -34,7 +34,9 @@ class Watches:
         *,
         on_ready: Callable[[GroupId], None],
         on_end: Callable[[GroupId, WireError | None], None],
+        placement: int,
     ) -> None:
+        self._placement = placement
         self._router = router
         self._info = info
         self._subscription = subscription
@@ -96,5 +98,5 @@ class Watches:
     ) -> requests.Receive:
         return requests.Receive(
             group, SessionId(session), 0, 0, 0, self._info.id, self._subscription, messages, 1, 0,
-            wait_us, notify_only=True, existing=True,
+            wait_us, notify_only=True, existing=True, placement=self._placement,
         )  # fmt: skip

@@ -15,7 +15,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProducerFenced, ProtocolError
-from raftq.ids import Partition, ProducerId
+from raftq.ids import GroupId, Partition, ProducerId
 from raftq.wire import operations as ops
 
 
@@ -40,7 +40,8 @@ class Identity:
         self.evicted_time = -1
         """As of the last opening: batches up to this producer time may be stored without a dedup record."""
         self._router = router
-        self._group = info.groups[partition]
+        self._info = info
+        self._partition = partition
         self._description = "this producer" if name is None else f"producer {name!r}"
         self._request: ops.OfProducer = {
             "queue": info.id,
@@ -50,6 +51,16 @@ class Identity:
         }
         if min_sequence:
             self._request["min_sequence"] = min_sequence
+
+    @property
+    def group(self) -> GroupId:
+        """The partition's group, after the last move that the client knows of."""
+        return self._router.latest(self._info).groups[self._partition]
+
+    def stored_in(self, group: GroupId) -> None:
+        """Note the group that took a batch. If it is another, look up where the partition is now."""
+        if group != self.group:
+            self._router.suspect_move(self._info.name)
 
     async def take_over(self, seconds: float) -> None:
         """Fence the previous holder of the name. Safe to retry after any outcome.
@@ -78,7 +89,7 @@ class Identity:
     async def _open(self, epoch: int, seconds: float) -> ops.ProducerState:
         clock = self._router.outside.clock
         until = clock.monotonic() + int(seconds * SECOND_US)
-        connection = await self._router.to_leader(self._group, seconds)
+        connection = await self._router.to_leader(self.group, seconds)
         left = max(until - clock.monotonic(), 0) / SECOND_US
         reply = await connection.control(ops.OPEN_PRODUCER(**self._request, epoch=epoch), left)
         try:

@@ -13,7 +13,8 @@ The server accepts sequence numbers only in order, and responds to a duplicate w
 response. After any failure it is therefore safe to resend all outstanding batches in order.
 
 Before switching to a direct connection to the leader, the outbox waits for all in-flight batches,
-so that none is reordered.
+so that none is reordered. It follows a partition that has moved in the same way: until then, the
+old group's node forwards its batches.
 
 A *generation* is one transmission of the outstanding batches over one connection. Errors from an
 older generation cause no retry, because the batch has been resent since.
@@ -94,7 +95,6 @@ class Outbox:
         *,
         queue: QueueId,
         partition: Partition,
-        group: GroupId,
         compression: str,
         window: int,
         seconds: float,
@@ -111,7 +111,6 @@ class Outbox:
         self._acknowledged = identity.next_sequence - 1
         """The last sequence number known to be committed."""
         self._queue = queue
-        self._group = group
         self._compression = compression
         self._window_max = self._window = window
         """After Throttled the window starts at 0, which sends one batch, and each success adds one."""
@@ -130,6 +129,10 @@ class Outbox:
         self._renew = False
         self._recovery: asyncio.Task[None] | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def _group(self) -> GroupId:
+        return self._identity.group
 
     @property
     def is_idle(self) -> bool:
@@ -260,6 +263,7 @@ class Outbox:
                 self._give_up(batch, error)
             else:
                 self._tries = 0
+                self._identity.stored_in(published.group)
                 if not self._to_resend:
                     self._reason = None
                 if self._window < self._window_max and generation == self._generation:

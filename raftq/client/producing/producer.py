@@ -179,7 +179,6 @@ class Producer:
             identity,
             queue=info.id,
             partition=partition,
-            group=info.groups[partition],
             compression=info.compression,
             window=self._window,
             seconds=self._seconds,

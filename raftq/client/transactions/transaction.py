@@ -12,6 +12,8 @@ Rules:
    all are, and that counts as a failure, so that a poison message becomes a dead letter. A refused
    commit does not count as a failure.
 3. If the commit's outcome is unknown, messages return only through their visibility timeout.
+4. When its partitions move, a transaction stays with the session that received its messages, whose
+   group relays it. Messages from before and after a move have different sessions, and abort it.
 """
 
 import asyncio
@@ -42,12 +44,14 @@ from raftq.client.ports import Outside
 from raftq.client.producing.many import as_bytes
 from raftq.client.producing.receipts import Receipts
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.transactions.locations import Locations
 from raftq.client.transactions.transaction_buffer import TransactionBuffer, cross_group_error
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import CommandHeader, EncodedRequest, Sessions
 from raftq.errors import (
     ConnectionFailed,
+    CrossGroupTransaction,
     InvalidArgument,
     QueueFull,
     QueueNotFound,
@@ -107,7 +111,9 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._settling = settling
         self._seconds = seconds
         self._is_open = False
-        self._group: GroupId | None = None
+        self._first: BaseMessage | None = None
+        """The first message received or acknowledged. It determines the group."""
+        self._locations = Locations(router, seconds)
         self._receivers = Receivers[AnyMessage](router, find_receiver, self)
         self._received: dict[BaseMessage, None] = {}
         """Requeued at the end unless acknowledged."""
@@ -122,7 +128,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         return self._receipts
 
     async def __aenter__(self) -> Self:
-        if self._is_open or self._receivers or self._group is not None or self._buffer:
+        if self._is_open or self._receivers or self._first is not None or self._buffer:
             raise InvalidArgument("a transaction can be entered only once; begin another one")
         self._is_open = True
         return self
@@ -195,22 +201,25 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         wait = check_receive(max_messages, wait)
         held_us = visibility_us(visibility_timeout)
 
-        def check(receiver: Receiver[AnyMessage]) -> None:
-            if self._group is not None and not receiver.pin_to(self._group):
-                raise cross_group_error(queue, self._group)
-
         found = await self._receivers.receive(
             queue,
             subscription,
-            check,
+            self._pin,
             max_messages=max_messages,
             wait=wait,
             seconds=self._seconds,
             visibility_us=held_us,
             one_group=True,
         )
+        if (first := self._first) is not None:
+            # A group that relays also delivers from the partitions that did not move with the first.
+            group_of = self._locations.group_of
+            if group_of(first) != first.source.target.group:
+                others = [each for each in found if group_of(each) != group_of(first)]
+                requeue(self._sessions, runs_of(others))
+                found = [each for each in found if group_of(each) == group_of(first)]
         self._received |= dict.fromkeys(found)
-        self._enter(found)
+        await self._enter(found)
         return found
 
     async def send(
@@ -245,6 +254,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         seal = self._router.keyring.sealer(queue, is_encrypted=info.is_encrypted)
         body = body if seal is None else seal(as_bytes(body))
         self._buffer.add(info, body, key, headers, options)
+        self._locations.add(info.name, info.id)
 
     async def ack(self, messages: Iterable[BaseMessage] | BaseMessage) -> None:
         """Acknowledge messages when the transaction commits, even if received outside it.
@@ -258,7 +268,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._check_open()
         found = [messages] if isinstance(messages, BaseMessage) else list(messages)
         runs_of(found)  # Validate now rather than at the commit.
-        self._enter(found)
+        await self._enter(found)
         self._acked |= dict.fromkeys(found)
 
     async def settle_ack(self, messages: Sequence[BaseMessage]) -> None:
@@ -278,13 +288,31 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 "the transaction is not open; use it in a `with` or `async with` block"
             )
 
-    def _enter(self, messages: Sequence[BaseMessage]) -> None:
+    async def _pin(self, receiver: Receiver[AnyMessage]) -> None:
+        """Receive through the first message's session, if there is one. Raises: CrossGroupTransaction."""
+        first, locations, queue = self._first, self._locations, receiver.info
+        if first is None:
+            return
+        locations.add(queue.name, queue.id)
+        await locations.align()
+        if not locations.has_partition(queue, locations.group_of(first)):
+            await locations.refresh()
+        group = locations.group_of(first)
+        if not locations.has_partition(queue, group):
+            raise cross_group_error(queue.name, group)
+        receiver.pin_to(first.source.target.group, is_relayed=group != first.source.target.group)
+
+    async def _enter(self, messages: Sequence[BaseMessage]) -> None:
+        locations = self._locations
         for message in messages:
-            group = message.source.target.group
-            if self._group is None:
-                self._group = group
-            elif group != self._group:
-                raise cross_group_error(message.queue, self._group)
+            target = message.source.target
+            locations.add(target.queue, target.queue_id)
+            first = self._first = self._first or message
+            if target.group == first.source.target.group:
+                continue
+            await locations.align()
+            if locations.group_of(message) != locations.group_of(first):
+                raise cross_group_error(message.queue, locations.group_of(first))
 
     # --- Committing --------------------------------------------------------------------------
 
@@ -313,18 +341,36 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
 
     async def _commit_somewhere(self, deadline: _CommitDeadline) -> None:
         """A transaction that only sends messages without a key can leave a dead group."""
+        await self._locations.align()
         while True:
-            group = self._group or self._buffer.group(self._router.dead_groups)
-            deadline.can_move = partial(self._can_leave, group)
-            with suppress(_GroupDiedError):
+            planned_with = self._locations.placements()
+            self._buffer.follow_moves(self._router.latest)
+            try:
+                if self._first is None:
+                    group = self._buffer.group(self._router.dead_groups)
+                else:
+                    group = self._locations.group_of(self._first)
+                deadline.can_move = partial(self._can_leave, group)
                 return await self._commit_in(group, deadline)
+            except _GroupDiedError:
+                continue
+            except CrossGroupTransaction:
+                if deadline.unknown:
+                    raise
+                await self._locations.refresh()
+                if self._locations.placements() == planned_with:
+                    raise
 
     def _can_leave(self, group: GroupId) -> bool:
         dead = self._router.dead_groups
-        return self._group is None and group in dead and not dead >= set(self._buffer.groups())
+        return self._first is None and group in dead and not dead >= set(self._buffer.groups())
 
     async def _commit_in(self, group: GroupId, deadline: RetryDeadline) -> None:
+        """Commit to partitions in `group`, through the session that received the messages."""
         runs = runs_of(self._acked)
+        through = next((target.group for target in runs), group)
+        if any(target.group != through for target in runs):
+            raise await self._abort_split(group)
         acks = tuple(
             transactions.Acks(target.queue_id, target.subscription, tuple(items))
             for target, items in runs.items()
@@ -337,7 +383,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             if any(target.session != header.session for target in runs):
                 raise TransactionAborted(failed=tuple(all_ranges))
             request = transactions.Commit(
-                group,
+                through,
                 header.session,
                 header.attachment,
                 header.number,
@@ -349,7 +395,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
 
         while True:
             try:
-                reply = await self._sessions.of(group).command(make, _committed, deadline, None)
+                reply = await self._sessions.of(through).command(make, _committed, deadline, None)
                 break
             except SessionExpired as error:
                 if deadline.unknown:
@@ -374,6 +420,16 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             for data, published in zip(batches, self._receipts.batches, strict=True):
                 self._router.ledger.record(data, published)
 
+    async def _abort_split(self, group: GroupId) -> TransactionAborted:
+        """Requeue the messages that were received before their partition moved to `group`."""
+        earlier = [each for each in self._acked if each.source.target.group != group]
+        await self._requeue(earlier, "", count=False)
+        return TransactionAborted(
+            "a partition moved between the deliveries of this transaction's messages. Nothing of "
+            "the transaction was applied: receive again and retry",
+            failed=tuple(each.receipt for each in earlier),
+        )
+
     async def _requeue(self, messages: Iterable[BaseMessage], reason: str, *, count: bool) -> None:
         """Nack messages. Errors are ignored: the delivery has ended, or its visibility timeout will."""
         try:
@@ -392,11 +448,13 @@ def _aborted(
     """Build the error that lists the stale messages, or QueueFull if they expired waiting for space."""
     if full is not None:
         return QueueFull(f"{full}. The transaction's deliveries expired while it waited for space")
-    targets = {item.delivery: target for target, items in runs.items() for item in items}
+    targets = {
+        (target.queue_id, *item[:2]): target for target, items in runs.items() for item in items
+    }
     failed: list[DeliveryReceipt] = []
-    for _, *fields in cast("Sequence[Sequence[int]]", stale):
+    for queue, *fields in cast("Sequence[Sequence[int]]", stale):
         item = requests.Item._make(fields)
-        failed += receipts_of(targets[item.delivery], [item])
+        failed += receipts_of(targets[queue, item.partition, item.delivery], [item])
     return TransactionAborted(
         f"{stale_error(failed)}. Nothing of the transaction was applied: receive again and retry",
         failed=tuple(failed),

@@ -8,7 +8,7 @@ Rules:
 3. The session makes the commit safe to retry, so its batches have no producer id.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any, NamedTuple
 
 from raftq.batch import Headers
@@ -79,6 +79,12 @@ class TransactionBuffer:
             )
         partition = partition_for(key, len(queue.groups)) if key else None
         self._sends.append(_Send(queue, partition, body, key, headers, extras, shared))
+
+    def follow_moves(self, latest: Callable[[QueueInfo], QueueInfo]) -> None:
+        """Replace each queue's metadata with that after its last move."""
+        for number, each in enumerate(self._sends):
+            if (queue := latest(each.queue)) is not each.queue:
+                self._sends[number] = each._replace(queue=queue)
 
     def queues(self) -> list[str]:
         return list(dict.fromkeys(each.queue.name for each in self._sends))

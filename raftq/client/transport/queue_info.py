@@ -17,6 +17,8 @@ class QueueInfo(NamedTuple):
     config: ops.StoredConfig
     open_partitions: int
     """Messages without a key go to this many partitions. In an elastic queue it follows the load."""
+    placement: int = 0
+    """Rises whenever a partition moves to another group."""
 
     @property
     def max_message_bytes(self) -> int:
@@ -69,4 +71,7 @@ def queue_info(queue: ops.QueueDefinition) -> QueueInfo:
     groups = {each["partition"]: each["group"] for each in queue["partitions"]}
     ordered = tuple(groups[Partition(number)] for number in range(len(groups)))
     open_partitions = queue.get("open_partitions", len(ordered))
-    return QueueInfo(queue["name"], queue["id"], ordered, queue["config"], open_partitions)
+    placement = queue.get("placement", 0)
+    return QueueInfo(
+        queue["name"], queue["id"], ordered, queue["config"], open_partitions, placement
+    )

@@ -5,7 +5,7 @@ never an error: the reply is marked as forwarded, and the client refreshes its l
 another leader, and a broken connection drops its node's leaderships.
 
 Metadata is requested when something is unknown or turned out wrong, by one caller at a time, and at most
-once per `REFRESH_PAUSE_US`.
+once per `REFRESH_PAUSE_US`. A queue's placement never goes back to an older one that a lagging node reports.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from raftq.errors import (
     RaftqError,
     Throttled,
 )
-from raftq.ids import GroupId
+from raftq.ids import GroupId, QueueId
 from raftq.wire import operations as ops
 from raftq.wire.control import check_queue_name
 from raftq.wire.errors import Moved, NotLeader, WireError
@@ -87,6 +87,10 @@ class Router(ConnectionPool):
         self._discovery: asyncio.TimerHandle | None = None
         self._lookups: dict[asyncio.Task[None], None] = {}
         self._queues_checked: dict[str, int] = {}
+        self._moved: dict[str, QueueInfo] = {}
+        """The newest metadata of each queue whose partitions have moved. It outlives the cache."""
+        self.placed_together: dict[frozenset[tuple[QueueId, int]], None] = {}
+        """Recent sets of queues and placements that held at the same time, oldest first."""
 
     def _connected(self) -> None:
         if self._discovery is None:
@@ -207,6 +211,28 @@ class Router(ConnectionPool):
 
     def known(self, queue: str) -> QueueInfo | None:
         return self._queues.get(queue)
+
+    def moved(self, name: str, queue: QueueId) -> QueueInfo | None:
+        """The queue's newest known metadata, if any of its partitions is known to have moved."""
+        info = self._moved.get(name)
+        return info if info is not None and info.id == queue else None
+
+    def latest(self, info: QueueInfo) -> QueueInfo:
+        """`info`, or the same queue's metadata after a later move."""
+        newest = self.moved(info.name, info.id)
+        return newest if newest is not None and newest.placement > info.placement else info
+
+    def suspect_move(self, queue: str, pause_us: int = REFRESH_PAUSE_US) -> None:
+        """Refresh a queue in the background, unless that was done in the last `pause_us`."""
+        checked = self._queues_checked.get(queue)
+        if checked is None or self.outside.clock.monotonic() - checked > pause_us:
+            self.refresh_soon(queue)
+
+    async def locate(self, name: str, seconds: float) -> None:
+        """Learn the queue's current placement from the metadata leader, if that responds in time."""
+        with suppress(RaftqError):
+            request = ops.METADATA(queue=name, fresh=True)
+            self._learn(await self.call(request, min(seconds, REFRESH_SECONDS)))
 
     def refresh_soon(self, queue: str) -> None:
         """Refresh a cached queue in the background."""
@@ -334,7 +360,9 @@ class Router(ConnectionPool):
                 each["group"] for each in reply["groups"] if each.get("dead")
             )
             for queue in reply["queues"]:
-                info = queue_info(queue)
+                info = self.latest(queue_info(queue))
+                if info.placement:
+                    self._moved[info.name] = info
                 self._queues[info.name] = info
                 self._queues_checked[info.name] = self.outside.clock.monotonic()
         except (KeyError, TypeError) as error:

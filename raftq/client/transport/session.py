@@ -22,6 +22,7 @@ Rules:
    outcome, the session attaches again, because the request may still be waiting on the leader.
 6. A session that has received messages attaches again as soon as its connection breaks. The next
    command may come too late to prevent the requeue.
+7. A receive that gets Moved is not retried here: its caller must look the queue's groups up again.
 """
 
 import asyncio
@@ -124,6 +125,8 @@ class GroupSession:
 
         The time spent waiting does not count against the deadline. If the caller is cancelled,
         deliveries that arrive later are requeued.
+
+        Raises: Moved, RaftqError.
         """
         session = SessionId(0)
 
@@ -204,7 +207,7 @@ class GroupSession:
         `read` runs before the number is released, so that its deliveries are recorded by then.
         `late` is the queue and subscription of a receive, for requeueing a late delivery.
 
-        Raises: SessionExpired (the session is replaced), RaftqError.
+        Raises: SessionExpired (the session is replaced), Moved (only a receive), RaftqError.
         """
         number = 0
         session = SessionId(0)
@@ -251,6 +254,10 @@ class GroupSession:
                         # It will be retried, so neither an attach nor a late response may free it.
                         self._abandoned.remove(number)
                     self._router.note_failure(self.group, error)
+                    if late is not None and isinstance(error, Moved):
+                        if uncertain:  # An attach lists what the earlier attempt delivered.
+                            self._in_background(self._attach_again(number))
+                        raise
                     await deadline.after(error)
         finally:
             if uncertain:

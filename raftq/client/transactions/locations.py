@@ -1,0 +1,61 @@
+"""Finds the groups that a transaction's partitions are in now.
+
+Colocated queues move together, but the client caches each queue by itself, so it may know of a move
+for only one of them. Placements are therefore compared only once they are known to have held at the
+same time. They may still be outdated, which the commit's group finds out.
+"""
+
+from typing import Final
+
+from raftq.client.message import BaseMessage
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.routing import Router
+from raftq.ids import GroupId, QueueId
+
+_REMEMBERED_MAX: Final = 256
+
+
+class Locations:
+    """The queues of one transaction. It makes no request for queues that have never moved."""
+
+    def __init__(self, router: Router, seconds: float) -> None:
+        self._router = router
+        self._seconds = seconds
+        self._queues: dict[QueueId, str] = {}
+
+    def add(self, name: str, queue: QueueId) -> None:
+        self._queues[queue] = name
+
+    def group_of(self, message: BaseMessage) -> GroupId:
+        """The group of the message's partition, which need not be the one that delivered it."""
+        target = message.source.target
+        info = self._router.moved(target.queue, target.queue_id)
+        if info is None or message.partition >= len(info.groups):
+            return target.group
+        return info.groups[message.partition]
+
+    def has_partition(self, queue: QueueInfo, group: GroupId) -> bool:
+        return group in self._router.latest(queue).groups
+
+    def placements(self) -> frozenset[tuple[QueueId, int]]:
+        found = ((queue, self._router.moved(name, queue)) for queue, name in self._queues.items())
+        return frozenset((queue, info.placement if info else 0) for queue, info in found)
+
+    async def align(self) -> None:
+        """Make sure that the known placements held at the same time."""
+        known = self.placements()
+        is_comparable = len(known) < 2 or not any(placement for _, placement in known)
+        if not is_comparable and known not in self._router.placed_together:
+            await self.refresh()
+
+    async def refresh(self) -> None:
+        """Look all queues up, until no move came between the lookups."""
+        before = None
+        while before != (known := self.placements()):
+            before = known
+            for name in list(self._queues.values()):
+                await self._router.locate(name, self._seconds / (2 * len(known)))
+        remembered = self._router.placed_together
+        remembered[known] = None
+        if len(remembered) > _REMEMBERED_MAX:
+            del remembered[next(iter(remembered))]
