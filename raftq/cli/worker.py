@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from raftq.cli.connect import advised, client_options
+from raftq.cli.federation import cluster_logins
 from raftq.cli.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
@@ -76,6 +77,10 @@ PrefetchOption = Annotated[
     int | None,
     typer.Option(help="Most unacknowledged messages per queue. Default: sized automatically."),
 ]
+FederationOption = Annotated[
+    bool,
+    typer.Option("--federation", help="Consume from the federation whose home cluster is --url."),
+]
 
 
 def worker(
@@ -91,6 +96,7 @@ def worker(
     max_handling_time: HandlingOption = None,
     visibility_timeout: VisibilityOption = None,
     prefetch: PrefetchOption = None,
+    federation: FederationOption = False,
     servers: Servers = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
@@ -122,6 +128,8 @@ def worker(
         max_handling_time=max_handling_time,
         visibility_timeout=visibility_timeout,
         prefetch=prefetch,
+        federation=federation,
+        cluster_options=cluster_logins() if federation else None,
         **client_options(servers),
     )
     log_to_stderr()

@@ -33,6 +33,8 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._reconnects = bool(options.get("reconnect"))
         self._options: dict[str, Any] = options | {"reconnect": True}
         self._parts: dict[Member, Consumer[AnyFederated]] = {}
+        self._leaving: dict[Consumer[AnyFederated], Member] = {}
+        """Former parts. Their consumers fetch nothing, and extend what the application still holds."""
         self._active: list[tuple[Member, Consumer[AnyFederated]]] = []
         self._taken: deque[AnyFederated] = deque()
         self._changed = asyncio.Event()
@@ -40,6 +42,8 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._following: asyncio.Task[None] | None = None
         self._turn = 0
         self.is_closed = False
+        self.nacks_overdue = True
+        """Internal: as for `Consumer`."""
 
     @property
     def prefetch(self) -> int:
@@ -82,7 +86,10 @@ class FederatedConsumer(Generic[AnyFederated]):
             with suppress(RaftqError):
                 member = self._registry.member(message.cluster)
                 await member.run(member.nack(message, count=False))
-        await asyncio.gather(*(self._close_part(each, error) for each in list(self._parts)))
+        self._leaving |= {consumer: member for member, consumer in self._parts.items()}
+        self._parts.clear()
+        self._announce()
+        await asyncio.gather(*(self._close_part(each, error) for each in list(self._leaving)))
         self._announce()
 
     async def close(self) -> None:
@@ -97,7 +104,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         Raises: StaleReceipt.
         """
         self._registry.resources.router.check_loop()
-        for member, consumer in self._active:
+        for consumer, member in [*self._leaving.items(), *((c, m) for m, c in self._active)]:
             with suppress(ConnectionFailed, QueueNotFound):
                 await member.run(consumer.flush())
 
@@ -109,8 +116,15 @@ class FederatedConsumer(Generic[AnyFederated]):
                 layout = (await registry.lookup(self._queue)).layout
                 members = list(map(registry.member, layout.readable))
                 for member in [each for each in self._parts if each not in members]:
-                    await self._close_part(member)
-                await asyncio.gather(*(self._open_part(m) for m in members if m not in self._parts))
+                    self._leave(member)
+                await asyncio.gather(
+                    *(
+                        self._close_part(each)
+                        for each in list(self._leaving)
+                        if self._is_done(each)
+                    ),
+                    *(self._open_part(each) for each in members if each not in self._parts),
+                )
                 self._announce()
                 if not members or self._reconnects:
                     working = registry.now()
@@ -128,14 +142,30 @@ class FederatedConsumer(Generic[AnyFederated]):
     async def _open_part(self, member: Member) -> None:
         with suppress(ConnectionFailed, QueueNotFound):
             consumer: Consumer[Any] = member.consumer(self._queue, **self._options)
+            consumer.nacks_overdue = self.nacks_overdue
             self._parts[member] = await member.run(consumer.open())
+            if consumer.prefetch != self.prefetch:  # It was set meanwhile.
+                consumer.prefetch = self._options["prefetch"]
+            self._opened(consumer)
             self._announce()
 
-    async def _close_part(self, member: Member, error: BaseException | None = None) -> None:
-        consumer = self._parts.pop(member, None)
-        self._announce()
-        if consumer is None:
-            return
+    def _opened(self, consumer: Consumer[AnyFederated]) -> None:
+        """For subclasses: a part's consumer has opened, and has no message yet."""
+
+    def _leave(self, member: Member) -> None:
+        """Requeue what was prefetched from a part, and fetch no more."""
+        if consumer := self._parts.pop(member, None):
+            consumer.prefetch = 0
+            self._leaving[consumer] = member
+            self._announce()
+
+    def _is_done(self, consumer: Consumer[AnyFederated]) -> bool:
+        return bool(self._options.get("auto_ack")) or not consumer.has_unsettled()
+
+    async def _close_part(
+        self, consumer: Consumer[AnyFederated], error: BaseException | None = None
+    ) -> None:
+        member = self._leaving[consumer]
         with suppress(RaftqError):
             await member.run(consumer.__aexit__(None, error, None))
         with suppress(TimeoutError):  # If the cluster is down, only stop the consumer's tasks.
@@ -143,6 +173,7 @@ class FederatedConsumer(Generic[AnyFederated]):
                 await consumer.close()
         # With `auto_ack` these are acknowledged already, so nobody else will get them.
         self._taken.extend(iter(consumer.take_ready, None))
+        self._leaving.pop(consumer, None)
 
     def _announce(self) -> None:
         active = [part for part in self._parts.items() if part[0].problem is None]
@@ -186,7 +217,7 @@ class FederatedConsumer(Generic[AnyFederated]):
             takes = [partial(self._take, *part, gone) for part in rotated(self._active, self._turn)]
             await race([*takes, self._changed.wait])
             for member in gone:
-                await self._close_part(member)
+                self._leave(member)
         return self._taken.popleft()
 
     async def _take(
@@ -195,4 +226,5 @@ class FederatedConsumer(Generic[AnyFederated]):
         try:
             self._taken.append(await anext(consumer))
         except (StopAsyncIteration, QueueNotFound):
-            gone.append(member)
+            if self._parts.get(member) is consumer:
+                gone.append(member)

@@ -85,7 +85,7 @@ class Member(ClusterClient):
         options: dict[str, Any],
     ) -> None:
         def wrap(settler: Settler) -> Settler:
-            return wrap_settler(settler if settler is self else _ConsumerSettler(settler, self.run))
+            return wrap_settler(settler if settler is self else self.tolerant(settler))
 
         super().__init__(record.url, **options)
         self.pin(record.id)
@@ -221,6 +221,10 @@ class Member(ClusterClient):
 
     def forget_producer(self, key: ProducerKey) -> None:
         self._part_producers.pop(key, None)
+
+    def tolerant(self, consumer: Settler) -> Settler:
+        """A settler for a consumer's messages that does not wait for this cluster while it is down."""
+        return _ConsumerSettler(consumer, self.run)
 
     def qualify(self, lease: Lease) -> Lease:
         """Add the cluster's name to a lease's handle and message."""

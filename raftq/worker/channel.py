@@ -42,6 +42,8 @@ class Copy(NamedTuple):
     partition: Partition
     delivery: int
     delivery_count: int
+    cluster: str | None
+    """In a federation."""
 
     @classmethod
     def of(cls, message: BaseMessage) -> Self:
@@ -49,7 +51,7 @@ class Copy(NamedTuple):
         return cls(
             message.body, message.offset, message.key, message.headers,
             source.time_us(message.offset), source.target, source.partition,
-            source.delivery, source.delivery_count,
+            source.delivery, source.delivery_count, getattr(message, "cluster", None),
         )  # fmt: skip
 
 

@@ -28,6 +28,7 @@ from raftq.env.process import never_finalize
 from raftq.env.signals import survive_hangup
 from raftq.env.threads import RealThread
 from raftq.errors import RaftqError
+from raftq.federation.message import BlockingFederatedMessage, FederatedMessage, on_cluster
 from raftq.ids import Offset
 from raftq.parsing import Duration
 from raftq.worker import channel
@@ -129,7 +130,11 @@ class _Server:
         self._worker = worker
         self._runner = runner
         self._remote = _RemoteSettler(worker)
-        self._kind = Message if is_async else BlockingMessage
+        self._kinds: dict[str | None, type[BaseMessage]] = {
+            None: Message if is_async else BlockingMessage
+        }
+        """The class of messages, by their cluster."""
+        self._federated_kind = FederatedMessage if is_async else BlockingFederatedMessage
         self._settler: Settler = (
             CrossLoopSettler(self._remote) if is_async else BridgedSettler(bridge, self._remote)
         )
@@ -158,7 +163,10 @@ class _Server:
         kill_session(os.getpid())  # The worker is gone.
 
     def _message(self, number: int, copy: channel.Copy) -> BaseMessage:
-        return self._kind(copy.body, copy.offset, _CopiedSource(number, copy, self._settler))
+        if copy.cluster is not None and copy.cluster not in self._kinds:
+            self._kinds[copy.cluster] = on_cluster(self._federated_kind, copy.cluster)
+        source = _CopiedSource(number, copy, self._settler)
+        return self._kinds[copy.cluster](copy.body, copy.offset, source)
 
     def _start(self, number: int) -> None:
         outcome = self._runner.start(Job(self._running[number], None, _is_unsettled))

@@ -6,15 +6,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raftq.client import tracing
-from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import RaftqError
 from raftq.worker.logs import log
+from raftq.worker.polled import PolledConsumer
 from raftq.worker.scheduler import Feed, Scheduler
 from raftq.worker.shutdown import Deadline
 
@@ -103,7 +103,7 @@ class Dispatcher:
 
     def __init__(
         self,
-        consumers: Sequence[Consumer[Any]],
+        consumers: Sequence[PolledConsumer],
         runner: Runner,
         policy: Policy,
         stats: WorkerStats,

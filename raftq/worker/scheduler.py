@@ -13,11 +13,11 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.suspects import must_run_alone
 from raftq.client.message import BaseMessage
+from raftq.worker.polled import PolledConsumer
 
 _BUSY_SECONDS: Final = 1.0
 """Rule 4 applies after this long."""
@@ -33,7 +33,7 @@ _RESERVE_FRACTION: Final = 10
 class Feed:
     """One queue's consumer, and what the worker is running from it."""
 
-    def __init__(self, consumer: Consumer[Any]) -> None:
+    def __init__(self, consumer: PolledConsumer) -> None:
         self.consumer = consumer
         self.prefetch = consumer.prefetch
         """Its limit, to restore after a pause."""

@@ -12,11 +12,14 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.client import BaseClient
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH
-from raftq.client.message import Message
+from raftq.client.message import Message, Settler, WrapSettler
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
+from raftq.federation.client import BaseFederatedClient
+from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
+from raftq.federation.registry import ClusterOptions
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration
 from raftq.worker.dispatch import Dispatcher, Policy, Runner, WorkerStats
@@ -30,6 +33,7 @@ from raftq.worker.handlers import (
     run_loop,
 )
 from raftq.worker.loading import check_handler, is_async
+from raftq.worker.polled import PolledConsumer
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
 from raftq.worker.shutdown import Deadline, StopSignals, kill_subprocesses, limit_exit
@@ -65,6 +69,9 @@ class Worker:
             None uses the queue's setting.
         max_handling_time: Seconds after which a message is nacked and its handler stopped. Without
             `processes`, only an async handler can be stopped. None uses the queue's setting.
+        federation: `url` is the home cluster of a federation. The worker consumes every part of each
+            queue and follows moves. Messages have the attribute `cluster`, and `prefetch` is per part.
+        cluster_options: With `federation`: options for single clusters, as for `AsyncFederatedClient`.
         **client_options: Options of `AsyncClient`, such as `timeout` and `encryption_keys`.
 
     Attributes:
@@ -89,6 +96,8 @@ class Worker:
         prefetch: int | None = None,
         visibility_timeout: Duration | None = None,
         max_handling_time: Duration | None = None,
+        federation: bool = False,
+        cluster_options: ClusterOptions | None = None,
         **client_options: Unpack[ClientOptions],
     ) -> None:
         check_handler(handler)
@@ -98,6 +107,8 @@ class Worker:
                 f"prefetch is at least the number of handlers that run at once, {slots}, "
                 f"not {prefetch}"
             )
+        if cluster_options and not federation:
+            raise InvalidArgument("cluster_options needs federation=True")
         if processes is not None:
             pickled(handler)
         self.stats = WorkerStats()
@@ -115,6 +126,7 @@ class Worker:
         self._deadline = Deadline(_seconds(shutdown_timeout, "shutdown_timeout"))
         self._url = url
         self._client_options = client_options
+        self._cluster_options = (cluster_options or {}) if federation else None
         self._consumer_options: dict[str, Any] = {
             "subscription": subscription,
             "prefetch": prefetch,
@@ -222,12 +234,7 @@ class Worker:
         """Runs on the client's thread."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(runner.close, 0)
-            client = self._client(bridge)
-            stack.push_async_callback(client.close)
-            consumers = [
-                client.consumer(queue, reconnect=True, **self._consumer_options)
-                for queue in self._queues
-            ]
+            consumers = self._consumers(bridge, stack)
             dispatcher = Dispatcher(consumers, runner, self._policy, self.stats, self._deadline)
             self._running = asyncio.get_running_loop(), dispatcher
             try:
@@ -236,13 +243,28 @@ class Worker:
             finally:
                 self._running = None
 
-    def _client(self, bridge: Bridge) -> BaseClient[Any]:
+    def _consumers(self, bridge: Bridge, stack: AsyncExitStack) -> Sequence[PolledConsumer]:
+        """Create the client, which `stack` closes, and a consumer for each queue."""
+        is_blocking = self._processes is None and not is_async(self._handler)
+        wrap: WrapSettler = partial(BridgedSettler, bridge) if is_blocking else CrossLoopSettler
         if self._processes is not None:
-            return BaseClient(self._url, Message, **self._client_options)
-        if is_async(self._handler):
-            return BaseClient(self._url, Message, CrossLoopSettler, **self._client_options)
-        wrap = partial(BridgedSettler, bridge)
-        return BaseClient(self._url, BlockingMessage, wrap, **self._client_options)
+            wrap = _unwrapped
+        url, options, each = self._url, self._client_options, self._consumer_options
+        if self._cluster_options is None:
+            kind: type[Any] = BlockingMessage if is_blocking else Message
+            client = BaseClient[Any](url, kind, wrap, **options)
+            stack.push_async_callback(client.close)
+            return [client.consumer(queue, reconnect=True, **each) for queue in self._queues]
+        kind = BlockingFederatedMessage if is_blocking else FederatedMessage
+        federation = BaseFederatedClient[Any](
+            url, kind, wrap, cluster_options=self._cluster_options, **options
+        )
+        stack.push_async_callback(federation.close)
+        return [federation.polled_consumer(queue, **each) for queue in self._queues]
+
+
+def _unwrapped(settler: Settler) -> Settler:
+    return settler
 
 
 @contextmanager

@@ -360,6 +360,11 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         """Internal: whether it holds messages that the application has not taken."""
         return bool(self._buffer)
 
+    def has_unsettled(self) -> bool:
+        """Internal: whether it is keeping any message alive."""
+        self._collect()
+        return bool(self._unacked.count)
+
     def requeue_first_deliveries(self) -> bool:
         """Internal: requeue the buffer, unless it is empty or a message was delivered before."""
         buffered = self._buffer.recall()

@@ -1,0 +1,46 @@
+"""What a worker needs of a queue's consumer."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol, Unpack
+
+from raftq.client.message import BaseMessage, Nack
+from raftq.client.transport.queue_info import QueueInfo
+
+
+class PolledConsumer(Protocol):
+    """A `Consumer`, which documents these methods, or a `PolledParts` for a federated queue."""
+
+    nacks_overdue: bool
+
+    @property
+    def prefetch(self) -> int: ...
+
+    @prefetch.setter
+    def prefetch(self, prefetch: int | None) -> None: ...
+
+    async def open(self) -> object: ...
+
+    def hand_out_only(
+        self, is_eligible: Callable[[Any], bool], wake: asyncio.Event
+    ) -> QueueInfo: ...
+
+    async def current_info(self) -> QueueInfo | None: ...
+
+    def poll(self) -> BaseMessage | None: ...
+
+    def expect(self, readers: int) -> None: ...
+
+    def has_buffered(self) -> bool: ...
+
+    def requeue_first_deliveries(self) -> bool: ...
+
+    def is_unsettled(self, message: BaseMessage) -> bool: ...
+
+    async def settle_ack(self, messages: Sequence[BaseMessage]) -> None: ...
+
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[Nack]) -> None: ...
+
+    async def flush(self) -> None: ...
+
+    async def close(self) -> None: ...
