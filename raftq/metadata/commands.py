@@ -33,6 +33,7 @@ DEFAULT_REPLICAS: Final = 3
 MAX_LEAVING: Final = 1_000
 """Replicas named in one report. Further ones need another report."""
 MAX_LABELS: Final = 64
+MAX_TRANSACTION_QUEUES: Final = 256
 MAX_HISTORY_ROWS: Final = 500
 """Queues named in one command about their history."""
 MAX_VERSION: Final = 1 << 62
@@ -224,6 +225,34 @@ class ConfigureCluster(_ClusterCommand, frozen=True, tag="configure_cluster", om
     auto_rebalance: bool | None = None
     groups: Annotated[int, Meta(ge=1, le=MAX_GROUPS)] | None = None
     rebalancing: bool | None = None
+
+
+class _PlacementCommand(_Command, frozen=True):
+    """Base of the commands that steer the moves of partitions."""
+
+    def required_level(self) -> int:
+        return 3
+
+
+class StartRebalance(_PlacementCommand, frozen=True, tag="start_rebalance"):
+    """Even out replicas, partitions and leaders."""
+
+    force: bool = False
+
+
+class ReportRebalance(_PlacementCommand, frozen=True, tag="report_rebalance"):
+    """The rebalance with this number met problems, or has no partition left to move."""
+
+    number: Amount
+    problems: tuple[Annotated[str, Meta(max_length=MAX_REASON_BYTES)], ...] = ()
+    is_finished: bool = False
+
+
+class RecordTransaction(_PlacementCommand, frozen=True, tag="record_transaction"):
+    """A transaction used these queues."""
+
+    queues: Annotated[tuple[AnyQueue, ...], Meta(max_length=MAX_TRANSACTION_QUEUES)]
+    reach: Annotated[int, Meta(ge=1, le=3)]
 
 
 class Avoid(Struct, frozen=True, forbid_unknown_fields=True):
@@ -509,6 +538,9 @@ Command = (
     | GroupRecovered
     | AbandonGroup
     | ConfigureCluster
+    | StartRebalance
+    | ReportRebalance
+    | RecordTransaction
     | DrainNode
     | JoinNode
     | MoveGroup

@@ -30,12 +30,22 @@ from raftq.metadata import (
     moves,
     nodes,
     queues,
+    rebalance,
     recoveries,
+    transactions,
     users,
     work,
 )
 from raftq.metadata.draft import Draft
-from raftq.metadata.records import Group, Node, Queue, RemovedNode, Settings
+from raftq.metadata.records import (
+    Group,
+    Node,
+    Queue,
+    Rebalance,
+    RemovedNode,
+    Settings,
+    TransactionUse,
+)
 from raftq.metadata.replies import Changed
 from raftq.metadata.tables import Tables
 from raftq.placement.federation import ClusterRecord, QueueRecord
@@ -53,6 +63,9 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.AbandonGroup: recoveries.abandon,
     commands.JoinNode: membership.join,
     commands.RelocateCluster: membership.relocate,
+    commands.StartRebalance: rebalance.start,
+    commands.ReportRebalance: rebalance.report,
+    commands.RecordTransaction: transactions.record,
     commands.DrainNode: membership.drain,
     commands.RemoveNode: membership.remove,
     commands.ConfigureCluster: membership.configure,
@@ -229,6 +242,15 @@ class MetadataMachine:
     @property
     def settings(self) -> Settings:
         return self._tables.settings
+
+    @property
+    def rebalance(self) -> Rebalance:
+        return self._tables.rebalances.get(0) or Rebalance()
+
+    @property
+    def transaction_use(self) -> dict[QueueId, TransactionUse]:
+        """By queue id; read only."""
+        return self._tables.transaction_use
 
     @property
     def next_replica(self) -> ReplicaId:

@@ -68,6 +68,18 @@ class Settings(Struct, frozen=True, array_like=True):
     rebalancing: bool = False
 
 
+class Rebalance(Struct, frozen=True, array_like=True):
+    """The partition moves of the last requested rebalance: a table of one row."""
+
+    key: int = 0
+    number: int = 0
+    is_running: bool = False
+    force: bool = False
+    """Whether it may separate partitions that are used together in transactions."""
+    problems: tuple[str, ...] = ()
+    """Why it leaves the cluster less even than planned."""
+
+
 class Replica(Struct, frozen=True, array_like=True):
     """A group's copy on one incarnation of a node."""
 
@@ -185,6 +197,14 @@ class Queue(Struct, frozen=True, array_like=True):
     """For an encrypted queue: the queues that used to forward to it, oldest first."""
     creator: str = ""
     """The user whom it counts against; empty if none was recorded or that user was deleted."""
+
+
+class TransactionUse(Struct, frozen=True, array_like=True):
+    """A queue that is used in transactions across partitions; see `transactions.py`."""
+
+    queue: QueueId
+    family: QueueId
+    reach: int
 
 
 class QueueHistory(Struct, frozen=True, array_like=True):

@@ -27,10 +27,12 @@ from raftq.metadata.records import (
     Node,
     Queue,
     QueueHistory,
+    Rebalance,
     Relocation,
     RemovedNode,
     Replica,
     Settings,
+    TransactionUse,
 )
 from raftq.placement import Ring
 from raftq.placement.federation import ClusterRecord, QueueRecord
@@ -54,6 +56,8 @@ _Row = TypeVar("_Row", bound=msgspec.Struct)
 
 _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "cluster_settings": Settings,
+    "rebalances": Rebalance,
+    "transaction_use": TransactionUse,
     "removed_nodes": RemovedNode,
     "relocations": Relocation,
     "security_state": SecurityState,
@@ -100,6 +104,8 @@ class Tables:
         self.groups = {METADATA_GROUP: Group(METADATA_GROUP, "active", replicas)}
         self.queues: dict[QueueId, Queue] = {}
         self.cluster_settings: dict[int, Settings] = {}
+        self.rebalances: dict[int, Rebalance] = {}
+        self.transaction_use: dict[QueueId, TransactionUse] = {}
         self.removed_nodes: dict[int, RemovedNode] = {}
         self.relocations: dict[int, Relocation] = {}
         self.security_state: dict[int, SecurityState] = {}
@@ -188,6 +194,7 @@ class Tables:
         del self.queues[queue.queue]
         self.queue_changes.append((queue, None))
         del self.names[queue.name]
+        self.transaction_use.pop(queue.queue, None)
         self.unfinished.pop(queue.queue, None)
         self._count(queue, -1)
         self.version += 1

@@ -47,6 +47,9 @@ COMMANDS = {
     ),
     "create_group": CreateGroup(nodes=("n1", "n3"), group=4),
     "ensure_groups": EnsureGroups(count=3),
+    "start_rebalance": commands.StartRebalance(force=True),
+    "report_rebalance": commands.ReportRebalance(number=2, problems=("full",), is_finished=True),
+    "record_transaction": commands.RecordTransaction(queues=(1, 7), reach=3),
     "activate_level": commands.ActivateLevel(level=2),
     "partition_dropped_at": PartitionDropped(queue=7, partition=2, index=90),
     "record_queues": commands.RecordQueues(

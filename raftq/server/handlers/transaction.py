@@ -12,6 +12,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Committed
 from raftq.server.context import NodeContext
 from raftq.server.handlers.publish import command_of, group_of
+from raftq.server.handlers.transaction_use import TransactionUseReporter
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -27,6 +28,7 @@ class TransactionHandler:
         self._context = context
         self._router = router
         self._stats = stats
+        self._use = TransactionUseReporter(context, router)
         router.serve(FrameKind.COMMIT, self.handle)
 
     def handle(self, request: Request) -> None:
@@ -57,6 +59,7 @@ class TransactionHandler:
             assert isinstance(reply, Committed)
             batches = tuple(map(transactions.Placed._make, reply.published))
             if not is_retry:
+                self._use.committed(decoded.acks, headers)
                 for header in headers:
                     self._stats.published(
                         header.queue, header.partition, header.count, header.payload_bytes

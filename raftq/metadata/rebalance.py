@@ -1,0 +1,30 @@
+"""The state of the last rebalance that an operator asked for. Only such a one moves partitions."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftq.metadata.commands import ReportRebalance, StartRebalance
+from raftq.metadata.records import Rebalance
+from raftq.metadata.tables import Tables
+
+PROBLEMS_MAX: Final = 20
+
+
+def start(tables: Tables, command: StartRebalance) -> None:
+    """Joins a rebalance that is running, so that a retry does not erase its problems."""
+    last = tables.rebalances.get(0, Rebalance())
+    row = last if last.is_running else Rebalance(number=last.number + 1, is_running=True)
+    tables.rebalances[0] = replace(row, force=row.force or command.force)
+    tables.put_settings(replace(tables.settings, rebalancing=True))
+
+
+def report(tables: Tables, command: ReportRebalance) -> None:
+    row = tables.rebalances.get(0)
+    if row is None or row.number != command.number or not row.is_running:
+        return
+    problems = tuple(dict.fromkeys(row.problems + command.problems))[:PROBLEMS_MAX]
+    changed = replace(row, problems=problems, is_running=not command.is_finished)
+    if changed != row:
+        tables.rebalances[0] = changed
+        tables.version += 1

@@ -1,0 +1,42 @@
+"""Records which queues are used together in transactions, so that no move separates them.
+
+Queues that shared a transaction, directly or through others, form a *family*. Each has one row, which
+goes with the queue. A family's `reach` is the widest that any of its transactions had.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from raftq.ids import QueueId
+from raftq.metadata.commands import RecordTransaction
+from raftq.metadata.records import TransactionUse
+from raftq.metadata.tables import Tables
+
+ONE_NUMBER: Final = 1
+"""Each transaction needed only the partitions of one number."""
+SAME_NUMBERS: Final = 2
+"""It acknowledged messages of several partitions, and sent only to partitions of those numbers."""
+ANY_NUMBERS: Final = 3
+
+
+def is_recorded(
+    rows: Mapping[QueueId, TransactionUse], queues: Collection[QueueId], reach: int
+) -> bool:
+    """Whether recording such a transaction would change nothing."""
+    first, *others = (rows.get(queue) for queue in queues)
+    if first is None or first.reach < reach:
+        return False
+    return all(row is not None and row.family == first.family for row in others)
+
+
+def record(tables: Tables, command: RecordTransaction) -> None:
+    rows = tables.transaction_use
+    queues = [queue for queue in command.queues if queue in tables.queues]
+    if not queues or is_recorded(rows, queues, command.reach):
+        return
+    families = [rows[queue].family for queue in queues if queue in rows]
+    related = [row for row in rows.values() if row.family in families]
+    family, reach = min(queues + families), max([command.reach, *(row.reach for row in related)])
+    for queue in (*queues, *(row.queue for row in related)):
+        rows[queue] = TransactionUse(queue, family, reach)
+    tables.version += 1

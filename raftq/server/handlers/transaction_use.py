@@ -1,0 +1,65 @@
+"""Tells the metadata group which queues are used together in transactions, once for each family."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.batch import KEYS, Header
+from raftq.ids import QueueId
+from raftq.machine import Buffer
+from raftq.metadata import encode, transactions
+from raftq.metadata.commands import MAX_TRANSACTION_QUEUES, RecordTransaction
+from raftq.server.context import NodeContext
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.wire import cbor
+from raftq.wire import operations as ops
+from raftq.wire.frames import FrameKind
+from raftq.wire.transactions import Acks
+
+_REPORTS_MAX: Final = 64
+"""In flight at a time. A report that is skipped or fails is made with the next such transaction."""
+
+
+def reach_of(acks: Sequence[Acks], batches: Sequence[Header]) -> int:
+    """Messages without a key can go to any partition of the group, so their number is ignored."""
+    acked = [{item[0] for item in each.items} for each in acks]
+    keyed = {header.partition for header in batches if header.flags & KEYS}
+    if len(keyed.union(*acked)) <= 1:
+        return transactions.ONE_NUMBER
+    if acked and keyed <= acked[0] and all(each == acked[0] for each in acked):
+        return transactions.SAME_NUMBERS
+    return transactions.ANY_NUMBERS
+
+
+class TransactionUseReporter:
+    """Runs on the leaders of queue groups, from feature level 3."""
+
+    def __init__(self, context: NodeContext, router: Router) -> None:
+        self._context = context
+        self._router = router
+        self._in_flight: set[RecordTransaction] = set()
+
+    def committed(self, acks: Sequence[Acks], batches: Sequence[Header]) -> None:
+        machine = self._context.metadata.machine
+        if machine is None or machine.level < 3:
+            return
+        queues = sorted({each.queue for each in acks} | {each.queue for each in batches})
+        reach = reach_of(acks, batches)
+        if not queues or (len(queues) == 1 and reach == transactions.ONE_NUMBER):
+            return
+        if not transactions.is_recorded(machine.transaction_use, queues, reach):
+            # Consecutive parts share a queue, so they all join one family.
+            for first in range(0, max(len(queues) - 1, 1), MAX_TRANSACTION_QUEUES - 1):
+                self._report(queues[first : first + MAX_TRANSACTION_QUEUES], reach)
+
+    def _report(self, queues: list[QueueId], reach: int) -> None:
+        command = RecordTransaction(tuple(queues), reach)
+        if command in self._in_flight or len(self._in_flight) >= _REPORTS_MAX:
+            return
+        self._in_flight.add(command)
+
+        def answered(_kind: int, _parts: tuple[Buffer, ...]) -> None:
+            self._in_flight.discard(command)
+
+        body = cbor.encode(ops.PROPOSE_METADATA(command=encode(command)))
+        self._router.submit_internal(Request(FrameKind.CONTROL, memoryview(body), answered))
