@@ -23,7 +23,6 @@ from raftq.federation.admin import FederationAdministration
 from raftq.federation.consumer import FederatedConsumer
 from raftq.federation.member import Member
 from raftq.federation.message import AnyFederated, FederatedMessage, cluster_of
-from raftq.federation.polled import PolledParts
 from raftq.federation.producer import FederatedProducer
 from raftq.federation.queues import QueueAdministration
 from raftq.federation.registry import ClusterOptions, Registry
@@ -141,12 +140,6 @@ class BaseFederatedClient(
             "reconnect": reconnect,
         }
         consumer = FederatedConsumer[AnyFederated](self._registry, queue, options)
-        self._resources.add_consumer(consumer)
-        return consumer
-
-    def polled_consumer(self, queue: str, **options: Any) -> PolledParts:
-        """Internal: a consumer for a worker."""
-        consumer = PolledParts(self._registry, queue, options)
         self._resources.add_consumer(consumer)
         return consumer
 

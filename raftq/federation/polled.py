@@ -12,6 +12,7 @@ from raftq.client.consuming.suspects import must_run_alone
 from raftq.client.message import BaseMessage, Nack
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
+from raftq.federation.client import BaseFederatedClient
 from raftq.federation.consumer import FederatedConsumer
 from raftq.federation.member import Member
 from raftq.federation.receiving import rotated
@@ -128,3 +129,12 @@ class PolledParts(FederatedConsumer[Any]):
         for message in messages:
             member, consumer = self._running[message]
             await member.tolerant(consumer).settle_nack([message], **how)
+
+
+class WorkerClient(BaseFederatedClient[Any]):
+    """The federated client of a worker."""
+
+    def polled_consumer(self, queue: str, **options: Any) -> PolledParts:
+        consumer = PolledParts(self._registry, queue, options)
+        self._resources.add_consumer(consumer)
+        return consumer

@@ -17,8 +17,8 @@ from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
-from raftq.federation.client import BaseFederatedClient
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
+from raftq.federation.polled import WorkerClient
 from raftq.federation.registry import ClusterOptions
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration
@@ -256,9 +256,7 @@ class Worker:
             stack.push_async_callback(client.close)
             return [client.consumer(queue, reconnect=True, **each) for queue in self._queues]
         kind = BlockingFederatedMessage if is_blocking else FederatedMessage
-        federation = BaseFederatedClient[Any](
-            url, kind, wrap, cluster_options=self._cluster_options, **options
-        )
+        federation = WorkerClient(url, kind, wrap, cluster_options=self._cluster_options, **options)
         stack.push_async_callback(federation.close)
         return [federation.polled_consumer(queue, **each) for queue in self._queues]
 

@@ -33,6 +33,7 @@ INTERNAL = {
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
     *("batch_done", "other_outbox", "ended", "is_done", "stop", "try_send_many", "is_open"),
     *("when_done", "hand_out_only", "poll", "expect", "has_buffered", "is_unsettled"),
+    "has_unsettled",
 }
 """Calls between the parts of the library."""
 ASYNC_ONLY = {"open"}
