@@ -48,6 +48,7 @@ from raftq.batch.format import (
     unpacked_bytes,
     verify,
     verify_checksum,
+    with_queue,
 )
 from raftq.batch.headers import EncodedHeaders, Headers, HeaderValue, decode_headers, encode_headers
 from raftq.errors import Corrupted, UnsupportedVersion
@@ -94,6 +95,7 @@ __all__ = [
     "unpacked_bytes",
     "verify",
     "verify_checksum",
+    "with_queue",
 ]
 
 

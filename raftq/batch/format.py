@@ -374,6 +374,14 @@ def _bounds(values: Sequence[int]) -> tuple[int, int]:
     return min(filter(None, values), default=0), max(values)
 
 
+def with_queue(data: Buffer, queue: int) -> bytes:
+    """A verified batch with another queue id, and the checksum that follows from it."""
+    view = memoryview(data)
+    head = b"".join((view[:16], queue.to_bytes(4, "little"), view[20:CHECKED_BYTES]))
+    payload = view[HEADER_BYTES:]
+    return b"".join((head, checksum(head, payload).to_bytes(8, "little"), payload))
+
+
 def blobs_start(header: Header) -> int:
     """The position of the bodies, compressed or not; keys and headers follow."""
     return HEADER_BYTES + columns_bytes(header.flags, header.count)

@@ -10,6 +10,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     nodes, membership              registering, replacing, joining, draining and removing nodes
     groups, moves, recoveries      creating groups; replacing, moving and recovering replicas
     queues, forwarding, history    queue life cycle; dead-letter sources; rows of past queues
+    partition_moves                starting and deciding the moves of partitions
     users, shares                  accounts, credentials and quotas; per-user resource limits
     federation, feature_level      the federation registry; the cluster's feature level
     work                           what each node and each group's leader has to do
@@ -32,9 +33,9 @@ empty, so reports may be late, repeated or from a deposed leader. `deleting` is 
 never reused, because a queue that is recreated gets a new id. Unforced drops still require an empty
 partition: if one accepted a message despite the seal, it stays until it is drained or forced.
 
-The hash ring proposes a partition's group once, and the choice is stored. With `colocate_with`,
-partition i goes to the group of the other queue's partition i, and stays there whatever happens to
-that queue. A `dedicated` queue gets one group per partition, outside the ring.
+The hash ring proposes a partition's group, and the choice is stored until a move changes it. With `colocate_with`,
+partition i goes to the group of the other queue's partition i, and the two move
+together. A `dedicated` queue gets one group per partition, outside the ring.
 
 Invariants
 

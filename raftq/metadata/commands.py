@@ -527,6 +527,53 @@ class PutFederationQueue(_FederationCommand, frozen=True, tag="put_federation_qu
         return 3 if isinstance(self.creator, str) else 2
 
 
+class _MoveCommand(_Command, frozen=True):
+    """Base of the commands that move partitions. `at_least` is a lower bound for a new move's id."""
+
+    def required_level(self) -> int:
+        return 3
+
+
+class MovePartition(_MoveCommand, frozen=True, tag="move_partition"):
+    """Start to move a partition, and those colocated with it, to another group."""
+
+    queue: AnyQueue
+    partition: AnyPartition
+    target: AnyGroup
+    at_least: Amount = 0
+
+
+class ExportQueue(_MoveCommand, frozen=True, tag="export_queue"):
+    """Start to move a queue to the cluster that `note` describes."""
+
+    queue: AnyQueue
+    note: Label
+    at_least: Amount = 0
+
+
+class ImportQueue(_MoveCommand, frozen=True, tag="import_queue"):
+    """Start to fill a new queue from the cluster that `note` describes."""
+
+    queue: AnyQueue
+    note: Label
+    at_least: Amount = 0
+
+
+class EndMove(_MoveCommand, frozen=True, tag="end_move"):
+    """Switch a move whose target has a verified copy, or cancel one."""
+
+    move: Version
+    switch: bool
+    reason: Label = ""
+
+
+class MoveFollowed(_MoveCommand, frozen=True, tag="move_followed"):
+    """A group has applied a move's decision."""
+
+    move: Version
+    group: AnyGroup
+
+
 Command = (
     RegisterNode
     | CreateGroup
@@ -571,6 +618,11 @@ Command = (
     | PutFederationCluster
     | RemoveFederationCluster
     | PutFederationQueue
+    | MovePartition
+    | ExportQueue
+    | ImportQueue
+    | EndMove
+    | MoveFollowed
 )
 
 

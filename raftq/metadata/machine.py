@@ -29,6 +29,7 @@ from raftq.metadata import (
     membership,
     moves,
     nodes,
+    partition_moves,
     queues,
     rebalance,
     recoveries,
@@ -40,6 +41,7 @@ from raftq.metadata.draft import Draft
 from raftq.metadata.records import (
     Group,
     Node,
+    PartitionMove,
     Queue,
     Rebalance,
     RemovedNode,
@@ -82,6 +84,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     **users.HANDLERS,
     **federation.HANDLERS,
     **history.HANDLERS,
+    **partition_moves.HANDLERS,
 }
 
 
@@ -291,6 +294,13 @@ class MetadataMachine:
     def queues(self) -> tuple[Queue, ...]:
         """All queues by id, including those being created or deleted."""
         return tuple(self._tables.queues[queue] for queue in sorted(self._tables.queues))
+
+    def partition_moves(self) -> list[PartitionMove]:
+        """Those in progress and the latest that have finished, by id."""
+        return [row for _, row in sorted(self._tables.partition_moves.items())]
+
+    def partition_move(self, move: int) -> PartitionMove | None:
+        return self._tables.partition_moves.get(move)
 
     def growing_queues(self) -> list[Queue]:
         unfinished = (self._tables.queues[queue] for queue in sorted(self._tables.unfinished))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
-from raftq.metadata import forwarding, plain, shares
+from raftq.metadata import forwarding, partition_moves, plain, shares
 from raftq.metadata.commands import (
     MAX_ID,
     Avoid,
@@ -124,6 +124,7 @@ def update(tables: Tables, command: UpdateQueue | GrowQueue) -> QueueReply:
     if is_redirected:
         _check_dead_letter_queue(tables, queue.name, command.config)
     if isinstance(command, GrowQueue):
+        partition_moves.check_not_copying(tables, queue, only_external=True)
         ignored = frozenset(command.ignored if isinstance(command.ignored, tuple) else ())
         _check_can_grow(tables, queue, more, ignored)
         adding = _more_groups(tables, queue, more, _avoid(command), same_groups=command.same_groups)
@@ -242,6 +243,7 @@ def delete(tables: Tables, command: DeleteQueue) -> QueueReply:
             f"the remaining messages of {queue.name!r} would go to {other!r}, which does not exist; create "
             f"it again, or update {queue.name!r} with dead_letter_queue=None to discard them"
         )
+    partition_moves.before_delete(tables, queue, command)
     changed = queue
     if queue.state == "deleting":
         # Keep the version, so that dropped partitions need not be reported again.
@@ -403,6 +405,7 @@ def _colocated_groups(
         )
     _check_not_deleting(other)
     _check_not_growing(other)
+    partition_moves.check_not_copying(tables, other, only_external=False)
     if len(other.groups) != partitions:
         raise InvalidArgument(
             f"queue {other.name!r} has {len(other.groups)} partitions, so a queue colocated with it "

@@ -4,7 +4,7 @@ A row is encoded as the list of its fields in order. Add fields only at the end,
 preserves the old behaviour.
 """
 
-from typing import Any, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -197,6 +197,41 @@ class Queue(Struct, frozen=True, array_like=True):
     """For an encrypted queue: the queues that used to forward to it, oldest first."""
     creator: str = ""
     """The user whom it counts against; empty if none was recorded or that user was deleted."""
+    placement: int = 0
+    """How often one of its partitions has changed groups."""
+
+
+OUTSIDE: Final = GroupId(0)
+"""As the source or target of a move: another cluster."""
+
+
+class MovedPart(NamedTuple):
+    """One partition of a move."""
+
+    queue: QueueId
+    partition: Partition
+    source: GroupId
+    target: GroupId
+
+
+class PartitionMove(Struct, frozen=True, array_like=True):
+    """Colocated partitions that move between two groups, or a queue that leaves or enters the cluster."""
+
+    move: int
+    parts: tuple[MovedPart, ...]
+    phase: Literal["copying", "switched", "cancelled"]
+    pending: tuple[GroupId, ...]
+    """The groups that have yet to follow the decision."""
+    note: str
+    """The reason for a cancellation, or else the other cluster."""
+
+    @property
+    def is_external(self) -> bool:
+        return OUTSIDE in self.parts[0][2:]
+
+    @property
+    def is_finished(self) -> bool:
+        return self.phase != "copying" and not self.pending
 
 
 class TransactionUse(Struct, frozen=True, array_like=True):

@@ -7,7 +7,7 @@ once its own replica has reached it.
 from typing import Literal, NamedTuple
 
 from raftq.ids import GroupId, QueueId
-from raftq.metadata.records import GroupState, QueueState
+from raftq.metadata.records import GroupState, PartitionMove, QueueState
 
 
 class NodeReply(NamedTuple):
@@ -45,6 +45,13 @@ class QueueReply(NamedTuple):
     queue: QueueId
     state: QueueState | Literal["deleted"]
     config_version: int
+    version: int
+
+
+class MoveReply(NamedTuple):
+    """The move's current state; None if there is nothing to move."""
+
+    move: PartitionMove | None
     version: int
 
 

@@ -25,6 +25,7 @@ from raftq.metadata.records import (
     Backfill,
     Group,
     Node,
+    PartitionMove,
     Queue,
     QueueHistory,
     Rebalance,
@@ -70,6 +71,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "federation_creators": CreatorRow,
     "queue_history": QueueHistory,
     "history_backfill": Backfill,
+    "partition_moves": PartitionMove,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
@@ -118,6 +120,7 @@ class Tables:
         self.federation_creators: dict[str, CreatorRow] = {}
         self.queue_history: dict[QueueId, QueueHistory] = {}
         self.history_backfill: dict[int, Backfill] = {}
+        self.partition_moves: dict[int, PartitionMove] = {}
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
         self._derive()
@@ -178,8 +181,9 @@ class Tables:
             self._count(queue, 1)
         else:
             assert before.name == queue.name
-            assert before.groups == queue.groups[: len(before.groups)]
-            if queue.adding != before.adding:
+            has_moved = queue.placement != before.placement
+            assert has_moved or before.groups == queue.groups[: len(before.groups)]
+            if has_moved or queue.adding != before.adding:
                 self._count(before, -1)
                 self._count(queue, 1)
         self.queues[queue.queue] = queue
@@ -188,6 +192,10 @@ class Tables:
             self.unfinished.pop(queue.queue, None)
         else:
             self.unfinished[queue.queue] = None
+        self.version += 1
+
+    def put_partition_move(self, move: PartitionMove) -> None:
+        self.partition_moves[move.move] = move
         self.version += 1
 
     def remove_queue(self, queue: Queue) -> None:

@@ -119,7 +119,7 @@ def _declared(commit: Commit) -> list[Change]:
     ]
     return acks + [
         Change("commit_publish", queue, partition, "", start, start + count)
-        for queue, partition, start, count, _ in commit.stamps
+        for queue, partition, start, count, *_ in commit.stamps
     ]
 
 

@@ -41,7 +41,21 @@ class Expired(NamedTuple):
     messages: int
 
 
-Effect = Available | Ended | DeadLettered | Expired
+class Fenced(NamedTuple):
+    """A move has taken the partition out of service in this group."""
+
+    queue: QueueId
+    partition: Partition
+
+
+class Opened(NamedTuple):
+    """A move, or its cancellation, has put the partition into service in this group."""
+
+    queue: QueueId
+    partition: Partition
+
+
+Effect = Available | Ended | DeadLettered | Expired | Fenced | Opened
 
 _Reply = TypeVar("_Reply")
 Result = Applied[_Reply | RaftqError, Effect]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any, Final
 from weakref import ref
 
-from raftq.batch import PUBLISH, Buffer
+from raftq.batch import IMPORTED, PUBLISH, Buffer
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta
@@ -19,6 +19,7 @@ from raftq.queue.administration.unsettled import undelivered, unsettled
 from raftq.queue.commands import layout
 from raftq.queue.commands.lead import encode_set_lead
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
+from raftq.queue.commands.move import Move
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.retention import encode_expire, encode_release_history
 from raftq.queue.config import REJECT
@@ -26,6 +27,7 @@ from raftq.queue.consuming import leases, receive_limit, session_commands, settl
 from raftq.queue.consuming.deliver import begin_command, deliver
 from raftq.queue.effects import Effect, Result
 from raftq.queue.journal import Change
+from raftq.queue.moving import dispatch, guests, loading, target
 from raftq.queue.producing import apply_budget
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.producing.publish import publish, publish_plain
@@ -37,6 +39,7 @@ from raftq.queue.state.incremental_digest import IncrementalDigest
 from raftq.queue.state.incremental_snapshot import IncrementalSnapshot
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.sessions import Session
+from raftq.queue.state.transit import Transit
 from raftq.queue.structures.chunks import Steps, finish, run
 
 _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
@@ -52,6 +55,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.OPEN_PRODUCER: operations.open_producer,
     layout.OPEN_PRODUCER_AT: operations.open_producer,
     layout.OPEN_AS: open_as,
+    layout.OPEN_GUEST: guests.open_guest,
     layout.DELIVER: deliver,
     layout.LEASE: leases.take,
     layout.SETTLE_LEASES: leases.settle,
@@ -108,6 +112,8 @@ class QueueMachine:
         kind = header[0] if header else 0
         try:
             if kind == PUBLISH:
+                if int.from_bytes(header[2:4], "little") & IMPORTED:
+                    return target.add_batch(self._state, header)
                 return publish(self._state, meta, header, body)
             command = decode(header)
             feature_level.check_active(self._state, kind)
@@ -115,8 +121,12 @@ class QueueMachine:
             return Applied(refusal)
         self._state.apply_cost += len(header) // layout.ITEM_STRUCT.size
         handler = _PLAIN.get(kind)
-        applied: Result[object]
-        if handler is not None:
+        applied: Result[object] | None
+        if self._state.transits and (applied := dispatch.intercept(self._state, command)):
+            return applied
+        if isinstance(command, Move):
+            applied = dispatch.apply_move(self._state, meta, command, body)
+        elif handler is not None:
             applied = handler(self._state, meta, command)
         else:
             applied = self._apply_numbered(meta, kind, command)
@@ -150,7 +160,11 @@ class QueueMachine:
         session = begin_command(self._state, meta, kind, by)
         if not isinstance(session, Session):
             return Applied(session)
-        applied = handler(self._state, meta, command)
+        applied: Result[StoredReply]
+        if self._state.transits and isinstance(command, dispatch.SETTLES):
+            applied = dispatch.settle_here(self._state, meta, command, handler)
+        else:
+            applied = handler(self._state, meta, command)
         session.replies[by.number] = (kind, applied.reply)
         return applied
 
@@ -207,6 +221,9 @@ class QueueMachine:
 
     def load(self, slices: Iterator[bytes]) -> Generator[None, None, Loaded]:
         state = yield from encoding.load(slices)
+        for transit in state.transits.values():
+            if transit.loaded_at:
+                yield from loading.steps(transit)
 
         def install() -> Steps:
             old, self._state = self._state, state
@@ -282,6 +299,32 @@ class QueueMachine:
     def lease_key(self) -> bytes:
         """The key that signs lease handles; empty before the first lease."""
         return self._state.shared.lease_key
+
+    def lease_keys(self, queue: QueueId, partition: Partition) -> list[bytes]:
+        """The keys that may have signed the partition's handles."""
+        found = self._state.partitions.get((queue, partition))
+        return list(filter(None, (self.lease_key, *(found.lease_keys if found else ()))))
+
+    @property
+    def transits(self) -> Mapping[tuple[int, int], Transit]:
+        """By queue and partition, those that are fenced, are arriving or have left; read only."""
+        return self._state.transits
+
+    def transit(self, queue: QueueId, partition: Partition) -> Transit | None:
+        return self._state.transits.get((queue, partition))
+
+    def away(self, queue: QueueId) -> list[Partition]:
+        """The queue's partitions in `transits`, ascending."""
+        return sorted(each.number for each in self._state.transits.values() if each.queue == queue)
+
+    def unavailable(self, queue: QueueId, partition: Partition) -> RaftqError | None:
+        """The error for a request to a partition in `transits`; None for any other."""
+        transit = self.transit(queue, partition)
+        return None if transit is None else transit.error()
+
+    def guests_of(self, origin: int, session: SessionId) -> list[Session]:
+        """The guests here that stand for a session; read only."""
+        return list(self._state.guests.get((origin, session), {}).values())
 
     def has_nothing_to_lease(self, command: TakeLeases) -> bool:
         return leases.would_be_empty(self._state, command)

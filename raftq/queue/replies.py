@@ -150,6 +150,24 @@ class Settled(NamedTuple):
     """(queue, partition, delivery, start, stop) of each range that its delivery no longer holds."""
 
 
+class PartlySettled(NamedTuple):
+    """`Settled`, except for the ranges in the partitions `away`, which are moving or have moved."""
+
+    stale: tuple[tuple[QueueId, Partition, int, int, int], ...]
+    away: tuple[tuple[QueueId, Partition], ...]
+
+
+class MoveStep(NamedTuple):
+    """A partition's `phase` after a step of a move, and the progress of an import; see `Transit`."""
+
+    phase: str
+    copied: int = 0
+    stream: int = 0
+    size: int = 0
+    is_loaded: bool = False
+    """Whether this replica has decoded the state. Replicas may differ in this."""
+
+
 class Committed(NamedTuple):
     """The whole transaction took effect."""
 
@@ -225,6 +243,7 @@ StoredReply = (
     | Received
     | CursorSet
     | Committed
+    | PartlySettled
     | RaftqError
 )
 
@@ -238,12 +257,16 @@ _STORED: Final[tuple[type[Any], ...]] = (
     CursorSet,
     Committed,
 )
+_PARTLY_SETTLED: Final = len(_STORED) + 1
+"""After the number of errors, which released snapshots fix."""
 
 
 def encode_stored(reply: StoredReply) -> list[Any]:
     """Plain lists, strings and integers, for a snapshot."""
     if isinstance(reply, RaftqError):
         return [len(_STORED), reply.code, str(reply), reply.outcome]
+    if isinstance(reply, PartlySettled):
+        return [_PARTLY_SETTLED, *reply]
     return [_STORED.index(type(reply)), *reply]
 
 
@@ -252,7 +275,8 @@ def decode_stored(encoded: list[Any]) -> StoredReply:
     if kind == len(_STORED):
         code, message, outcome = values
         return from_code(code, message, outcome=outcome)
-    reply: StoredReply = _STORED[kind](*map(_as_tuple, values))
+    stored = PartlySettled if kind == _PARTLY_SETTLED else _STORED[kind]
+    reply: StoredReply = stored(*map(_as_tuple, values))
     return reply
 
 

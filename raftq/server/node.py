@@ -27,9 +27,8 @@ from raftq.host.transport.link import Link
 from raftq.ids import METADATA_GROUP, Micros
 from raftq.metadata.replies import Changed
 from raftq.observability.logs import logger
-from raftq.queue.effects import Available, DeadLettered, Effect, Ended, Expired
+from raftq.queue.effects import Available, DeadLettered, Effect, Ended, Expired, Fenced, Opened
 from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.server.access.calls import Calls
 from raftq.server.access.control import AccessControl
 from raftq.server.access.forwarding import ForwardingAccess
 from raftq.server.admin.abandon import AbandonOperation
@@ -44,6 +43,9 @@ from raftq.server.admin.message_states import MessageStatesOperation
 from raftq.server.admin.messages import MessageOperations
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.offsets import OffsetOperations
+from raftq.server.admin.partition_export import PartitionExport
+from raftq.server.admin.partition_import import PartitionImport
+from raftq.server.admin.partition_moves import PartitionMoveOperations
 from raftq.server.admin.queue_stats import QueueStatsOperation
 from raftq.server.admin.queues import QueueOperations
 from raftq.server.admin.scaling import ScalingOperations
@@ -56,6 +58,7 @@ from raftq.server.controller.disk_pressure import DiskPressure
 from raftq.server.controller.leader_balance import LeaderBalancer
 from raftq.server.controller.members import MembershipController
 from raftq.server.controller.offers import RecoveryOffers
+from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.controller.queue_history import QueueHistoryController
 from raftq.server.controller.reconcile import Reconciler
 from raftq.server.controller.restart import GroupRestarts
@@ -73,6 +76,7 @@ from raftq.server.listener import ClientListener
 from raftq.server.metadata_view import MetadataView
 from raftq.server.replicas import recover
 from raftq.server.replicas.store import ReplicaStore
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.router import Router
 from raftq.server.shutdown import GracefulShutdown
@@ -210,10 +214,19 @@ class Node:
             context, router, operations, stats, self.receive_handler, self.dead_letter_forwarder
         )
 
+        self._build_moves(context)
+
         self.listener = ClientListener(
             context, router, self.coalescer, self.disconnect_handler, self.access.services
         )
         self.shutdown = GracefulShutdown(context, router, self.listener)
+
+    def _build_moves(self, context: NodeContext) -> None:
+        router, operations = self.router, self.operations
+        self.partition_mover = PartitionMover(context, router)
+        self.partition_export = PartitionExport(context, router, operations)
+        self.partition_import = PartitionImport(router, operations)
+        PartitionMoveOperations(context, router, operations, self.metadata_proposer)
 
     @property
     def stopped(self) -> bool:
@@ -265,6 +278,9 @@ class Node:
         self.disk_pressure.check(now)
         self.growth.resume()
         self.queue_history.tick(now)
+        self.partition_mover.forget_deleted()
+        self.partition_export.prune()
+        self.partition_import.prune()
 
     def _has_queues(self) -> bool:
         """Whether the cluster may have a user's queue; true while that is not known."""
@@ -328,6 +344,7 @@ class Node:
         self.access.stop()
         self.reconciler.stop()
         self.queue_history.stop()
+        self.partition_mover.stop()
         self.stats.stop()
         self.dead_letter_forwarder.stop()
         self.host.stop()
@@ -338,6 +355,7 @@ class Node:
             self.receive_handler,
             self.read_handler,
             self.log_export,
+            self.partition_export,
             self.join,
             self.metadata_proposer,
             self.disconnect_handler,
@@ -357,6 +375,7 @@ class Node:
         self.reconciler.wake()
         self.router.awaiting_leader.leader_found(group.group)
         self.dead_letter_forwarder.scan()
+        self.partition_mover.advance()
 
     def follows(self, group: Group) -> None:
         self.shutdown.leader_changed()
@@ -370,6 +389,7 @@ class Node:
         self.dead_letter_forwarder.deposed(group)
         self.shutdown.leader_changed()
         self.leader_balancer.deposed()
+        self.partition_mover.advance()
 
     def disk_full(self, group: Group) -> None:
         self.disk_pressure.disk_full(group)
@@ -386,7 +406,9 @@ class Node:
                 self.receive_handler.ended(group, effect.queue, effect.subscription)
             elif isinstance(effect, DeadLettered):
                 self.dead_letter_forwarder.wake(group, effect[:3])
-            elif not isinstance(effect, (Expired, Changed)):  # These need no action here.
+            elif isinstance(effect, Opened):
+                self.dead_letter_forwarder.scan()
+            elif not isinstance(effect, (Expired, Fenced, Changed)):  # These need no action here.
                 assert_never(effect)
 
     def applied(self, group: Group) -> None:
@@ -397,6 +419,7 @@ class Node:
                 self.receive_handler.queues_changed()
                 self.reconciler.wake()
                 self.dead_letter_forwarder.scan()
+                self.partition_mover.advance()
         else:
             self.read_handler.applied(group)
 

@@ -191,6 +191,31 @@ def use_groups(world, wire, queue):
         world.run(0.1)
 
 
+def use_moves(world, wire):
+    control = wire.control
+    source, target = (control(do="create_queue", name=name, config={})["queue"] for name in "ab")
+    group = source["partitions"][0]["group"]
+    control(do="move_partition", name="a", partition=0, group=3 - group)
+    world.run(1)
+    assert control(do="partition_moves")["moves"][-1]["finished"]
+    sides = []
+    for queue, do in (source, "begin_export"), (target, "begin_import"):
+        move = control(do=do, name=queue["name"], id=queue["id"], note="elsewhere")["move"]
+        (part,) = move["parts"]
+        group = part["source"] or part["target"]
+        sides.append({"group": group, "move": move["move"], "queue": queue["id"], "partition": 0})
+    world.run(1)
+    control(do="export_batches", **sides[0], start=0)
+    control(do="import_batches", **sides[1], data=b"", position=0, size=0, shift=0)
+    control(do="fence_partition", **sides[0])
+    state = control(do="export_state", **sides[0], stream=0, position=0)
+    control(do="import_state", **sides[1], stream=state["stream"], position=0, data=state["data"])
+    assert control(do="verify_import", **sides[1], stream=state["stream"], shift=0)["verified"]
+    for side in sides:
+        control(do="end_move", move=side["move"], switch=True)
+    world.run(1)
+
+
 def use_cluster(world, wire):
     control = wire.control
     control(do="status", after=-1)
@@ -237,6 +262,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         world.run(2)  # Nodes report their load.
         wire.control(do="status")
         use_groups(world, wire, queue)
+        use_moves(world, wire)
         use_cluster(world, wire)
     assert found == set()
     assert answered == DECLARED.keys()

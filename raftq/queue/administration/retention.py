@@ -9,7 +9,8 @@ Rules:
 3. Raising a log's floor discards the ready and delayed messages below it, and those in flight when they are
    requeued. From feature level 3, a sweep continues if they are too many for one command.
    Dead letters stay. One redriven below the floor is deliverable until the floor rises again.
-4. A hold keeps the stored messages from its offset on, except those below a log's floor. It only
+4. A partition that is fenced or arriving keeps all its batches. One that has left keeps none.
+5. A hold keeps the stored messages from its offset on, except those below a log's floor. It only
    postpones their removal from disk: delivery, limits and new subscriptions do not see it.
 """
 
@@ -28,6 +29,7 @@ from raftq.queue.replies import HistoryReleased, HoldSet, LogsExpired, no_partit
 from raftq.queue.state import sweeps
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.transit import FENCED, GONE, Transit
 
 CHAIN_BYTES: Final = 16
 MAX_HOLDS: Final = 256
@@ -54,7 +56,18 @@ def _held_from(partition: Partition, limit: int) -> int:
 
 
 def kept(state: State) -> tuple[Kept, ...]:
-    return tuple(_kept(partition) for partition in state.partitions.values())
+    moving = [_kept_whole(each) for each in state.transits.values() if each.phase != GONE]
+    return (*map(_kept, state.partitions.values()), *moving)
+
+
+def _kept_whole(transit: Transit) -> Kept:
+    return Kept(transit.queue, transit.number, Offset(0), Micros(0), 0, None, None)
+
+
+def _is_gone(state: State, queue: QueueId, number: PartitionNumber) -> bool:
+    """For a partition that is not in service here: whether it was deleted or has left."""
+    transit = state.transits.get((queue, number))
+    return state.was_dropped(queue, number) if transit is None else transit.phase == GONE
 
 
 def _kept(partition: Partition) -> Kept:
@@ -75,7 +88,7 @@ def settled(
 ) -> list[tuple[int, int]]:
     partition = state.partitions.get((queue, number))
     if partition is None:
-        return [(start, stop)] if state.was_dropped(queue, number) else []
+        return [(start, stop)] if _is_gone(state, queue, number) else []
     return list(partition.gone(start, _held_from(partition, stop)))
 
 
@@ -84,7 +97,7 @@ def is_settled(
 ) -> bool:
     partition = state.partitions.get((queue, number))
     if partition is None:
-        return state.was_dropped(queue, number)
+        return _is_gone(state, queue, number)
     return partition.is_gone(start, stop)
 
 
@@ -129,6 +142,8 @@ def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result
                 f"{command.through}"
             )
         )
+    if any(each.phase == FENCED for each in state.transits.values()):
+        return Applied(InvalidArgument("a fenced partition cannot record a release"))
     for found in command.ranges:
         refused = _refused(state, found)
         if refused is not None:

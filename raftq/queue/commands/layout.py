@@ -1,7 +1,7 @@
 """The byte layout of every command header.
 
 All little-endian. Every header begins with its kind and the format version. PUBLISH is the stamp of
-`raftq.batch`; it alone has a body. Session commands start with:
+`raftq.batch`; only it and MOVE have a body. Session commands start with:
 
     0      1         2        4         8          16           20         24       32
     +------+---------+--------+---------+----------+------------+----------+--------+--------+
@@ -54,6 +54,10 @@ All little-endian. Every header begins with its kind and the format version. PUB
     SET_MISSING_TARGET  kind, version, two zeros | queue u32 | partition u32 | queue name (may be empty)
     SWEEP          kind, version, action u8, phase u8 | queue u32 | partition u32 | request u64
                    | subscription (a name) | reason (a name) | ranges
+    MOVE           kind, version, action u8, external u8 | queue u32 | partition u32 | move u64 | origin u64
+                   | stream u64 | position u64 | shift i64 | destination (UTF-8); with STATE, a body
+    OPEN_GUEST     kind, version, two zeros | queue u32 | partition u32 | origin u64 | session u64
+                   | attachment u32 | owner u32
     EXPIRE         kind, version, two zeros | count u32 | bounds
       a bound:     queue u32 | partition u32 | offset u64
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
@@ -106,6 +110,8 @@ SET_MISSING_TARGET: Final = 48
 RESTART_PARTITION: Final = 50
 SWEEP: Final = 55
 OPEN_AS: Final = 60
+MOVE: Final = 61
+OPEN_GUEST: Final = 62
 
 REQUIRED_LEVEL: Final[dict[int, int]] = {
     CLAIM: 2,
@@ -120,6 +126,8 @@ REQUIRED_LEVEL: Final[dict[int, int]] = {
     OPEN_AS: 3,
     RESTART_PARTITION: 3,
     SWEEP: 3,
+    MOVE: 3,
+    OPEN_GUEST: 3,
 }
 """The feature level that a kind of command needs, if above 1."""
 
@@ -156,5 +164,7 @@ BOUND_STRUCT: Final = Struct("<IIQ")
 FORWARD_STRUCT: Final = Struct("<BB2xIIIIIQ")
 TARGET_STRUCT: Final = Struct("<BB2xII")
 SWEEP_STRUCT: Final = Struct("<BBBBIIQ")
+MOVE_STRUCT: Final = Struct("<BBBBIIQQQQq")
+OPEN_GUEST_STRUCT: Final = Struct("<BB2xIIQQII")
 HOLD_STRUCT: Final = Struct("<BBBxIIQ")
 CLAIM_STRUCT: Final = Struct("<BB2xIIIQ")

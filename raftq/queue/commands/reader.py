@@ -38,6 +38,7 @@ from raftq.queue.commands.forward import Forward, Shipment, read_missing_target
 from raftq.queue.commands.holds import read_set_hold
 from raftq.queue.commands.item_columns import ITEMS_MIN, read_columns
 from raftq.queue.commands.lead import read_set_lead
+from raftq.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
 from raftq.queue.commands.packing import (
@@ -53,7 +54,15 @@ from raftq.queue.commands.sweep import read_sweep
 from raftq.queue.commands.tenant import split_open_as
 from raftq.queue.config import QueueConfig, check_subscription_name
 
-Command = core.Command | Commit | leases.TakeLeases | leases.SettleLeases | RestartPartition
+Command = (
+    core.Command
+    | Commit
+    | leases.TakeLeases
+    | leases.SettleLeases
+    | RestartPartition
+    | Move
+    | OpenGuest
+)
 _ConfigMap = dict[str, int | bool | str]
 
 
@@ -388,6 +397,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.FORWARD: _read_forward,
     layout.CLAIM: read_claim,
     layout.SWEEP: read_sweep,
+    layout.MOVE: read_move,
+    layout.OPEN_GUEST: read_open_guest,
     layout.SET_HOLD: read_set_hold,
     layout.SET_MISSING_TARGET: read_missing_target,
     layout.SET_LEAD: read_set_lead,

@@ -49,7 +49,7 @@ def open_session(state: State, meta: Meta, command: OpenSession) -> Result[Sessi
     tenant = command.tenant
     if tenant and (refusal := make_room_for_session(state, tenant, MAX_SESSIONS, meta.log_time)):
         return Applied(refusal)
-    if len(state.sessions) >= MAX_SESSIONS and not (state.evicts and _evict(state, meta)):
+    if len(state.sessions) >= MAX_SESSIONS and not (state.evicts and evict_session(state, meta)):
         return Applied(Busy(f"this group is full: {MAX_SESSIONS} sessions; retry later"))
     session = session_id(meta.index, meta.position)
     if state.level >= 3:
@@ -60,7 +60,7 @@ def open_session(state: State, meta: Meta, command: OpenSession) -> Result[Sessi
     return Applied(SessionOpened(session))
 
 
-def _evict(state: State, meta: Meta) -> bool:
+def evict_session(state: State, meta: Meta) -> bool:
     """End the least recently used session that holds no delivery; whether there was one."""
     for _ in range(_EVICTION_TRIES):
         session = state.sessions[state.session_order.oldest()]

@@ -111,7 +111,9 @@ class Transactions:
         stale: list[tuple[int, int, int, int, int]] = []
         ends = Index(0)
         bounds: dict[int, tuple[int, int]] = {}
-        for _, _, _, delivery, start, stop in items:
+        for queue, partition, _, delivery, start, stop in items:
+            if (transit := self._state.transits.get((queue, partition))) is not None:
+                return transit.error()
             low, high = bounds.get(delivery, (start, stop))
             bounds[delivery] = min(low, start), max(high, stop)
         for item in items:

@@ -21,7 +21,7 @@ def rebase(
         partition: The partition to change and return.
         shift: Microseconds to add to its log times.
         sessions: The new holder of each session's deliveries. Attempt histories keep the old ids.
-        index: The log index that a retry of any earlier batch waits for.
+        index: The log index that a retry of any earlier batch waits for; 0 keeps the indexes.
         keeps_owners: False if user ids mean something else here, as in another cluster.
     """
     yield from _rebase_producers(partition.producers, index, keeps_owners=keeps_owners)
@@ -38,7 +38,8 @@ def _rebase_producers(producers: Producers, index: int, *, keeps_owners: bool) -
     one = array("Q", [index])
     for some in batches(producers.values()):
         for producer in some:
-            producer.window[column::fields] = one * (len(producer.window) // fields)
+            if index:
+                producer.window[column::fields] = one * (len(producer.window) // fields)
             if not keeps_owners:
                 producer.owner = 0
         yield

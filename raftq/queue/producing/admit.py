@@ -13,7 +13,8 @@ Rules:
 4. A full queue with `overflow` admits a batch only if enough can certainly be evicted at apply time. Delivered
    messages cannot be evicted, and each DELIVER in flight may take all that it asks for. If this worst case does
    not fit, the publish waits until nothing is in flight, and is then checked exactly.
-5. Everything waits behind a feature level activation, so a command is admitted and applied at one level.
+5. Everything waits behind a feature level activation, so a command is admitted and applied at one level, and
+   behind a move's FENCE, so nothing is admitted to a partition that has left by the time it is applied.
 6. While the unapplied commands would take long to apply, all but cheap publishes wait (`apply_budget`).
 """
 
@@ -30,6 +31,7 @@ from raftq.batch import (
     columns_bytes,
     encode_stamp,
     read_header,
+    read_stamp,
 )
 from raftq.errors import Busy, QueueFull, RaftqError
 from raftq.ids import Index, Micros, Offset, QueueId
@@ -43,12 +45,14 @@ from raftq.limits import (
 )
 from raftq.machine import Admitted, DuplicateOf, Later, Verdict
 from raftq.queue import feature_level
+from raftq.queue.commands import move
 from raftq.queue.commands.activate import ActivateLevel
 from raftq.queue.commands.commit import Commit, with_stamps
 from raftq.queue.commands.core import Configure, Deliver, Drop, OpenProducer, Redrive, Subscribe
 from raftq.queue.commands.forward import SetMissingTarget
 from raftq.queue.commands.layout import DELIVER
 from raftq.queue.commands.leases import TakeLeases
+from raftq.queue.commands.move import Move
 from raftq.queue.commands.reader import check, decode
 from raftq.queue.commands.sweep import Sweep
 from raftq.queue.config import REJECT
@@ -66,6 +70,7 @@ from raftq.queue.state.producers import (
     possibly_evicted,
     table_full,
 )
+from raftq.queue.state.transit import COPYING
 
 _Key = tuple[int, int]
 _FENCES = (Configure, Drop, Redrive, Subscribe, OpenProducer, SetMissingTarget, Sweep)
@@ -121,7 +126,7 @@ class QueueAdmission:
         self._delivers: deque[tuple[Index, bytes]] = deque()
         """The DELIVER and LEASE headers in flight. They are decoded only by `_check_overflow`."""
         self._activation = _NO_INDEX
-        """Index of a feature level activation in flight; 0 is none."""
+        """Index of a feature level activation or a move's FENCE in flight; 0 is none."""
         self._budget = ApplyBudget()
         self._log_time = Micros(0)
         self._new_producers = 0
@@ -150,6 +155,8 @@ class QueueAdmission:
             feature_level.check_active(self._state, header[0])
             if isinstance(command, Commit):
                 return self._admit_commit(command, header, rest, index)
+            if isinstance(command, Move):
+                return self._admit_move(command, header, rest, index)
         except RaftqError as refusal:
             return refusal
         if header[0] == DELIVER or isinstance(command, TakeLeases):
@@ -231,6 +238,27 @@ class QueueAdmission:
         self._budget.charge(micros + command_micros(self._state, header, command), index)
         return Admitted(with_stamps(header, stamps), tuple(stamps))
 
+    def _admit_move(
+        self, command: Move, header: bytes, batches: Sequence[tuple[bytes, Buffer]], index: Index
+    ) -> Verdict:
+        """Storage indexes imported batches whatever apply does, so they must continue their import."""
+        key = (command.queue, command.partition)
+        if command.action == move.BATCHES:
+            if (tail := self._tails.get(key)) is not None and tail.fence:
+                return Later(tail.fence)
+            transit, first = self._state.transits.get(key), read_stamp(batches[0][0])
+            if (
+                transit is None
+                or (transit.move, transit.phase, transit.loaded_at) != (command.move, COPYING, 0)
+                or transit.arrival != first.arrival
+                or transit.copied > first.base_offset
+            ):
+                return Busy(f"the import into queue {command.queue} has advanced meanwhile; retry")
+        elif command.action == move.FENCE:
+            self._activation = index
+        self._fence(key, index)
+        return Admitted(header, tuple([stamp for stamp, _ in batches]))
+
     def _fence(self, key: _Key, index: Index) -> None:
         tail = self._tails.get(key)
         if tail is None:
@@ -257,7 +285,8 @@ class QueueAdmission:
             return Later(tail.fence)
         partition = self._state.partitions.get(key)
         if partition is None:
-            return no_partition(batch.queue, batch.partition)
+            transit = self._state.transits.get(key)
+            return transit.error() if transit else no_partition(batch.queue, batch.partition)
         if partition.sealed:
             return Busy(f"queue {batch.queue} is being deleted; ask again when that is settled")
         config, size = partition.config, batch.body_bytes + batch.key_bytes
@@ -369,7 +398,7 @@ class QueueAdmission:
             else:
                 batches.append(entered)
         self._in_flight.append((index, key, tail, count, size, number, entered, is_new))
-        return encode_stamp(batch.queue, batch.partition, base_offset, count)
+        return encode_stamp(batch.queue, batch.partition, base_offset, count, partition.arrival)
 
     def _check_unknown_producer(self, batch: Header, partition: Partition) -> RaftqError | None:
         """None when the batch is the first of a new unnamed producer."""

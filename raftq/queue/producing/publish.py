@@ -92,7 +92,9 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
     partition = state.partitions.get((queue, number))
     base_offset = Offset(partition.sizes.end_offset if partition else 0)
     # The state determines the stamp, and encoding it is cheaper than decoding it.
-    if partition is None or stamp_header != encode_stamp(queue, number, base_offset, count):
+    if partition is None or stamp_header != encode_stamp(
+        queue, number, base_offset, count, partition.arrival
+    ):
         stamp = read_stamp(stamp_header)
         assert partition is not None, f"{stamp} was admitted to an unknown partition"
         assert stamp.base_offset == base_offset, f"{stamp} does not continue {base_offset}"
@@ -160,7 +162,7 @@ def publish_plain(
         if (
             producer is None or codec or flags >= DUE or delay or ttl or priority
             or queue != partition.queue or number != partition.number
-            or header != encode_stamp(queue, number, Offset(offset), count)
+            or header != encode_stamp(queue, number, Offset(offset), count, partition.arrival)
         ):  # fmt: skip
             break
         found.append((producer, epoch, max_time, (sequence, count, offset, meta.index, checksum)))

@@ -5,7 +5,7 @@
     | 4 bytes | u8      |   | u8   | u32    | length bytes   |        | u8       | u32   |
     +---------+---------+   +------+--------+----------------+        +----------+-------+
 
-The first item is `Shared` (kind 1), followed by partitions (2) and sessions (3), each in creation order. Slice
+The first item is `Shared` (kind 1), followed by partitions (2), sessions (3) and transits (5), each in creation order. Slice
 boundaries may fall anywhere. `level` is the active feature level; `extensions` has the fields added after level 1.
 From level 3 on, frames have checksums and large structures follow their item: see `chunks`.
 
@@ -36,7 +36,8 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Evicted, Producer
 from raftq.queue.state.sessions import Session
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.chunks import Steps, batches, run
+from raftq.queue.state.transit import Export, Transit
+from raftq.queue.structures.chunks import Chunks, Steps, batches, run
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import ROWS_PER_SPAN
 
@@ -44,6 +45,8 @@ _MAGIC: Final = b"rqqs"
 _BYTES_PER_SPAN: Final = 4_096
 _ROW_BYTES: Final = 24
 _END, _SHARED, _PARTITION, _SESSION = range(4)
+_TRANSIT: Final = 5
+_TRANSIT_NUMBERS: Final = ("since", "destination", "copied", "stream", "size", "shift", "loaded_at")
 
 DERIVED: Final[dict[type, set[str]]] = {
     Shared: {"digest"},
@@ -53,6 +56,7 @@ DERIVED: Final[dict[type, set[str]]] = {
     Producer: set(),
     Evicted: set(),
     Origins: set(),
+    Transit: {"digest", "loaded", "loading"},
 }
 """The slots that are not stored, because loading rebuilds them. A test checks that all others are."""
 
@@ -71,6 +75,8 @@ def capture(item: Item, level: int) -> Captured:
         return Captured(_PARTITION, _partition(item), level)
     if isinstance(item, Session):
         return Captured(_SESSION, _session(item), level)
+    if isinstance(item, Transit):
+        return Captured(_TRANSIT, _transit(item), level)
     return Captured(_SHARED, _shared(item), level)
 
 
@@ -145,6 +151,31 @@ def _subscription(subscription: Subscription) -> list[Any]:
     ]
 
 
+def export_values(export: Export) -> list[Any]:
+    partition, guests, holders, next_delivery, lease_key, deleted, fenced_at = export
+    items = [_partition(partition), list(map(_session, guests))]
+    return [
+        *items,
+        list(holders.items()),
+        next_delivery,
+        lease_key,
+        list(deleted.items()),
+        fenced_at,
+    ]
+
+
+def _transit(transit: Transit) -> list[Any]:
+    replaced = transit.replaced
+    return [
+        [transit.queue, transit.number, transit.move, transit.phase, transit.arrival],
+        [getattr(transit, name) for name in _TRANSIT_NUMBERS],
+        transit.export and export_values(transit.export),
+        transit.offsets.chunks(),
+        Chunks(transit.parts.copy()),
+        replaced and [replaced[0], replaced[1].to_map()],
+    ]
+
+
 def load(slices: Iterable[bytes]) -> Generator[None, None, State]:
     """Decode a snapshot in steps. Raises: Corrupted, UnsupportedVersion."""
     state, is_complete = State(), False
@@ -184,6 +215,8 @@ def _read_state(state: State, reader: Reader) -> Steps:
         elif kind == _SESSION:
             session = yield from _read_session(values)
             state.sessions[session.id] = session
+        elif kind == _TRANSIT:
+            state.put_transit((yield from _read_transit(values)))
         else:
             raise Corrupted(f"a snapshot has an item of unknown kind {kind}")
         yield
@@ -192,6 +225,33 @@ def _read_state(state: State, reader: Reader) -> Steps:
             f"a snapshot declares {length} items and has {count}, or has trailing bytes"
         )
     yield from state.restored()
+
+
+def read_export(values: Any) -> Generator[None, None, Export]:
+    encoded, sessions, holders, next_delivery, lease_key, deleted, fenced_at = values
+    partition = yield from _read_partition(encoded)
+    partition.traits.is_stepped = True
+    guests = []
+    for some in batches(sessions):
+        for each in some:
+            guests.append((yield from _read_session(each)))
+        yield
+    return Export(
+        partition, guests, dict(holders), next_delivery, lease_key, dict(deleted), fenced_at
+    )
+
+
+def _read_transit(values: Any) -> Generator[None, None, Transit]:
+    head, numbers, export, offsets, stream, replaced = values
+    transit = Transit(*head)
+    for name, value in zip(_TRANSIT_NUMBERS, numbers, strict=True):
+        setattr(transit, name, value)
+    if export:
+        transit.export = yield from read_export(export)
+    yield from transit.offsets.restore(*offsets)
+    transit.parts = list(stream.parts)
+    transit.replaced = replaced and (replaced[0], QueueConfig.from_map(replaced[1]))
+    return transit
 
 
 def _read_shared(values: Any) -> Generator[None, None, Shared]:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.errors import UnsupportedVersion
 from raftq.machine import NO_LEAD, Lead
-from raftq.queue.state.sessions import Releasing
+from raftq.queue.state.sessions import Guest, Releasing
 from raftq.queue.state.sweeps import Progress
 from raftq.queue.structures.chunks import Steps
 
@@ -63,6 +63,9 @@ PARTITION: Final[dict[str, Field]] = {
         lambda partition: None if partition.arrivals.is_unused else partition.arrivals.encoded(),
         lambda partition, values: partition.arrivals.restore(*values),
     ),
+    "arrival": attribute("arrival"),
+    "last_move": attribute("last_move"),
+    "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
     "missing_target": attribute("missing_target", default=""),
     "origins": Field(
@@ -85,6 +88,10 @@ SUBSCRIPTION: Final[dict[str, Field]] = {
 
 SESSION: Final[dict[str, Field]] = {
     "owner": attribute("owner"),
+    "guest": Field(
+        lambda session: session.guest,
+        lambda session, values: setattr(session, "guest", Guest(*values)),
+    ),
     "releasing": Field(
         lambda session: session.releasing,
         lambda session, values: setattr(session, "releasing", Releasing(*values)),

@@ -27,7 +27,8 @@ from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Producer, idle_us
 from raftq.queue.state.sessions import Session
 from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.chunks import Steps, batches
+from raftq.queue.state.transit import Transit
+from raftq.queue.structures.chunks import Steps, batches, run
 from raftq.queue.structures.deadlines import (
     DELAYED,
     DELIVERY,
@@ -87,7 +88,7 @@ class Shared:
         self.digest = b""
 
 
-Item = Shared | Partition | Session
+Item = Shared | Partition | Session | Transit
 """The unit in which the state is encoded and digested."""
 
 
@@ -101,6 +102,7 @@ class State:
         "apply_cost",
         "crowded",
         "deadlines",
+        "guests",
         "journal",
         "open_snapshots",
         "partitions",
@@ -112,6 +114,7 @@ class State:
         "session_order",
         "sessions",
         "shared",
+        "transits",
         "unnamed_producers",
     )
 
@@ -124,6 +127,9 @@ class State:
         self.queues: dict[int, list[Partition]] = {}
         """Each queue's partitions, sorted by number; derived."""
         self.sessions: dict[int, Session] = {}
+        self.guests: dict[tuple[int, int], dict[int, Session]] = {}
+        """The guest sessions, by the origin and id of the session that they stand for; derived."""
+        self.transits: dict[tuple[int, int], Transit] = {}
         self.producers = 0
         """The number of producers that are never evicted, over all partitions; derived."""
         self.unnamed_producers = 0
@@ -157,7 +163,12 @@ class State:
 
     def items(self) -> list[Item]:
         """All items, in snapshot order."""
-        return [self.shared, *self.partitions.values(), *self.sessions.values()]
+        return [
+            self.shared,
+            *self.partitions.values(),
+            *self.sessions.values(),
+            *self.transits.values(),
+        ]
 
     def touch(self, item: Item) -> None:
         for reference in self.open_snapshots:
@@ -175,6 +186,29 @@ class State:
 
     def close_partition(self, partition: Partition) -> None:
         self.note_dropped(partition.queue, partition.number)
+        self.remove_partition(partition)
+
+    def adopt_partition(self, partition: Partition) -> None:
+        """Add a partition that has moved here. The sessions that hold its deliveries are here already."""
+        self.open_partition(partition)
+        holders: list[Iterator[tuple[int, int, int]]] = []
+        run(self._watch_partition(partition, holders))
+        run(self._restore_held(holders))
+        for number, producer in partition.producers.items():
+            if producer.max_time is not None:
+                key = (partition.queue, partition.number, number)
+                self._producer_order.added(key, producer.used)
+
+    def put_transit(self, transit: Transit) -> None:
+        """Add a record, or replace the partition's earlier one."""
+        self.transits[transit.queue, transit.number] = transit
+
+    def remove_transit(self, transit: Transit) -> None:
+        self.touch(transit)
+        del self.transits[transit.queue, transit.number]
+
+    def remove_partition(self, partition: Partition) -> None:
+        self.touch(self.shared)
         del self.partitions[partition.queue, partition.number]
         for number in partition.producers:
             self._count(partition, number, -1)
@@ -202,13 +236,33 @@ class State:
         return self.shared.dropped.first_missing(number) > number
 
     def open_session(self, session: SessionId, now: int) -> None:
-        opened = Session(session, now, now + SESSION_EXPIRES_MICROS)
-        self.sessions[session] = opened
-        self.session_order.added(session, now)
-        self.watch_session(opened)
+        self.add_session(Session(session, now, now + SESSION_EXPIRES_MICROS))
+
+    def add_session(self, session: Session) -> None:
+        self.sessions[session.id] = session
+        self.session_order.added(session.id, session.used)
+        self._index_session(session)
+
+    def _index_session(self, session: Session) -> None:
+        self.watch_session(session)
+        self.watch_release(session)
+        self.session_holdings.add(session.owner, session.id, session.used)
+        if session.guest:
+            self.guests.setdefault(session.guest[:2], {})[session.id] = session
+
+    def guests_in(self, queue: QueueId, partition: PartitionNumber) -> list[Session]:
+        """The guest sessions that move with a partition, by id."""
+        found = (each for same in self.guests.values() for each in same.values())
+        here = [each for each in found if each.guest and each.guest[2:] == (queue, partition)]
+        return sorted(here, key=attrgetter("id"))
 
     def close_session(self, session: Session) -> None:
         del self.sessions[session.id]
+        if session.guest:
+            same = self.guests[session.guest[:2]]
+            del same[session.id]
+            if not same:
+                del self.guests[session.guest[:2]]
         self.session_holdings.remove(session.owner, session.id)
 
     def set_session_owner(self, session: Session, owner: int) -> None:
@@ -448,27 +502,34 @@ class State:
         holders: list[Iterator[tuple[int, int, int]]] = []
         for sessions in batches(self.sessions.values()):
             for session in sessions:
-                self.watch_session(session)
-                self.watch_release(session)
-                self.session_holdings.add(session.owner, session.id, session.used)
+                self._index_session(session)
             yield
         for partition in self.partitions.values():
             yield
-            for producers in batches(partition.producers.items()):
-                for number, producer in producers:
-                    self._count(partition, number, 1)
-                    self.watch_producer(partition, number, producer)
-                yield
-            self.watch_schedules(partition)
-            self.watch_sweeps(partition)
-            for subscription in partition.subscriptions.values():
-                self.watch_delayed(partition, subscription)
-                self.watch_subscription(partition, subscription)
-                self.watch_deliveries(partition, subscription)
-                self.watch_unsorted(partition, subscription)
-                holders.append(self._holders(partition, subscription))
-                yield
+            yield from self._watch_partition(partition, holders)
             yield from partition.restore_unevictable()
+        yield from self._restore_held(holders)
+
+    def _watch_partition(
+        self, partition: Partition, holders: list[Iterator[tuple[int, int, int]]]
+    ) -> Steps:
+        """Count its producers, schedule its timers, and add its deliveries to `holders`."""
+        for producers in batches(partition.producers.items()):
+            for number, producer in producers:
+                self._count(partition, number, 1)
+                self.watch_producer(partition, number, producer)
+            yield
+        self.watch_schedules(partition)
+        self.watch_sweeps(partition)
+        for subscription in partition.subscriptions.values():
+            self.watch_delayed(partition, subscription)
+            self.watch_subscription(partition, subscription)
+            self.watch_deliveries(partition, subscription)
+            self.watch_unsorted(partition, subscription)
+            holders.append(self._holders(partition, subscription))
+            yield
+
+    def _restore_held(self, holders: list[Iterator[tuple[int, int, int]]]) -> Steps:
         for some in batches(merge(*holders)):
             for delivery, holder, slot in some:
                 self.sessions[holder].held.add(delivery, slot)
@@ -490,7 +551,8 @@ class State:
         """Free a replaced state. Its reference cycles would otherwise wait for a full garbage collection."""
         self._slots.clear()
         self.queues.clear()
-        for items in self.sessions, self.partitions:
+        self.guests.clear()
+        for items in self.sessions, self.partitions, self.transits:
             while items:
                 items.popitem()
                 yield

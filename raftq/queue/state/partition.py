@@ -47,6 +47,7 @@ class Partition:
     """
 
     __slots__ = (
+        "arrival",
         "arrivals",
         "available",
         "config",
@@ -59,6 +60,8 @@ class Partition:
         "holds",
         "is_plain",
         "journal",
+        "last_move",
+        "lease_keys",
         "lifetimes",
         "log_start",
         "message_bytes",
@@ -135,6 +138,12 @@ class Partition:
         self.holds: dict[str, tuple[int, str]] = {}
         """By name, the offset from which a mirror keeps stored messages, and its target."""
         self.origins = Origins()
+        self.arrival = 0
+        """How many imports of this partition this group has begun. Its stamps carry the number."""
+        self.last_move = 0
+        """The id of its last move that has ended in this group."""
+        self.lease_keys: list[bytes] = []
+        """The keys of its former groups, which have signed handles; newest first."""
         self.subscriptions: dict[str, Subscription] = {}
         self.available: tuple[Available, ...] = ()
         """The effects of a publish: one for each subscription."""
@@ -384,6 +393,13 @@ class Partition:
         self.record("unsubscribed", subscription, 0, 0)
         self._note_subscriptions()
         self.trim()
+
+    def rename(self, queue: QueueId) -> None:
+        """Give an imported partition the id of its queue in this cluster."""
+        self.queue = queue
+        for subscription in self.subscriptions.values():
+            subscription.available = (Available(queue, subscription.name),)
+        self._note_subscriptions()
 
     def _note_subscriptions(self) -> None:
         self.available = tuple(Available(self.queue, name) for name in self.subscriptions)

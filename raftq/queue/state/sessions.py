@@ -15,7 +15,7 @@ Rules:
 from typing import NamedTuple
 
 from raftq.errors import Busy, InvalidArgument, RaftqError, SessionExpired
-from raftq.ids import RECOVERY_TERMS, Index, SessionId, Term
+from raftq.ids import RECOVERY_TERMS, Index, Partition, QueueId, SessionId, Term
 from raftq.limits import MAX_COMMANDS, SESSION_REPLIES
 from raftq.queue.commands import By
 from raftq.queue.replies import StoredReply
@@ -32,6 +32,15 @@ class Releasing(NamedTuple):
     """The last delivery whose oldest message has been counted as failed."""
 
 
+class Guest(NamedTuple):
+    """The session of another group that a guest session stands for, and the partition that it moves with."""
+
+    origin: int
+    session: SessionId
+    queue: QueueId
+    partition: Partition
+
+
 class Session:
     """One client in one group."""
 
@@ -39,6 +48,7 @@ class Session:
         "attachment",
         "check_at",
         "digest",
+        "guest",
         "held",
         "id",
         "owner",
@@ -52,6 +62,7 @@ class Session:
     def __init__(self, session: SessionId, used: int, check_at: int) -> None:
         self.id = session
         self.owner = 0
+        self.guest: Guest | None = None
         self.attachment = 0
         self.wanted = 0
         """The lowest command number whose reply the client still wants. No stored reply is below it."""

@@ -7,7 +7,6 @@ from typing import Final
 from raftq.env.network import parse_ip
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
-from raftq.server.access.calls import Calls
 from raftq.server.access.guard import Services
 from raftq.server.access.lease import MetadataLease
 from raftq.server.access.login import Authenticator
@@ -19,6 +18,7 @@ from raftq.server.access.securing import Securing
 from raftq.server.access.trail import AuditTrail, Usage
 from raftq.server.access.users import UserOperations
 from raftq.server.context import Address, NodeContext
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.router import Router
 

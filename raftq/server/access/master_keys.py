@@ -14,8 +14,8 @@ from raftq.env.entropy import secure_bytes
 from raftq.errors import Busy, Corrupted, RaftqError, StorageFull
 from raftq.observability.logs import logger
 from raftq.security.records import AccessKeyRow
-from raftq.server.access.calls import Calls
 from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.storage import small_file

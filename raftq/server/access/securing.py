@@ -12,11 +12,11 @@ from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
 from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.server.access.calls import Calls
 from raftq.server.access.lease import MetadataLease
 from raftq.server.access.policy import Policy
 from raftq.server.access.trail import AuditTrail
 from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router

@@ -16,8 +16,8 @@ from raftq.observability.logs import logger
 from raftq.redaction import redact_all
 from raftq.security.permissions import AUDIT_QUEUE, USAGE_QUEUE
 from raftq.security.rate import FailureLimit
-from raftq.server.access.calls import Calls
 from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind
 

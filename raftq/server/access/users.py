@@ -14,13 +14,13 @@ from raftq.metadata.users import no_such_user
 from raftq.observability.logs import logger
 from raftq.security import scram
 from raftq.security.permissions import User, check_revocable, check_user_name, make_grants
-from raftq.server.access.calls import Calls
 from raftq.server.access.guard import denied
 from raftq.server.access.lease import MetadataLease, unconfirmed
 from raftq.server.access.master_keys import MasterKeys
 from raftq.server.access.policy import Policy
 from raftq.server.access.securing import Securing
 from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Fields, Operations
 from raftq.server.routing.request import Reply, Request
 from raftq.wire import operations as ops

@@ -271,4 +271,6 @@ def queue_map(queue: Queue) -> ops.QueueDefinition:
     }
     if not queue.creator:
         del found["creator"]
+    if queue.placement:
+        found["placement"] = queue.placement
     return found

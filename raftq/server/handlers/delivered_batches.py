@@ -19,6 +19,7 @@ from raftq.storage.group_log import StoredBatch
 from raftq.wire import reading, requests
 
 _NO_LIMIT: Final = 1 << 62
+_AFTER_FLAGS: Final = 4
 
 _EXCERPT_FROM_BYTES: Final = 32 * 1024
 _EXCERPT_MESSAGES: Final = 128
@@ -76,7 +77,7 @@ def just_published(entry: OwnEntry, deliveries: tuple[Delivery, ...]) -> request
     ((start, stop, _),) = delivery.ranges
     stamp = batch.encode_stamp(delivery.queue, delivery.partition, Offset(start), stop - start)
     for header, body in entry.commands:
-        if header == stamp:
+        if header[0] == batch.PUBLISH and header[_AFTER_FLAGS:] == stamp[_AFTER_FLAGS:]:
             found = reading.StoredBatch(delivery.partition, Offset(start), entry.log_time, body)
             return requests.Delivered(_as_sent(deliveries), (found,))
     return None

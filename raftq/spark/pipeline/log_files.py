@@ -51,7 +51,7 @@ class _GroupLog(NamedTuple):
                 for row in batch_rows(entry, check=False, queues=queues):
                     if row.error:
                         raise _corrupted(chunk.directory, row.error)
-                    queue, partition, offset, count, _ = row.stamp
+                    queue, partition, offset, count = row.stamp[:4]
                     key = (self.names[queue], partition)
                     if not row.body_released and offset + count > resume.get(key, 0):
                         yield (

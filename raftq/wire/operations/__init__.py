@@ -6,6 +6,7 @@
     cluster       routes, status and membership
     users         users, credentials and quotas
     federation    the registry of a federation, and what moves and mirrors need
+    moves         moving partitions, and the stream that carries them
     logs          logs and snapshots in chunks
     internal      operations between nodes
 
@@ -31,6 +32,7 @@ from raftq.wire.operations.declaration import Operation
 from raftq.wire.operations.federation import *
 from raftq.wire.operations.internal import *
 from raftq.wire.operations.logs import *
+from raftq.wire.operations.moves import *
 from raftq.wire.operations.queues import *
 from raftq.wire.operations.sessions import *
 from raftq.wire.operations.users import *

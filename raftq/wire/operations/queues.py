@@ -73,7 +73,7 @@ class QueueDefinition(TypedDict):
     """A queue. `creator` is a user's name. Only `metadata` reports `open_partitions`.
 
     Messages without a key go to the first `open_partitions` partitions. That number varies in an
-    elastic queue, so poll it.
+    elastic queue, so poll it. `placement` rises whenever a partition changes groups, and is absent while it is 0.
     """
 
     name: str
@@ -83,6 +83,7 @@ class QueueDefinition(TypedDict):
     creator: NotRequired[str]
     partitions: list[PartitionRoute]
     open_partitions: NotRequired[int]
+    placement: NotRequired[int]
 
 
 ConfigureQueue = TypedDict("ConfigureQueue", {"name": QueueName, "config": dict[str, Any]})

@@ -5,6 +5,7 @@ from collections.abc import Coroutine
 from typing import Any, Final, cast
 
 from raftq.errors import Busy, RaftqError
+from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import Command, encode
 from raftq.server.context import NodeContext
@@ -74,6 +75,11 @@ class Calls:
             Request(kind, body, lambda kind, parts: response.set(kind, b"".join(parts)))
         )
         return await response.get()
+
+    async def call(self, fields: ops.Call[ops.Reply]) -> ops.Reply:
+        """Run a CONTROL operation on whichever node executes it."""
+        body = await self.request(FrameKind.CONTROL, cbor.encode(fields))
+        return cast("ops.Reply", cbor.decode(body, max_bytes=MAX_ANSWER_BYTES))
 
     async def propose(self, command: Command) -> None:
         fields = ops.PROPOSE_METADATA(command=encode(command))

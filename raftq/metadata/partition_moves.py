@@ -1,0 +1,206 @@
+"""Commands that start and decide the moves of partitions.
+
+    copying --switch--> switched      and in both cases each group involved then reports that it has followed
+    copying --cancel--> cancelled
+
+The decision is final. Its proposer, not this table, knows whether the target has a complete copy.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftq.errors import Busy, InvalidArgument, QueueNotFound
+from raftq.ids import GroupId, Partition, QueueId
+from raftq.metadata.commands import (
+    DeleteQueue,
+    EndMove,
+    ExportQueue,
+    ImportQueue,
+    MoveFollowed,
+    MovePartition,
+)
+from raftq.metadata.records import OUTSIDE, MovedPart, PartitionMove, Queue
+from raftq.metadata.replies import MoveReply
+from raftq.metadata.tables import Tables
+
+MAX_UNFINISHED: Final = 1_000
+FINISHED_KEPT: Final = 100
+"""Finished moves stay listed, so that whoever waits for one learns its outcome."""
+_RETRY_SECONDS: Final = 1
+
+
+def move(tables: Tables, command: MovePartition) -> MoveReply:
+    """Raises: QueueNotFound, InvalidArgument, Busy."""
+    queue, number = _movable(tables, command.queue), command.partition
+    if number >= len(queue.groups):
+        raise InvalidArgument(f"queue {queue.name!r} has {len(queue.groups)} partitions")
+    source, target = queue.groups[number], tables.groups.get(command.target)
+    if target is None or not target.is_on_ring:
+        raise InvalidArgument(
+            f"group {command.target} does not exist, or is reserved; `raftq cluster status` lists the groups"
+        )
+    if tables.groups[source].is_dedicated:
+        raise InvalidArgument(f"queue {queue.name!r} has dedicated groups, which it cannot leave")
+    for row in unfinished(tables, queue.queue):
+        part = next((each for each in row.parts if each[:2] == (queue.queue, number)), None)
+        if part is not None and row.phase != "cancelled" and part.target == command.target:
+            return MoveReply(row, tables.version)
+    if source == command.target:
+        _check_idle(tables, queue, number)
+        return MoveReply(None, tables.version)
+    if target.state != "active":
+        raise Busy(f"group {command.target} is being created; retry", retry_after=_RETRY_SECONDS)
+    together = colocated(tables, queue, number)
+    for each in together:
+        _check_idle(tables, _movable(tables, each.queue), number)
+    parts = [MovedPart(each.queue, number, source, command.target) for each in together]
+    return _start(tables, command.at_least, parts, "")
+
+
+def colocated(tables: Tables, queue: Queue, number: Partition) -> list[Queue]:
+    """The queue and those that `colocate_with` ties to it in this partition, by id."""
+    neighbours = [
+        each
+        for _, each in sorted(tables.queues.items())
+        if each.groups[number : number + 1] == (queue.groups[number],)
+    ]
+    found: dict[QueueId, Queue] = {}
+    names = {queue.name}
+    while linked := [
+        each
+        for each in neighbours
+        if each.queue not in found and (each.name in names or _base(each) in names)
+    ]:
+        for each in linked:
+            found[each.queue] = each
+            names |= {each.name, _base(each)}
+    return [found[key] for key in sorted(found)]
+
+
+def _base(queue: Queue) -> str:
+    return str(queue.config.get("colocate_with") or queue.name)
+
+
+def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
+    """Start a whole queue's move to or from another cluster. Raises: QueueNotFound, Busy."""
+    is_export = isinstance(command, ExportQueue)
+    for row in unfinished(tables, command.queue):
+        is_same = (row.parts[0].target if is_export else row.parts[0].source) == OUTSIDE
+        if is_same and row.phase == "copying" and row.note == command.note:
+            return MoveReply(row, tables.version)
+    queue = _movable(tables, command.queue)
+    if queue.adding:
+        raise Busy(f"queue {queue.name!r} is growing; retry", retry_after=_RETRY_SECONDS)
+    _check_idle(tables, queue, None)
+    parts = [
+        MovedPart(
+            queue.queue, Partition(number), *((group, OUTSIDE) if is_export else (OUTSIDE, group))
+        )
+        for number, group in enumerate(queue.groups)
+    ]
+    return _start(tables, command.at_least, parts, command.note)
+
+
+def _movable(tables: Tables, number: QueueId) -> Queue:
+    queue = tables.queues.get(number)
+    if queue is None:
+        raise QueueNotFound(f"queue {number} does not exist")
+    if queue.state not in {"active", "updating"} or not all(queue.reported):
+        text = f"queue {queue.queue} is being created or deleted; retry"
+        raise Busy(text, retry_after=_RETRY_SECONDS)
+    return queue
+
+
+def unfinished(tables: Tables, queue: QueueId) -> list[PartitionMove]:
+    """The queue's moves that some group has yet to finish, by id."""
+    rows = (row for _, row in sorted(tables.partition_moves.items()) if not row.is_finished)
+    return [row for row in rows if any(part.queue == queue for part in row.parts)]
+
+
+def _check_idle(tables: Tables, queue: Queue, number: Partition | None) -> None:
+    for row in unfinished(tables, queue.queue):
+        if number is None or any(part[:2] == (queue.queue, number) for part in row.parts):
+            raise Busy(
+                f"queue {queue.queue} is being moved (move {row.move}); wait for that, or cancel it",
+                retry_after=_RETRY_SECONDS,
+            )
+
+
+def check_not_copying(tables: Tables, queue: Queue, *, only_external: bool) -> None:
+    """For a change that a move in progress would miss. Raises: Busy."""
+    for row in unfinished(tables, queue.queue):
+        if row.phase == "copying" and (row.is_external or not only_external):
+            raise Busy(
+                f"queue {queue.name!r} is being moved; retry when that has finished, or cancel it",
+                retry_after=_RETRY_SECONDS,
+            )
+
+
+def before_delete(tables: Tables, queue: Queue, command: DeleteQueue) -> None:
+    """Only another cluster could end an export or import, so a forced delete cancels it. Raises: Busy."""
+    if not command.force:
+        check_not_copying(tables, queue, only_external=True)
+        return
+    for row in unfinished(tables, queue.queue):
+        end(tables, EndMove(row.move, switch=False, reason="the queue was deleted"))
+
+
+def _start(tables: Tables, at_least: int, parts: list[MovedPart], note: str) -> MoveReply:
+    rows = tables.partition_moves
+    finished = [number for number in sorted(rows) if rows[number].is_finished]
+    if len(rows) - len(finished) >= MAX_UNFINISHED:
+        raise Busy(f"at most {MAX_UNFINISHED} moves run at once", retry_after=_RETRY_SECONDS)
+    row = PartitionMove(max(at_least, max(rows, default=0) + 1), tuple(parts), "copying", (), note)
+    for number in finished[:-FINISHED_KEPT]:
+        del rows[number]
+    tables.put_partition_move(row)
+    return MoveReply(row, tables.version)
+
+
+def _known(tables: Tables, number: int) -> PartitionMove:
+    if (row := tables.partition_moves.get(number)) is None:
+        raise InvalidArgument(f"move {number} does not exist, or ended long ago")
+    return row
+
+
+def end(tables: Tables, command: EndMove) -> MoveReply:
+    """Decide, unless that has happened; the reply has the decision. Raises: InvalidArgument."""
+    row = _known(tables, command.move)
+    if row.phase != "copying":
+        return MoveReply(row, tables.version)
+    groups = {group for part in row.parts for group in (part.source, part.target)}
+    pending = tuple(sorted(groups - {OUTSIDE}))
+    if command.switch and all(part.queue in tables.queues for part in row.parts):
+        row = replace(row, phase="switched", pending=pending)
+        for part in () if row.is_external else row.parts:
+            tables.put_queue(_placed(tables.queues[part.queue], part.partition, part.target))
+    else:
+        reason = "the queue was deleted" if command.switch else command.reason
+        row = replace(row, phase="cancelled", pending=pending, note=reason)
+    tables.put_partition_move(row)
+    return MoveReply(row, tables.version)
+
+
+def _placed(queue: Queue, number: Partition, group: GroupId) -> Queue:
+    groups = (*queue.groups[:number], group, *queue.groups[number + 1 :])
+    return replace(queue, groups=groups, placement=queue.placement + 1)
+
+
+def followed(tables: Tables, command: MoveFollowed) -> MoveReply:
+    """Raises: InvalidArgument."""
+    row = _known(tables, command.move)
+    if command.group in row.pending:
+        row = replace(row, pending=tuple(each for each in row.pending if each != command.group))
+        tables.put_partition_move(row)
+    return MoveReply(row, tables.version)
+
+
+HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
+    MovePartition: move,
+    ExportQueue: export,
+    ImportQueue: export,
+    EndMove: end,
+    MoveFollowed: followed,
+}

@@ -1,0 +1,174 @@
+"""Copies partitions from one group to another, up to the point at which their move can be switched.
+
+It only sends operations, so a node uses it within a cluster and a client between clusters. It keeps no
+state: after any error, run it again, and it resumes from what the target has.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from typing import Any, Final, Protocol
+
+from raftq.errors import QueueFull, RaftqError, StorageFull
+from raftq.limits import KIB
+from raftq.wire import operations as ops
+
+FRAGMENT_BYTES: Final = 1_000 * KIB
+"""What fits in a request. Only a piece with one large batch needs several."""
+SAME_CLOCK_MICROS: Final = 100_000
+"""Log times that differ by less are taken as equal, so that timers keep their absolute times."""
+_PASSES_MAX: Final = 8
+"""If producers outrun the copy, the source is fenced after this many passes, and the pause is longer."""
+_COPIES_AT_ONCE: Final = 2
+_FINISHES_AT_ONCE: Final = 8
+
+
+class Caller(Protocol):
+    """Sends an operation to the leader of the group that it names. Raises: RaftqError."""
+
+    def __call__(self, request: ops.Call[ops.Reply], /) -> Awaitable[ops.Reply]: ...
+
+
+def is_refusal(error: RaftqError) -> bool:
+    """Whether the move should be cancelled instead of retried."""
+    return not error.retriable or isinstance(error, StorageFull | QueueFull)
+
+
+class PartitionCopy:
+    """One partition's copy. `offset` and `end` show its progress; `on_progress` gets each piece's size."""
+
+    def __init__(
+        self,
+        source: tuple[Caller, ops.InMove],
+        target: tuple[Caller, ops.InMove],
+        on_progress: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self._source, self._from = source
+        self._target, self._to = target
+        self._on_progress = on_progress
+        self.offset = 0
+        self.end = 0
+        self.is_verified = False
+        self.last_pass_pieces = 0
+        self._shift = 0
+
+    async def begin(self) -> None:
+        before = await self._status()
+        probe = await self._source(ops.EXPORT_BATCHES(start=1 << 63, **self._from))
+        self._shift = _shift(before, probe["log_time"], await self._status())
+        self.offset, self.end, self.is_verified = before["copied"], probe["end"], before["verified"]
+
+    async def _status(self) -> ops.ImportProgress:
+        request = ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **self._to)
+        return await self._target(request)
+
+    async def copy_batches(self) -> None:
+        """Copy what the source has now. The next piece is read while one is imported."""
+        self.last_pass_pieces = 0
+        piece = await self._source(ops.EXPORT_BATCHES(start=self.offset, **self._from))
+        end = piece["end"]
+        while piece["data"]:
+            request = ops.EXPORT_BATCHES(start=piece["stop"], **self._from)
+            following = _started(self._source(request)) if piece["stop"] < end else None
+            try:
+                await self._import(piece)
+                if following is None:
+                    return
+                piece = await following
+            finally:
+                if following is not None:
+                    following.cancel()
+        self.offset, self.end = piece["stop"], piece["end"]
+
+    async def _import(self, piece: ops.ExportedBatches) -> None:
+        data, copied = piece["data"], -1
+        while copied < piece["stop"]:  # A new leader lacks the earlier fragments.
+            for at in range(0, len(data), FRAGMENT_BYTES):
+                request = ops.IMPORT_BATCHES(
+                    data=data[at : at + FRAGMENT_BYTES],
+                    position=at,
+                    size=len(data),
+                    shift=self._shift,
+                    **self._to,
+                )
+                copied = (await self._target(request))["copied"]
+        self.offset, self.end = piece["stop"], piece["end"]
+        self.last_pass_pieces += 1
+        self._on_progress(len(data))
+
+    async def fence(self) -> None:
+        await self._source(ops.FENCE_PARTITION(**self._from))
+
+    async def finish(self) -> None:
+        """After the fence: copy the last batches and the state, and have the target verify them."""
+        if not self.is_verified:
+            await self.copy_batches()
+        while not self.is_verified:
+            stream, shift = await self._copy_state()
+            while not self.is_verified:
+                reply = await self._target(
+                    ops.VERIFY_IMPORT(stream=stream, shift=shift, **self._to)
+                )
+                self.is_verified = reply["verified"]
+                if reply["stream"] != stream:
+                    break
+
+    async def _copy_state(self) -> tuple[int, int]:
+        """Returns the stream that the target has in full, and the shift between the log times."""
+        stream = position = 0
+        while True:
+            before = await self._status()
+            request = ops.EXPORT_STATE(stream=stream, position=position, **self._from)
+            part = await self._source(request)
+            stream, position, data = part["stream"], part["position"], part["data"]
+            after = await self._target(
+                ops.IMPORT_STATE(stream=stream, position=position, data=data, **self._to)
+            )
+            position += len(data)
+            is_stored = (after["stream"], after["size"]) == (stream, position)
+            if after["verified"] or (is_stored and part["done"]):
+                return stream, _shift(before, part["log_time"], after)
+            if not is_stored:
+                stream = position = 0
+
+
+def _shift(before: ops.ImportProgress, source_time: int, after: ops.ImportProgress) -> int:
+    """The target's log time less the source's, which was read between two readings of the target's."""
+    low, high = before["log_time"], after["log_time"]
+    if low - SAME_CLOCK_MICROS <= source_time <= high + SAME_CLOCK_MICROS:
+        return 0
+    return (low + high) // 2 - source_time
+
+
+async def copy_partitions(copies: Sequence[PartitionCopy]) -> None:
+    """On return every source is fenced and every target verified. Raises: RaftqError."""
+    await _each([each.begin for each in copies], _FINISHES_AT_ONCE)
+    behind = [each for each in copies if not each.is_verified]
+    for _ in range(_PASSES_MAX):
+        await _each([each.copy_batches for each in behind], _COPIES_AT_ONCE)
+        if all(each.last_pass_pieces <= 1 for each in behind):
+            break
+    await _each([each.fence for each in copies], _FINISHES_AT_ONCE)
+    await _each([each.finish for each in copies], _FINISHES_AT_ONCE)
+
+
+def _started(work: Awaitable[ops.Reply]) -> asyncio.Future[ops.Reply]:
+    """A task whose error may go unread."""
+    task = asyncio.ensure_future(work)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
+
+
+async def _each(steps: Iterable[Callable[[], Coroutine[Any, Any, None]]], most: int) -> None:
+    """Run the steps, `most` at a time. The first error cancels the others."""
+    remaining = iter(steps)
+
+    async def work() -> None:
+        for step in remaining:
+            await step()
+
+    tasks = [asyncio.get_running_loop().create_task(work()) for _ in range(most)]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()

@@ -1,0 +1,76 @@
+"""MOVE, the steps of a partition's move in the source and the target, and OPEN_GUEST."""
+
+from typing import NamedTuple
+
+from raftq.errors import ProtocolError
+from raftq.ids import Partition, QueueId, SessionId
+from raftq.limits import FORMAT_VERSION, MAX_REASON_BYTES, TIMESTAMP_MICROS_MAX
+from raftq.queue.commands import layout
+from raftq.queue.commands.packing import exactly, packed, unpacked
+
+FENCE, UNFENCE, DEPART = range(3)
+"""The actions of the source."""
+BEGIN, BATCHES, STATE, LOAD, VERIFY, ACTIVATE, ABORT = range(3, 10)
+"""The actions of the target. The source uses LOAD too, before UNFENCE."""
+FORGET = 10
+"""Remove the record of a partition that has left, after its queue was deleted."""
+
+
+class Move(NamedTuple):
+    """One step. The imported batches follow BATCHES in its entry, and the body of STATE is its data."""
+
+    action: int
+    queue: QueueId
+    partition: Partition
+    move: int
+    is_external: bool = False
+    """The other side is another cluster."""
+    origin: int = 0
+    """FENCE: identifies this group in the ids of guest sessions."""
+    stream: int = 0
+    """STATE, LOAD and VERIFY: identifies one encoding of the state. Replicas encode it differently."""
+    position: int = 0
+    """STATE: where its data belongs in that encoding."""
+    shift: int = 0
+    """LOAD and VERIFY: the target's log time less the source's."""
+    destination: str = ""
+    """DEPART to another cluster: its name, for error messages."""
+
+
+def encode_move(command: Move) -> bytes:
+    action, queue, partition, move, is_external, *numbers, destination = command
+    fields = (action, is_external, queue, partition, move, *numbers)
+    text = command.destination.encode()[:MAX_REASON_BYTES] if destination else b""
+    return packed(layout.MOVE_STRUCT, layout.MOVE, FORMAT_VERSION, *fields) + text
+
+
+def read_move(header: bytes) -> Move:
+    """Raises: ProtocolError."""
+    _, _, action, external, queue, partition, move, origin, stream, position, shift = unpacked(
+        layout.MOVE_STRUCT, header
+    )
+    text = header[layout.MOVE_STRUCT.size :]
+    if action > FORGET or len(text) > MAX_REASON_BYTES or abs(shift) > TIMESTAMP_MICROS_MAX:
+        raise ProtocolError("a MOVE has an unknown action, or a value that is out of range")
+    where = (QueueId(queue), Partition(partition), move, bool(external))
+    return Move(action, *where, origin, stream, position, shift, text.decode(errors="replace"))
+
+
+class OpenGuest(NamedTuple):
+    """Open the guest of another group's session in one partition, or raise its attachment."""
+
+    queue: QueueId
+    partition: Partition
+    origin: int
+    session: SessionId
+    attachment: int
+    owner: int
+
+
+def encode_open_guest(command: OpenGuest) -> bytes:
+    return packed(layout.OPEN_GUEST_STRUCT, layout.OPEN_GUEST, FORMAT_VERSION, *command)
+
+
+def read_open_guest(header: bytes) -> OpenGuest:
+    """Raises: ProtocolError."""
+    return OpenGuest._make(exactly(layout.OPEN_GUEST_STRUCT, header)[2:])

@@ -1,0 +1,112 @@
+"""Applies MOVE, and keeps other commands away from partitions that are not in service."""
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final
+
+from raftq.batch import Buffer
+from raftq.machine import Applied, Meta
+from raftq.queue.commands import move
+from raftq.queue.commands.claim import Claim
+from raftq.queue.commands.core import (
+    Ack,
+    Configure,
+    Drop,
+    Extend,
+    Nack,
+    OpenProducer,
+    Purge,
+    PurgeDead,
+    Redrive,
+    Start,
+    Subscribe,
+    Unsubscribe,
+)
+from raftq.queue.commands.forward import Forward, SetMissingTarget
+from raftq.queue.commands.holds import SetHold
+from raftq.queue.commands.leases import SettleLeases
+from raftq.queue.commands.move import Move, OpenGuest
+from raftq.queue.commands.offsets import Cancel, SetCursor
+from raftq.queue.commands.sweep import Sweep
+from raftq.queue.effects import Result
+from raftq.queue.moving import loading, source, target
+from raftq.queue.replies import Configured, Dropped, MoveStep, PartlySettled, Settled
+from raftq.queue.state.group import State
+from raftq.queue.state.transit import FENCED, GONE, Transit
+from raftq.queue.structures.chunks import run
+
+_ON_ONE_PARTITION: Final = (
+    Cancel, Claim, Configure, Drop, Forward, OpenGuest, OpenProducer, Purge, PurgeDead, Redrive,
+    SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
+)  # fmt: skip
+SETTLES: Final = (Ack, Extend, Nack, Start)
+
+
+def _load(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
+    transit = state.transits.get((command.queue, command.partition))
+    if transit is None or transit.move != command.move or transit.phase == GONE:
+        return Applied(MoveStep(GONE, is_loaded=True))
+    if transit.phase == FENCED or target.begin_loading(state, meta, command, transit):
+        run(islice(loading.steps(transit), loading.LOAD_STEPS))
+    return Applied(target.progress(transit))
+
+
+_ACTIONS: Final[dict[int, Callable[[State, Meta, Move], Result[MoveStep]]]] = {
+    move.FENCE: source.fence,
+    move.UNFENCE: source.unfence,
+    move.DEPART: source.depart,
+    move.FORGET: source.forget,
+    move.BEGIN: target.begin,
+    move.BATCHES: target.batches,
+    move.LOAD: _load,
+    move.VERIFY: target.verify,
+    move.ACTIVATE: target.activate,
+    move.ABORT: target.abort,
+}
+
+
+def apply_move(state: State, meta: Meta, command: Move, body: Buffer) -> Result[MoveStep]:
+    if command.action == move.STATE:
+        return target.add_state(state, command, body)
+    return _ACTIONS[command.action](state, meta, command)
+
+
+def intercept(state: State, command: object) -> Result[object] | None:
+    """The result of a command that names a partition in transit; None for any other."""
+    if isinstance(command, SettleLeases):
+        keys = [(command.queue, change.partition) for change in command.changes]
+    elif isinstance(command, _ON_ONE_PARTITION):
+        keys = [(command.queue, command.partition)]
+    else:
+        return None
+    transit = next(filter(None, map(state.transits.get, keys)), None)
+    return None if transit is None else Applied(_reply(state, transit, command))
+
+
+def _reply(state: State, transit: Transit, command: object) -> object:
+    """The queue of an import can be updated, and that of an export deleted."""
+    if isinstance(command, Configure) and transit.replaced and not command.sealed:
+        if command.version > transit.replaced[0]:
+            state.touch(transit)
+            transit.replaced = (command.version, command.config)
+        return Configured(transit.replaced[0])
+    if isinstance(command, Configure) and transit.destination:
+        return Configured(command.version)
+    if isinstance(command, Drop) and transit.destination:
+        state.remove_transit(transit)
+        state.note_dropped(transit.queue, transit.number)
+        return Dropped()
+    return transit.error()
+
+
+def settle_here(
+    state: State, meta: Meta, command: Any, handler: Callable[[State, Meta, Any], Result[Any]]
+) -> Result[Settled | PartlySettled]:
+    """Apply one of the `SETTLES` to the partitions that are not in transit, and name the others."""
+    away = tuple(dict.fromkeys(item[:2] for item in command.items if item[:2] in state.transits))
+    if not away:
+        return handler(state, meta, command)
+    items = [item for item in command.items if item[:2] not in state.transits]
+    settled, effects = handler(state, meta, command._replace(items=items))
+    assert isinstance(settled, Settled), "a settle is never refused"
+    return Applied(PartlySettled(settled.stale, away), effects)

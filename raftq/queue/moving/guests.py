@@ -1,0 +1,53 @@
+"""Guest sessions: each stands for one session of another group in one partition, and moves with it."""
+
+from struct import Struct
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.errors import Busy
+from raftq.ids import ClusterId, GroupId, QueueId, SessionId
+from raftq.ids import Partition as PartitionNumber
+from raftq.limits import MAX_SESSIONS, SESSION_EXPIRES_MICROS
+from raftq.machine import Applied, Meta
+from raftq.queue.commands.move import OpenGuest
+from raftq.queue.consuming.session_commands import evict_session
+from raftq.queue.effects import Result
+from raftq.queue.replies import SessionOpened, no_partition
+from raftq.queue.state.group import State
+from raftq.queue.state.sessions import Guest, Session
+
+_GUEST: Final = 1 << 62
+"""Above the ids that `session_id` and `recovery_offset` produce in practice."""
+_FIELDS: Final = Struct("<QQII")
+
+
+def origin_of(cluster: ClusterId, group: GroupId) -> int:
+    """Identifies a group, also among clusters."""
+    return xxh3_64_intdigest(cluster.to_bytes(16, "little"), group)
+
+
+def guest_id(origin: int, session: int, queue: QueueId, partition: PartitionNumber) -> SessionId:
+    hashed = xxh3_64_intdigest(_FIELDS.pack(origin, session, queue, partition))
+    return SessionId(_GUEST | hashed % _GUEST)
+
+
+def new_guest(guest: Guest, owner: int, now: int) -> Session:
+    session = Session(guest_id(*guest), now, now + SESSION_EXPIRES_MICROS)
+    session.guest, session.owner = guest, owner
+    return session
+
+
+def open_guest(state: State, meta: Meta, command: OpenGuest) -> Result[SessionOpened]:
+    queue, partition, origin, number, attachment, owner = command
+    if (queue, partition) not in state.partitions:
+        return Applied(no_partition(queue, partition))
+    session = state.sessions.get(guest_id(origin, number, queue, partition))
+    if session is None:
+        if len(state.sessions) >= MAX_SESSIONS and not evict_session(state, meta):
+            return Applied(Busy(f"this group is full: {MAX_SESSIONS} sessions; retry later"))
+        session = new_guest(Guest(origin, number, queue, partition), owner, meta.log_time)
+        state.add_session(session)
+    state.touch(session)
+    session.attachment = max(session.attachment, attachment)
+    return Applied(SessionOpened(session.id))

@@ -1,0 +1,94 @@
+"""A piece: some consecutive stored batches of one partition, as a move sends them.
+
+"rqpb" | version u8 | three zeros | count u32
+| count x { base offset u64 | appended at i64 | length u32 | the batch's checksum u64 }
+| xxh3 of all before, u64 | the batches
+"""
+
+from collections.abc import Sequence
+from struct import Struct
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from raftq import batch
+from raftq.batch import Buffer
+from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
+from raftq.ids import Offset, Partition, QueueId
+from raftq.limits import MAX_COMMANDS, TIMESTAMP_MICROS_MAX
+from raftq.queue.commands.packing import OFFSET_MAX
+
+_MAGIC: Final = b"rqpb"
+_VERSION: Final = 1
+_HEAD: Final = Struct("<4sB3xI")
+_ROW: Final = Struct("<QqIQ")
+_CHECKSUM: Final = Struct("<Q")
+_BATCH_CHECKSUM_AT: Final = batch.HEADER_BYTES - _CHECKSUM.size
+
+ROW_BYTES: Final = _ROW.size
+
+
+class CopiedBatch(NamedTuple):
+    """A batch with its position and the log time of its publish."""
+
+    base_offset: Offset
+    appended_at: int
+    data: Buffer
+
+
+def encode(batches: Sequence[CopiedBatch]) -> bytes:
+    rows = [
+        _ROW.pack(base, time, len(data), *_CHECKSUM.unpack_from(data, _BATCH_CHECKSUM_AT))
+        for base, time, data in batches
+    ]
+    table = _HEAD.pack(_MAGIC, _VERSION, len(rows)) + b"".join(rows)
+    checksum = _CHECKSUM.pack(xxh3_64_intdigest(table))
+    return b"".join((table, checksum, *(each.data for each in batches)))
+
+
+def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch.Header]]:
+    """Verify a piece, and return its batches with their headers.
+
+    Raises: Corrupted, UnsupportedVersion.
+    """
+    view = memoryview(piece)
+    if len(view) < _HEAD.size or bytes(view[: len(_MAGIC)]) != _MAGIC:
+        raise Corrupted("the data is not a piece of a partition's batches")
+    _, version, count = _HEAD.unpack_from(view)
+    if version != _VERSION:
+        raise UnsupportedVersion(f"a piece of batches has version {version}; upgrade raftq")
+    end = _HEAD.size + count * _ROW.size
+    at = end + _CHECKSUM.size
+    if count >= MAX_COMMANDS or view[end:at] != _CHECKSUM.pack(xxh3_64_intdigest(view[:end])):
+        raise Corrupted("a piece of batches does not match its checksum")
+    found, stop = [], 0
+    for base, time, length, checksum in _ROW.iter_unpack(view[_HEAD.size : end]):
+        data, at = view[at : at + length], at + length
+        try:
+            header = batch.verify(data)
+        except RaftqError as error:
+            raise Corrupted(f"the batch at offset {base} is damaged: {error}") from error
+        is_in_range = stop <= base <= OFFSET_MAX - header.count and time <= TIMESTAMP_MICROS_MAX
+        if not is_in_range or (header.checksum, header.partition) != (checksum, partition):
+            raise Corrupted(f"the batch at offset {base} does not belong there")
+        found.append((CopiedBatch(Offset(base), time, data), header))
+        stop = base + header.count
+    if at != len(view):
+        raise Corrupted("a piece of batches has trailing bytes")
+    return found
+
+
+def as_commands(
+    batches: Sequence[tuple[CopiedBatch, batch.Header]], queue: QueueId, arrival: int, shift: int
+) -> list[tuple[bytes, Buffer]]:
+    """The publishes that import the batches into `queue`, to follow a BATCHES command."""
+    flags = batch.IMPORTED | arrival
+    return [
+        (
+            batch.encode_stamp(
+                queue, header.partition, base, header.count, flags, max(time + shift, 1)
+            ),
+            data if header.queue == queue else batch.with_queue(data, queue),
+        )
+        for (base, time, data), header in batches
+    ]

@@ -1,0 +1,62 @@
+"""The state of a fenced partition as a stream of bytes.
+
+    "rqps" | version u8 | a snapshot item with its chunks (`snapshots.chunks`) | xxh3 of all before, u64
+
+The item has the partition and its guest sessions as snapshots store them.
+"""
+
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain
+from typing import Final
+
+from xxhash import xxh3_64
+
+from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
+from raftq.queue.snapshots import encoding
+from raftq.queue.snapshots.chunks import CHUNKED_LEVEL, FRAME, Captured, read_item
+from raftq.queue.snapshots.reader import Reader
+from raftq.queue.state.transit import Export
+
+_MAGIC: Final = b"rqps"
+_VERSION: Final = 1
+_KIND: Final = 1
+_CHECKSUM_BYTES: Final = 8
+
+
+def encode(export: Export) -> Iterator[bytes]:
+    """A piece per step. An empty piece is only a pause."""
+    item = Captured(_KIND, encoding.export_values(export), CHUNKED_LEVEL)
+    whole = xxh3_64()
+    for piece in chain((_MAGIC + bytes((_VERSION,)),), item.stream()):
+        whole.update(piece)
+        yield piece
+    yield whole.digest()
+
+
+def decode(parts: Iterable[bytes]) -> Generator[None, None, Export]:
+    """Raises: Corrupted, UnsupportedVersion."""
+    whole, last = xxh3_64(), b""
+
+    def hashed() -> Iterator[bytes]:
+        nonlocal last
+        for part in parts:
+            data = last + part
+            whole.update(data[:-_CHECKSUM_BYTES])
+            last = data[-_CHECKSUM_BYTES:]
+            yield part
+
+    reader = Reader(hashed())
+    try:
+        if reader.read(len(_MAGIC)) != _MAGIC:
+            raise Corrupted("the data is not the state of a partition")
+        if (version := reader.read(1)[0]) != _VERSION:
+            raise UnsupportedVersion(f"a partition's state has version {version}; upgrade raftq")
+        values = yield from read_item(reader, *FRAME.unpack(reader.read(FRAME.size)))
+        checksum = reader.read(_CHECKSUM_BYTES)
+        if not reader.at_end() or checksum != whole.digest():
+            raise Corrupted("the state of a partition does not match its checksum")
+        return (yield from encoding.read_export(values))
+    except RaftqError:
+        raise
+    except Exception as error:
+        raise Corrupted("the state of a partition cannot be read") from error

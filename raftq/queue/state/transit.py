@@ -1,0 +1,106 @@
+"""A group's record of a partition that is moving into or out of it, or has left it.
+
+Such a partition is not in `State.partitions`, so no command, timer or query can reach it.
+"""
+
+from collections.abc import Generator
+from typing import Final, NamedTuple
+
+from raftq.errors import Busy, QueueNotFound, RaftqError
+from raftq.ids import Index, QueueId
+from raftq.ids import Partition as PartitionNumber
+from raftq.queue.config import QueueConfig
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.sessions import Session
+from raftq.queue.structures.ranges import RangeSet
+
+FENCED: Final = "fenced"
+GONE: Final = "gone"
+"""It has left, or its import was cancelled."""
+COPYING: Final = "copying"
+VERIFIED: Final = "verified"
+OPEN: Final = "open"
+"""In a reply only: the partition is in service here."""
+
+_RETRY_SECONDS: Final = 0.02
+
+
+class Export(NamedTuple):
+    """Everything that leaves a group with a partition, except its batches."""
+
+    partition: Partition
+    guests: list[Session]
+    holders: dict[int, int]
+    """The guest that takes over the deliveries of each of the group's own sessions."""
+    next_delivery: int
+    lease_key: bytes
+    deleted: dict[str, int]
+    """The queue's row of `Shared.deleted`, if this was its last partition in the group."""
+    fenced_at: int
+
+
+class Transit:
+    """One partition's latest move."""
+
+    __slots__ = (
+        "arrival",
+        "copied",
+        "destination",
+        "digest",
+        "export",
+        "loaded",
+        "loaded_at",
+        "loading",
+        "move",
+        "number",
+        "offsets",
+        "parts",
+        "phase",
+        "queue",
+        "replaced",
+        "shift",
+        "since",
+        "size",
+        "stream",
+    )
+
+    def __init__(
+        self, queue: QueueId, number: PartitionNumber, move: int, phase: str, arrival: int
+    ) -> None:
+        self.queue = queue
+        self.number = number
+        self.move = move
+        self.phase = phase
+        self.arrival = arrival
+        self.since = 0
+        """The log time at which it was fenced, began to arrive or left."""
+        self.destination = ""
+        """The cluster to which it has gone, if that is another."""
+        self.export: Export | None = None
+        """While it is fenced. Nothing in it changes."""
+        self.offsets = RangeSet()
+        """The imported messages."""
+        self.copied = 0
+        """The offset after the last of them."""
+        self.stream = 0
+        self.parts: list[bytes] = []
+        """The encoded state, as far as it has arrived."""
+        self.size = 0
+        self.shift = 0
+        self.loaded_at = Index(0)
+        """The index of the first LOAD or VERIFY, after which `parts` and `shift` are final."""
+        self.replaced: tuple[int, QueueConfig] | None = None
+        """In an import from another cluster, the version and configuration of the queue here."""
+        self.loading: Generator[None, None, Export | RaftqError] | None = None
+        self.loaded: Export | RaftqError | None = None
+        """The decoded state. It follows from the stored fields, so replicas may decode at any pace."""
+        self.digest = b""
+
+    def error(self) -> Busy | QueueNotFound:
+        """The reply to a request for the partition."""
+        if self.destination:
+            return QueueNotFound(f"queue {self.queue} has moved to {self.destination}")
+        return Busy(
+            f"partition {self.number} of queue {self.queue} is moving to another group; retry",
+            retry_after=_RETRY_SECONDS,
+        )

@@ -1,0 +1,133 @@
+"""The operations that start, list and end the moves of partitions."""
+
+from raftq.errors import InvalidArgument, QueueNotFound, UnsupportedVersion
+from raftq.ids import Partition
+from raftq.metadata import Command, MetadataMachine, encode
+from raftq.metadata.commands import EndMove, ExportQueue, ImportQueue, MovePartition
+from raftq.metadata.records import OUTSIDE, PartitionMove
+from raftq.metadata.replies import MoveReply
+from raftq.queue.state.transit import FENCED, VERIFIED
+from raftq.server.admin.fan_out import FanOut
+from raftq.server.admin.metadata_proposer import MetadataProposer
+from raftq.server.admin.move_steps import machine_of
+from raftq.server.context import NodeContext
+from raftq.server.routing.answering import answer_map
+from raftq.server.routing.operations import Operations
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.wire import operations as ops
+
+_LEVEL = 3
+
+
+class PartitionMoveOperations:
+    """All but `group_move_ready` run on the leader of group 0."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        proposer: MetadataProposer,
+    ) -> None:
+        self._context = context
+        self._router = router
+        self._proposer = proposer
+        operations.register(ops.MOVE_PARTITION, proposer.when_current(self._move))
+        operations.register(ops.PARTITION_MOVES, proposer.when_current(self._list))
+        operations.register(ops.BEGIN_EXPORT, proposer.when_current(self._export))
+        operations.register(ops.BEGIN_IMPORT, proposer.when_current(self._import))
+        operations.register(ops.END_MOVE, proposer.when_current(self._end))
+        operations.register(ops.GROUP_MOVE_READY, self._ready)
+
+    def _now(self) -> int:
+        """A lower bound for the id, so that ids ascend even if a forced recovery loses some."""
+        return max(self._context.environment.clock.wall(), 1)
+
+    def _propose(self, request: Request, command: Command) -> None:
+        def status(reply: object) -> ops.StartedMove:
+            assert isinstance(reply, MoveReply)
+            return {"move": move_map(self._router.metadata(), reply.move) if reply.move else None}
+
+        self._proposer.propose(request, encode(command), answer_map(request, status))
+
+    def _move(self, request: Request[ops.StartedMove], fields: ops.MovePartition) -> None:
+        queue, number = self._context.metadata.queue(fields["name"]), Partition(fields["partition"])
+        self._propose(request, MovePartition(queue.queue, number, fields["group"], self._now()))
+
+    def _list(self, request: Request[ops.AllMoves], _: ops.Empty) -> None:
+        metadata = self._router.metadata()
+        request.answer_map(
+            {"moves": [move_map(metadata, row) for row in metadata.partition_moves()]}
+        )
+
+    def _export(self, request: Request[ops.OneMove], fields: ops.BeginTransfer) -> None:
+        self._check_id(fields)
+        self._propose(request, ExportQueue(fields["id"], fields["note"], self._now()))
+
+    def _import(self, request: Request[ops.OneMove], fields: ops.BeginTransfer) -> None:
+        self._check_id(fields)
+        self._propose(request, ImportQueue(fields["id"], fields["note"], self._now()))
+
+    def _check_id(self, fields: ops.BeginTransfer) -> None:
+        if self._context.metadata.queue(fields["name"]).queue != fields["id"]:
+            raise QueueNotFound(f"queue {fields['name']!r} was deleted and created again")
+
+    def _end(self, request: Request[ops.OneMove], fields: ops.EndMove) -> None:
+        metadata, number = self._router.metadata(), fields["move"]
+        if metadata.level < _LEVEL:
+            raise UnsupportedVersion(f"moves need feature level {_LEVEL}; upgrade every node")
+        command = EndMove(number, fields["switch"], fields.get("reason") or "cancelled on request")
+        row = metadata.partition_move(number)
+        if row is None or row.phase != "copying" or not command.switch:
+            self._propose(request, command)
+            return
+        if not row.is_external:
+            raise InvalidArgument("a move between groups switches by itself")
+        count = len(row.parts)
+
+        def counted(replies: list[ops.ReadyParts]) -> None:
+            # A partition that is ready stays so until the decision.
+            current = metadata.partition_move(number)
+            is_open = current is not None and current.phase == "copying"
+            if is_open and sum(each["ready"] for each in replies) < count:
+                raise InvalidArgument(f"move {number} has partitions that are not fully copied")
+            self._propose(request, command)
+
+        groups = sorted({part.source or part.target for part in row.parts} - {OUTSIDE})
+        parts = [ops.GROUP_MOVE_READY(group=group, move=number) for group in groups]
+        FanOut(self._router).gather(request, parts, counted)
+
+    def _ready(self, request: Request[ops.ReadyParts], fields: ops.OfMove) -> None:
+        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
+            return
+
+        def ready(_: object) -> ops.ReadyParts:
+            phases = [
+                each.phase
+                for each in machine_of(group).transits.values()
+                if each.move == fields["move"]
+            ]
+            return {"ready": phases.count(FENCED) + phases.count(VERIFIED)}
+
+        group.read(answer_map(request, ready))
+
+
+def move_map(metadata: MetadataMachine, row: PartitionMove) -> ops.MoveStatus:
+    parts: list[ops.MovedPartition] = [
+        {
+            "name": found.name if (found := metadata.queue_by_id(queue)) else "",
+            "queue": queue,
+            "partition": partition,
+            "source": source,
+            "target": target,
+        }
+        for queue, partition, source, target in row.parts
+    ]
+    return {
+        "move": row.move,
+        "parts": parts,
+        "phase": row.phase,
+        "finished": row.is_finished,
+        "note": row.note,
+    }

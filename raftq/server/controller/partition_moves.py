@@ -1,0 +1,171 @@
+"""Carries out the moves of partitions in the groups that this node leads.
+
+The source's leader copies a partition and proposes the switch, or a cancellation if either side refuses.
+After the decision each group's leader follows it and reports that. All of it can be repeated, so a new
+leader simply starts again.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from raftq.errors import RaftqError
+from raftq.host import Group
+from raftq.ids import GroupId
+from raftq.limits import MAX_REASON_BYTES
+from raftq.metadata.commands import EndMove, MoveFollowed
+from raftq.metadata.records import MovedPart, PartitionMove
+from raftq.observability.logs import logger
+from raftq.partition_copy import PartitionCopy, copy_partitions, is_refusal
+from raftq.queue.commands import move
+from raftq.queue.machine import QueueMachine
+from raftq.queue.replies import MoveStep
+from raftq.queue.state.transit import FENCED, GONE
+from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.router import Router
+from raftq.wire import operations as ops
+
+_log = logger("raftq.server")
+
+_PAUSE_SECONDS_MIN: Final = 0.01
+_PAUSE_SECONDS_MAX: Final = 0.25
+
+_Work = Callable[[], Coroutine[Any, Any, None]]
+_Key = tuple[GroupId, int, int, str]
+"""A group, its term, a move, and what there is to do."""
+
+
+class PartitionMover:
+    """One node's tasks."""
+
+    def __init__(self, context: NodeContext, router: Router) -> None:
+        self._context = context
+        self._router = router
+        self._calls = Calls(context, router)
+        self._tasks: dict[_Key, asyncio.Task[None]] = {}
+        self.copies: dict[int, list[PartitionCopy]] = {}
+        """By move, the copies that this node is running."""
+        self.copied_bytes = 0
+
+    def stop(self) -> None:
+        self._calls.stop()
+
+    def advance(self) -> None:
+        """Start and cancel tasks after a change of the metadata or of a leader."""
+        metadata = self._context.metadata.machine
+        wanted: dict[_Key, _Work] = {}
+        for row in metadata.partition_moves() if metadata else ():
+            is_driven = row.phase == "copying" and not row.is_external
+            for number in (row.parts[0].source,) if is_driven else row.pending:
+                group = self._router.leading(number)
+                if group is not None and not _waits_for_target(row, number):
+                    work = self._copy if is_driven else partial(self._follow, group)
+                    wanted[number, group.raft.term, row.move, row.phase] = partial(work, row)
+        for key in [key for key in self._tasks if key not in wanted]:
+            self._tasks.pop(key).cancel()
+        for key, step in wanted.items():
+            if key not in self._tasks and not self._context.stopped:
+                self._tasks[key] = self._calls.spawn(_until_done(step))
+
+    def forget_deleted(self) -> None:
+        """Remove the records of partitions that have left, once their queues are deleted."""
+        metadata = self._context.metadata.machine
+        for group in self._context.host.groups.values() if metadata else ():
+            if group.leading and isinstance(group.machine, QueueMachine):
+                for each in list(group.machine.transits.values()):
+                    if each.phase == GONE and metadata and metadata.was_deleted(each.queue):
+                        header = move.encode_move(
+                            move.Move(move.FORGET, each.queue, each.number, 0)
+                        )
+                        group.propose(header, b"", lambda *_: None, reserve=True)
+
+    async def _copy(self, row: PartitionMove) -> None:
+        call = self._calls.call
+        copies = self.copies[row.move] = [
+            PartitionCopy(
+                (call, _side(row, part, part.source)),
+                (call, _side(row, part, part.target)),
+                self._count,
+            )
+            for part in row.parts
+        ]
+        decision = EndMove(row.move, switch=True)
+        try:
+            await copy_partitions(copies)
+        except RaftqError as error:
+            if not is_refusal(error):
+                raise
+            reason = self._context.metadata.name_queues(str(error))[: MAX_REASON_BYTES // 4]
+            _log.warning("cancelling a partition move", move=row.move, reason=reason)
+            decision = EndMove(row.move, switch=False, reason=reason)
+        finally:
+            if self.copies.get(row.move) is copies:
+                del self.copies[row.move]
+        await self._calls.propose(decision)
+
+    def _count(self, size: int) -> None:
+        self.copied_bytes += size
+
+    async def _follow(self, group: Group, row: PartitionMove) -> None:
+        is_switched = row.phase == "switched"
+        commands = []
+        for queue, partition, source, target in row.parts:
+            step = partial(move.Move, queue=queue, partition=partition, move=row.move)
+            if group.group == target:
+                commands.append(step(move.ACTIVATE if is_switched else move.ABORT))
+            elif group.group == source and is_switched:
+                destination = (row.note or "another cluster") if row.is_external else ""
+                commands.append(step(move.DEPART, destination=destination))
+            elif group.group == source:
+                reply = MoveStep(FENCED)
+                while reply.phase == FENCED and not reply.is_loaded:
+                    (reply,) = await self._apply(group, [step(move.LOAD)])
+                commands.append(step(move.UNFENCE))
+        await self._apply(group, commands)
+        await self._calls.propose(MoveFollowed(row.move, group.group))
+        _log.info("partition move followed", move=row.move, group=group.group, decision=row.phase)
+
+    async def _apply(self, group: Group, commands: list[move.Move]) -> list[MoveStep]:
+        """Propose the commands together. Raises: RaftqError."""
+        futures: list[asyncio.Future[object]] = [
+            self._context.loop.create_future() for _ in commands
+        ]
+        for command, future in zip(commands, futures, strict=True):
+            group.propose(move.encode_move(command), b"", partial(_complete, future), reserve=True)
+        replies = []
+        for future in futures:
+            reply = await future
+            if isinstance(reply, RaftqError):
+                raise reply
+            assert isinstance(reply, MoveStep)
+            replies.append(reply)
+        return replies
+
+
+def _waits_for_target(row: PartitionMove, group: GroupId) -> bool:
+    """The source keeps its copy until the target is in service."""
+    _, _, source, target = row.parts[0]
+    return row.phase == "switched" and group == source and target in row.pending
+
+
+def _side(row: PartitionMove, part: MovedPart, group: GroupId) -> ops.InMove:
+    return {"group": group, "move": row.move, "queue": part.queue, "partition": part.partition}
+
+
+def _complete(future: asyncio.Future[object], reply: object, _position: object) -> None:
+    if not future.done():
+        future.set_result(reply)
+
+
+async def _until_done(work: _Work) -> None:
+    """Retry until it succeeds, or is cancelled because the move or the leader has changed."""
+    pause = _PAUSE_SECONDS_MIN
+    while True:
+        with suppress(RaftqError):
+            await work()
+            return
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, _PAUSE_SECONDS_MAX)

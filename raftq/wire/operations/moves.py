@@ -1,0 +1,182 @@
+"""Operations that move partitions, within a cluster and between clusters. They need feature level 3."""
+
+from typing import Annotated, NotRequired, TypedDict
+
+from raftq.ids import GroupId, QueueId
+from raftq.limits import MAX_BATCH_BYTES, MAX_REASON_BYTES, TIMESTAMP_MICROS_MAX
+from raftq.wire.operations.declaration import (
+    Empty,
+    Field,
+    GroupNumber,
+    Operation,
+    PartitionNumber,
+    QueueName,
+    QueueNumber,
+)
+
+MoveNumber = Annotated[int, Field(low=1, high=1 << 62)]
+MoveNote = Annotated[str, Field(high=MAX_REASON_BYTES // 4)]
+TimeShift = Annotated[int, Field(low=-TIMESTAMP_MICROS_MAX, high=TIMESTAMP_MICROS_MAX)]
+
+
+class MovedPartition(TypedDict):
+    """The group 0 stands for another cluster. `name` is empty if the queue was deleted."""
+
+    name: str
+    queue: QueueId
+    partition: int
+    source: GroupId
+    target: GroupId
+
+
+class MoveStatus(TypedDict):
+    """`phase` is "copying", "switched" or "cancelled". A move is `finished` once its groups have followed
+    that decision. `note` is the reason for a cancellation, or the other cluster.
+    """
+
+    move: int
+    parts: list[MovedPartition]
+    phase: str
+    finished: bool
+    note: str
+
+
+StartedMove = TypedDict("StartedMove", {"move": MoveStatus | None})
+OneMove = TypedDict("OneMove", {"move": MoveStatus})
+AllMoves = TypedDict("AllMoves", {"moves": list[MoveStatus]})
+
+
+class MovePartition(TypedDict):
+    name: QueueName
+    partition: PartitionNumber
+    group: GroupNumber
+
+
+MOVE_PARTITION = Operation("move_partition", MovePartition, StartedMove, "admin", "metadata leader")
+"""Starts to move a partition, and those colocated with it, to `group`. `move` is null if it is there already."""
+
+PARTITION_MOVES = Operation(
+    "partition_moves", Empty, AllMoves, "admin", "metadata leader", audit="denials"
+)
+"""The moves in progress and the last 100 that have finished, oldest first."""
+
+BeginTransfer = TypedDict("BeginTransfer", {"name": QueueName, "id": QueueNumber, "note": MoveNote})
+BEGIN_EXPORT = Operation("begin_export", BeginTransfer, OneMove, "admin", "metadata leader")
+"""Starts a queue's move to the cluster that `note` describes, or returns the one in progress. The caller
+copies the partitions and ends the move."""
+BEGIN_IMPORT = Operation("begin_import", BeginTransfer, OneMove, "admin", "metadata leader")
+"""The other side of `begin_export`, for a queue that has never had a message."""
+
+
+class EndMove(TypedDict):
+    move: MoveNumber
+    switch: bool
+    reason: NotRequired[MoveNote | None]
+
+
+END_MOVE = Operation("end_move", EndMove, OneMove, "admin", "metadata leader")
+"""Cancels a move, or switches an export that is fenced or an import that is verified. If the move was
+decided before, the reply has that decision."""
+
+
+class InMove(TypedDict):
+    group: GroupNumber
+    move: MoveNumber
+    queue: QueueNumber
+    partition: PartitionNumber
+
+
+class ExportBatches(InMove):
+    start: int
+
+
+class ExportedBatches(TypedDict):
+    data: bytes
+    stop: int
+    end: int
+    log_time: int
+
+
+EXPORT_BATCHES = Operation(
+    "export_batches", ExportBatches, ExportedBatches, "admin", "group leader", audit="first read"
+)
+"""A piece with the retained batches in [`start`, `stop`), or no `data` if there are none. `end` is the
+partition's next offset."""
+
+FENCE_PARTITION = Operation(
+    "fence_partition", InMove, Empty, "admin", "group leader", audit="first read"
+)
+"""Takes the partition out of service until the move ends."""
+
+
+class ExportState(InMove):
+    stream: int
+    position: int
+
+
+class ExportedState(TypedDict):
+    stream: int
+    position: int
+    data: bytes
+    done: bool
+    log_time: int
+
+
+EXPORT_STATE = Operation(
+    "export_state", ExportState, ExportedState, "admin", "group leader", audit="first read"
+)
+"""The next bytes of a fenced partition's state, perhaps none. If the leader cannot continue `stream` at
+`position`, it starts another at position 0."""
+
+
+class ImportProgress(TypedDict):
+    """An import has the batches below the offset `copied`, and `size` bytes of the state's `stream`."""
+
+    copied: int
+    stream: int
+    size: int
+    verified: bool
+    log_time: int
+
+
+class ImportBatches(InMove):
+    data: bytes
+    position: int
+    size: Annotated[int, Field(high=MAX_BATCH_BYTES + (1 << 20))]
+    shift: TimeShift
+
+
+IMPORT_BATCHES = Operation(
+    "import_batches", ImportBatches, ImportProgress, "admin", "group leader", audit="first read"
+)
+"""Takes `data` as the bytes at `position` of a piece of `size` bytes, and appends the piece once it is
+complete. A `size` of 0 begins the import. `shift` is this group's log time less the source's."""
+
+
+class ImportState(InMove):
+    stream: int
+    position: int
+    data: bytes
+
+
+IMPORT_STATE = Operation(
+    "import_state", ImportState, ImportProgress, "admin", "group leader", audit="first read"
+)
+"""Appends to the state's `stream`. Another stream replaces it, starting at position 0."""
+
+
+class VerifyImport(InMove):
+    stream: int
+    shift: TimeShift
+
+
+VERIFY_IMPORT = Operation(
+    "verify_import", VerifyImport, ImportProgress, "admin", "group leader", audit="first read"
+)
+"""Decodes a part of the complete state. Repeat it until `verified`. Fails with Corrupted if the state is
+damaged or a needed message is missing."""
+
+OfMove = TypedDict("OfMove", {"group": GroupId, "move": int})
+ReadyParts = TypedDict("ReadyParts", {"ready": int})
+GROUP_MOVE_READY = Operation("group_move_ready", OfMove, ReadyParts, "node", "group leader")
+"""How many of a move's partitions this group has fenced or verified."""
