@@ -59,6 +59,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     50 RESTART_PARTITION   [3] ADD_PARTITION in an abandoned group, above all earlier offsets
     55 SWEEP               [3] start, poll or close a purge or redrive that runs in steps
     60 OPEN_AS             [3] OPEN_SESSION or OPEN_PRODUCER for a user, within that user's share
+    61 MOVE                [3] one step of a partition's move into or out of this group (`moving`)
+    62 OPEN_GUEST          [3] open the stand-in of another group's session, for a partition that has moved
 
 Rules
 -----

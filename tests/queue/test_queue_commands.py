@@ -28,6 +28,7 @@ from raftq.queue.commands.forward import (
 )
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.lead import SetLead, encode_set_lead
+from raftq.queue.commands.move import Move, OpenGuest, encode_move, encode_open_guest
 from raftq.queue.commands.offsets import Cancel, SetCursor, encode_cancel, encode_set_cursor
 from raftq.queue.commands.reader import check, decode
 from raftq.queue.commands.restart import RestartPartition, encode_restart_partition
@@ -119,6 +120,8 @@ HEADERS = {
     "lease": leases.encode_take(LEASE),
     "settle_leases": leases.encode_settle(SETTLE_LEASES),
     "missing_target": encode_missing_target(SetMissingTarget(7, 3, "failed")),
+    "move": encode_move(Move(7, 7, 3, 2**50, True, 2**63, 2**62, 4_096, -5)),
+    "open_guest": encode_open_guest(OpenGuest(7, 3, 2**63, 4_097, 2, 9)),
     "sweep": encode_sweep(Sweep(7, 3, "billing", 2**63, 2, 0, "rejected", ((4, 9), (11, 12)))),
     "set_hold": encode_set_hold(SetHold(7, 3, "mirror", 2**40, "copy at west")),
     "set_lead": encode_set_lead(Lead(2**51, 2**50)),
@@ -166,6 +169,8 @@ MEANINGS = {
     "lease": LEASE,
     "settle_leases": SETTLE_LEASES,
     "missing_target": SetMissingTarget(7, 3, "failed"),
+    "move": Move(7, 7, 3, 2**50, True, 2**63, 2**62, 4_096, -5),
+    "open_guest": OpenGuest(7, 3, 2**63, 4_097, 2, 9),
     "sweep": Sweep(7, 3, "billing", 2**63, 2, 0, "rejected", ((4, 9), (11, 12))),
     "set_hold": SetHold(7, 3, "mirror", 2**40, "copy at west"),
     "set_lead": SetLead(Lead(2**51, 2**50)),
@@ -212,7 +217,7 @@ def test_a_header_cut_anywhere_is_refused(name):
         if not complete:
             with pytest.raises(ProtocolError):
                 decode(header[:length])
-    if name not in {"configure", "redrive", "redrive_filtered"}:
+    if name not in {"configure", "move", "redrive", "redrive_filtered"}:
         with pytest.raises(ProtocolError):
             decode(header + b"\x00")
 

@@ -5,6 +5,7 @@ from queue_random import RandomRun
 from queue_world import all_bytes, copy_of
 
 from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.move import BEGIN, Move, encode_move
 from raftq.queue.snapshots.encoding import DERIVED
 
 
@@ -14,6 +15,7 @@ def machine():
     random_run.world.apply(encode_activate_level())
     for _ in range(60):
         random_run.step()
+    random_run.world.apply(encode_move(Move(BEGIN, queue=99, partition=0, move=1)))
     return random_run.world.machine
 
 
@@ -33,6 +35,7 @@ def test_every_slot_is_encoded_or_declared_derived(owner, machine, monkeypatch):
 def owners(state):
     yield state.shared
     yield from state.sessions.values()
+    yield from state.transits.values()
     for partition in state.partitions.values():
         yield from (partition, partition.origins, partition.evicted)
         yield from partition.producers.values()
