@@ -350,6 +350,7 @@ class Node:
         self.host.stop()
         self.listener.close()
         self.router.awaiting_leader.stop()
+        self.router.awaiting_move.stop()
         self.publish_handler.stop()
         for waiting in (
             self.receive_handler,
@@ -385,6 +386,7 @@ class Node:
     def deposed(self, group: Group) -> None:
         self.receive_handler.deposed(group)
         self.read_handler.deposed(group)
+        self.router.awaiting_move.review()
         self.metadata_proposer.deposed(group)
         self.dead_letter_forwarder.deposed(group)
         self.shutdown.leader_changed()
@@ -408,7 +410,9 @@ class Node:
                 self.dead_letter_forwarder.wake(group, effect[:3])
             elif isinstance(effect, Opened):
                 self.dead_letter_forwarder.scan()
-            elif not isinstance(effect, (Expired, Fenced, Changed)):  # These need no action here.
+            elif isinstance(effect, Fenced):
+                self.dead_letter_forwarder.fenced(group, effect.queue, effect.partition)
+            elif not isinstance(effect, (Expired, Changed)):  # These need no action here.
                 assert_never(effect)
 
     def applied(self, group: Group) -> None:
@@ -422,6 +426,7 @@ class Node:
                 self.partition_mover.advance()
         else:
             self.read_handler.applied(group)
+        self.router.awaiting_move.review()
 
     def lost_state(self, group: Group) -> None:
         self.replicas.mark_state_lost(group.group)

@@ -117,13 +117,15 @@ class Standing(NamedTuple):
 
 def describe(state: State, queue: QueueId, partition: PartitionNumber) -> PartitionStats | None:
     found = state.partitions.get((queue, partition))
-    if found is None:
-        return None
+    return None if found is None else describe_partition(found)
+
+
+def describe_partition(found: Partition) -> PartitionStats:
     subscriptions = found.subscriptions.values()
     holders = set[int]().union(*(each.in_flight.holders() for each in subscriptions))
     return PartitionStats(
-        queue,
-        partition,
+        found.queue,
+        found.number,
         found.version,
         found.next_offset,
         found.earliest,

@@ -13,6 +13,7 @@ from raftq.queue.state.partition import Partition
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
+from raftq.server.stats.hosted import hosted, numbers_in
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
@@ -35,7 +36,8 @@ class StoredBytes:
         self._context = context
         self._version = -1
         self._ticks = 0
-        self._queues: dict[_UserGroup, list[QueueId]] = {}
+        self._queues: dict[_UserGroup, list[tuple[QueueId, list[int]]]] = {}
+        """The user's queues, each with its partitions in the group."""
         self._measured: dict[_UserGroup, int] = {}
         self._totals: Counter[str] = Counter()
         self._accepted: Counter[str] = Counter()
@@ -70,7 +72,8 @@ class StoredBytes:
         for queue in machine.queues() if self._users else ():
             if queue.creator in self._users:
                 for group in dict.fromkeys(queue.groups):
-                    self._queues.setdefault((queue.creator, group), []).append(queue.queue)
+                    found = self._queues.setdefault((queue.creator, group), [])
+                    found.append((queue.queue, numbers_in(queue, group)))
 
     def tick(self) -> None:
         self._find_queues()
@@ -80,7 +83,7 @@ class StoredBytes:
         for key, queues in self._queues.items():
             group = self._context.host.groups.get(key[1])
             if group is not None and group.leading and isinstance(group.machine, QueueMachine):
-                partitions = [each for at in queues for each in group.machine.partitions_of(at)]
+                partitions = [each for at in queues for each in hosted(group.machine, *at)]
                 size = sum(self._size(each, known) for each in partitions)
                 if size != self._measured.get(key) or not self._ticks % _FULL_REPORT_TICKS:
                     self._measured[key] = size

@@ -21,6 +21,7 @@ from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Reply, Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.hosted import check_available
 from raftq.wire import operations as ops
 
 _PAGE_PARTS: Final = 1_000
@@ -126,6 +127,7 @@ class FederationOperations:
 
         def read(group: Group) -> Mapping[str, object]:
             assert isinstance(group.machine, QueueMachine)
+            check_available(group.machine, queue.queue, [partition])
             found = inspect(group.machine, queue.queue, Partition(partition), fields["start"])
             if found is None:
                 raise Busy(f"queue {queue.name!r} is being created or deleted")

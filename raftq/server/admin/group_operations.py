@@ -2,15 +2,23 @@
 
 `group_propose` applies a queue command and returns the number of affected messages. The others are
 linearizable reads of the applied state.
+
+A command for one partition follows that partition, because its sender's metadata may be older than a
+move. A read of several is refused with Busy instead, so that the caller plans it again.
 """
 
 from collections.abc import Callable, Iterable
 
 from raftq.errors import Busy, InvalidArgument, ProtocolError
-from raftq.host import Group, LogPosition
+from raftq.host import Done, Group, LogPosition
 from raftq.ids import Micros, Partition, QueueId
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
-from raftq.queue.administration.queries import PartitionStats
+from raftq.queue.administration.queries import PartitionStats, describe_partition
+from raftq.queue.commands import Purge, PurgeDead, Redrive, Subscribe, Unsubscribe
+from raftq.queue.commands.holds import SetHold
+from raftq.queue.commands.offsets import Cancel, SetCursor
+from raftq.queue.commands.reader import decode
+from raftq.queue.commands.sweep import Sweep
 from raftq.queue.machine import QueueMachine
 from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven, Swept
@@ -20,12 +28,13 @@ from raftq.server.admin.subscription_status import subscription_statuses
 from raftq.server.context import NodeContext
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.server.dead_letters.read import dead_letter_reply
-from raftq.server.handlers.read import offset_at
+from raftq.server.handlers.read import PartitionKey, offset_at
 from raftq.server.handlers.receive import ReceiveHandler
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Reply, Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.hosted import check_available, frozen
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import operations as ops
 
@@ -34,6 +43,18 @@ DEAD_PAGE_BYTES = 512 * 1024
 
 _SCANNED_MAX = 2_000
 """Dead letters scanned by one request that filters by reason; this takes about ten milliseconds."""
+
+_OF_PARTITION = (
+    Cancel,
+    Purge,
+    PurgeDead,
+    Redrive,
+    SetCursor,
+    SetHold,
+    Subscribe,
+    Sweep,
+    Unsubscribe,
+)
 
 
 class GroupOperations:
@@ -65,8 +86,40 @@ class GroupOperations:
         """Respond with `read()` once a quorum has confirmed this node's leadership."""
         group.read(answer_map(request, lambda _: read()))
 
+    def _lead(self, request: Request, planned: int, key: PartitionKey | None) -> Group | None:
+        """Like `Router.lead_partition`. A partition that this node does not know is in group `planned`."""
+        known = None if key is None else self._context.metadata.group_of(*key)
+        if key is None or known is None:
+            return self._router.lead_or_forward(request, planned)
+        return self._router.lead_partition(request, known, *key)
+
+    def _partition_of(self, header: bytes) -> PartitionKey | None:
+        """The partition of an operator's command, in a cluster whose partitions can move."""
+        if type(header) is not bytes:
+            raise ProtocolError("group_propose needs the bytes of a command")
+        metadata = self._context.metadata.machine
+        command = decode(header) if metadata is not None and metadata.level >= 3 else None
+        return (command.queue, command.partition) if isinstance(command, _OF_PARTITION) else None
+
+    def _unless_fenced(
+        self, request: Request, group: Group, key: PartitionKey | None, done: Done
+    ) -> Done:
+        """A command that a fence has overtaken starts over, so that its siblings' counts are kept."""
+
+        def applied(reply: object, position: LogPosition | None) -> None:
+            is_refused = isinstance(reply, Busy) and reply.outcome == "not_applied"
+            is_known = key is not None and self._context.metadata.group_of(*key) is not None
+            if is_refused and key and is_known and _machine(group).unavailable(*key):
+                self._router.handle(request)
+            else:
+                done(reply, position)
+
+        return applied
+
     def _group_propose(self, request: Request[ops.Count], fields: ops.Propose) -> None:
-        group = self._router.lead_or_forward(request, fields["group"])
+        header = fields["header"]
+        key = self._partition_of(header)
+        group = self._lead(request, fields["group"], key)
         if group is None:
             return
 
@@ -75,11 +128,8 @@ class GroupOperations:
             # Not getattr: every reply is a tuple, and has a `count` method.
             return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}
 
-        header = fields["header"]
-        if type(header) is not bytes:
-            raise ProtocolError("group_propose needs the bytes of a command")
         _check_partition_count(group, fields)
-        done = answer_map(request, counted)
+        done = self._unless_fenced(request, group, key, answer_map(request, counted))
 
         def confirmed(error: object, position: LogPosition | None) -> None:
             if error is not None or is_repeat(_machine(group), header):
@@ -93,7 +143,8 @@ class GroupOperations:
             group.propose(header, b"", done, reserve=True)
 
     def _group_sweep(self, request: Request[ops.Swept], fields: ops.Propose) -> None:
-        group = self._router.lead_or_forward(request, fields["group"])
+        key = self._partition_of(fields["header"])
+        group = self._lead(request, fields["group"], key)
         if group is None:
             return
 
@@ -106,7 +157,8 @@ class GroupOperations:
         if _machine(group).level < sweep.LEVEL:
             raise Busy("the feature level is being activated", retry_after=0.1)
         _check_partition_count(group, fields)
-        group.propose(fields["header"], b"", answer_map(request, progress), reserve=True)
+        done = self._unless_fenced(request, group, key, answer_map(request, progress))
+        group.propose(fields["header"], b"", done, reserve=True)
 
     def _group_backlog(self, request: Request[ops.Count], fields: ops.InGroup) -> None:
         group = self._router.lead_or_forward(request, fields["group"])
@@ -114,6 +166,7 @@ class GroupOperations:
             return
 
         def count() -> ops.Count:
+            check_available(_machine(group), fields["queue"], fields["partitions"])
             most = MAX_RECONFIGURED_MESSAGES + 1
             return {"count": _machine(group).reconfigured_backlog(fields["queue"], most)}
 
@@ -127,7 +180,10 @@ class GroupOperations:
 
         def stats_of(number: int) -> PartitionStats:
             stats = machine.describe(fields["queue"], Partition(number))
+            if stats is None and (found := frozen(machine, fields["queue"], Partition(number))):
+                stats = describe_partition(found)
             if stats is None:
+                check_available(machine, fields["queue"], [number])
                 raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
             return stats
 
@@ -178,7 +234,7 @@ class GroupOperations:
         return subscription_statuses(stats.counts, stats.lease_activity, waiting, group, partitions)
 
     def _describe(self, group: Group, stats: PartitionStats) -> ops.PartitionStatus:
-        return {
+        row: ops.PartitionStatus = {
             "partition": stats.partition,
             "group": group.group,
             "leader": self._context.config.name,
@@ -200,15 +256,19 @@ class GroupOperations:
                 group, stats.queue, stats.partition
             ),
         }
+        if _machine(group).unavailable(stats.queue, stats.partition):
+            row["moving"] = True
+        return row
 
     def _group_letters(self, request: Request[ops.LetterPage], fields: ops.GetLetters) -> None:
-        group = self._router.lead_or_forward(request, fields["group"])
+        queue, partition = fields["queue"], Partition(fields["partition"])
+        group = self._lead(request, fields["group"], (queue, partition))
         if group is None:
             return
         machine = _machine(group)
-        queue, partition = fields["queue"], Partition(fields["partition"])
 
         def read() -> ops.LetterPage:
+            check_available(machine, queue, [partition])
             if partition in machine.without_subscription(queue, fields["subscription"]):
                 raise InvalidArgument(
                     f"the queue has no subscription {fields['subscription']!r}; describe the queue to "
@@ -242,6 +302,7 @@ class GroupOperations:
         machine, queue = _machine(group), fields["queue"]
 
         def read() -> ops.GroupOffsets:
+            check_available(machine, queue, fields["partitions"])
             rows: list[ops.GroupOffset] = []
             for number in fields["partitions"]:
                 found = offset_at(group, queue, Partition(number), Micros(fields["time"]))
@@ -259,6 +320,7 @@ class GroupOperations:
         machine, queue = _machine(group), fields["queue"]
 
         def read() -> ops.GroupCursors:
+            check_available(machine, queue, fields["partitions"])
             return {
                 "cursors": [
                     (number, cursor, offset)

@@ -29,6 +29,7 @@ from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.hosted import check_available
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
@@ -150,6 +151,7 @@ class QueueGrowth:
 
         def read(_: object) -> ops.Subscribed:
             assert isinstance(group.machine, QueueMachine)
+            check_available(group.machine, fields["queue"], fields["partitions"])
             expiry = {
                 name: subscription.expires_us
                 for partition in group.machine.partitions_of(fields["queue"])

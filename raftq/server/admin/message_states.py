@@ -12,6 +12,7 @@ from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.hosted import check_available
 from raftq.wire import operations as ops
 
 PAGE_RANGES: Final = 2_000
@@ -29,7 +30,8 @@ class MessageStatesOperation:
     def _handle(self, request: Request[ops.MessageStates], fields: ops.GetMessageStates) -> None:
         queue = self._context.metadata.queue(fields["name"])
         check_partitions(queue, [fields["partition"]])
-        group = self._router.lead_or_forward(request, queue.groups[fields["partition"]])
+        number = Partition(fields["partition"])
+        group = self._router.lead_partition(request, queue.groups[number], queue.queue, number)
         if group is not None:
             group.read(answer_map(request, lambda _: _page(group, queue.queue, fields)))
 
@@ -39,6 +41,7 @@ def _page(group: Group, queue: QueueId, fields: ops.GetMessageStates) -> ops.Mes
     assert isinstance(machine, QueueMachine)
     partition = next((each for each in machine.partitions_of(queue) if each.number == number), None)
     if partition is None:
+        check_available(machine, queue, [number])
         raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
     if (subscription := partition.subscriptions.get(name)) is None:
         raise InvalidArgument(f"the queue has no subscription {name!r}")

@@ -1,11 +1,14 @@
 """The `queue_stats` operation: one page of queues per request, so that no node stalls."""
 
+from functools import partial
 from typing import Final, cast
 
 import msgspec
 
-from raftq.ids import GroupId, QueueId
+from raftq.errors import Busy, RaftqError
+from raftq.ids import GroupId, Partition, QueueId
 from raftq.metadata import Queue
+from raftq.queue.machine import QueueMachine
 from raftq.server.admin.fan_out import send_each
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import visible_queues
@@ -13,6 +16,7 @@ from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.hosted import numbers_in
 from raftq.server.stats.presence import NodeStats
 from raftq.server.stats.queues import ConsumerCounts, QueueSample, sample_queue
 from raftq.wire import operations as ops
@@ -22,6 +26,9 @@ PAGE_PARTITIONS: Final = 200
 SOURCES_MAX: Final = 20
 GROUP_COST_MAX: Final = 500
 """A group that reaches this `QueueSample.cost` responds with fewer queues, which shortens the page."""
+_OUTDATED_TRIES: Final = 20
+_OUTDATED_PAUSE_SECONDS: Final = 0.025
+"""How long to wait for this node's metadata after a group reported that a partition has left it."""
 
 
 class QueueStatsOperation:
@@ -51,18 +58,38 @@ class QueueStatsOperation:
         return page, False
 
     def _queue_stats(self, request: Request[ops.Stats], fields: ops.GetStats) -> None:
-        page, has_more = self._page(request, fields)
-        by_group: dict[GroupId, list[QueueId]] = {}
+        self._collect(request, fields, _OUTDATED_TRIES)
+
+    def _collect_again(self, request: Request[ops.Stats], fields: ops.GetStats, tries: int) -> None:
+        try:
+            if not self._context.stopped:
+                self._collect(request, fields, tries)
+        except RaftqError as error:
+            request.fail(error)
+
+    def _parts(self, page: list[Queue]) -> list[ops.Call[ops.Samples]]:
+        by_group: dict[GroupId, list[Queue]] = {}
         for queue in page:
             for group in dict.fromkeys(queue.groups):
-                by_group.setdefault(group, []).append(queue.queue)
-        parts = [ops.GROUP_STATS(group=group, queues=ids) for group, ids in by_group.items()]
+                by_group.setdefault(group, []).append(queue)
+        parts = []
+        for group, queues in by_group.items():
+            fields = ops.GetSamples(group=group, queues=[each.queue for each in queues])
+            if self._router.metadata().level >= 3:
+                fields["partitions"] = [numbers_in(each, group) for each in queues]
+            parts.append(ops.GROUP_STATS(**fields))
+        return parts
+
+    def _collect(self, request: Request[ops.Stats], fields: ops.GetStats, tries: int) -> None:
+        page, has_more = self._page(request, fields)
+        parts, is_outdated = self._parts(page), False
         samples = {queue.queue: QueueSample() for queue in page}
         pending, silent = len(parts), set[GroupId]()
 
         def received(position: int, reply: ops.Samples | WireError) -> None:
-            nonlocal page, has_more, pending
+            nonlocal page, has_more, pending, is_outdated
             if isinstance(reply, dict):
+                is_outdated |= reply.get("outdated", False)
                 ids = parts[position]["queues"]
                 found = msgspec.convert(reply["queues"], list[QueueSample])
                 for number, sample in zip(ids, found, strict=False):
@@ -72,7 +99,10 @@ class QueueStatsOperation:
             else:
                 silent.add(parts[position]["group"])
             pending -= 1
-            if not pending:
+            if not pending and is_outdated and tries:
+                again = partial(self._collect_again, request, fields, tries - 1)
+                self._context.loop.call_later(_OUTDATED_PAUSE_SECONDS, again)
+            elif not pending:
                 kept = take_page(
                     page, lambda each: len(samples[each.queue].subscriptions), PAGE_SUBSCRIPTIONS
                 )
@@ -123,12 +153,18 @@ class QueueStatsOperation:
         group = self._router.lead_or_forward(request, fields["group"])
         if group is None:
             return
-        samples, cost = [], 0
-        for queue in fields["queues"]:
-            samples.append(
-                sample_queue(group, queue, self._stats.lease_activity, self._stats.counts)
-            )
-            cost += samples[-1].cost
+        machine, stats = group.machine, self._stats
+        assert isinstance(machine, QueueMachine)
+        samples, cost, is_outdated = [], 0, False
+        for position, queue in enumerate(fields["queues"]):
+            numbers = fields["partitions"][position] if "partitions" in fields else None
+            sample = sample_queue(group, queue, numbers, stats.lease_activity, stats.counts)
+            if numbers and sample.partitions < len(numbers):
+                errors = (machine.unavailable(queue, Partition(each)) for each in numbers)
+                is_outdated |= any(isinstance(each, Busy) for each in errors)
+            samples.append(sample)
+            cost += sample.cost
             if cost >= GROUP_COST_MAX:
                 break
-        request.answer_map({"queues": msgspec.to_builtins(samples)})
+        reply = ops.Samples(queues=msgspec.to_builtins(samples))
+        request.answer_map(reply | {"outdated": True} if is_outdated else reply)

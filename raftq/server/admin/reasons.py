@@ -4,7 +4,7 @@ Message counts come from the group leaders' applied state. Consumer counts come 
 table, and may be a few seconds old. Each reason has a stable code, advice, and the supporting facts.
 
     being deleted             deleting
-    unavailable               no_leader, replica_damaged
+    unavailable               no_leader, partition_moving, replica_damaged
     rejects publishes         disk_full
     dead letters are stuck    not_forwarded
     delivering                moving, and key_blocked if a key is hot
@@ -100,6 +100,8 @@ class Situation(NamedTuple):
     not_forwarded: Mapping[int, str] | None = None
     """Why dead letters wait for the dead-letter queue, by partition."""
     dead_letter_queue: str = ""
+    fenced: Sequence[int] = ()
+    """The partitions that a move has taken out of service."""
 
 
 def reasons(state: Situation) -> Iterator[Reason]:
@@ -107,6 +109,8 @@ def reasons(state: Situation) -> Iterator[Reason]:
         yield _deleted(state, state.deletion_target)
     for group in state.leaderless:
         yield _no_leader(group)
+    if state.fenced:
+        yield _partition_moving(state.fenced)
     yield from (_damaged(each) for each in state.damages if not each.is_led_elsewhere)
     for node in state.full:
         yield Reason("disk_full", full_text(node), {"node": node})
@@ -217,7 +221,7 @@ def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
             f"{_messages(total.delayed)} delayed; the first is ready at {total.when(total.next_due)}",
             {"delayed": total.delayed, "until": total.next_due},
         )
-    if not total.ready + total.in_flight + total.delayed and not state.leaderless:
+    if not total.ready + total.in_flight + total.delayed and not (state.leaderless or state.fenced):
         yield _empty(state, total)
 
 
@@ -275,6 +279,16 @@ def _no_leader(group: Leaderless) -> Reason:
         f"partition {names} (group {group.group}) has had no leader reachable from {group.asked} "
         f"for {_duration(group.since_us)}: {advice}",
         group._asdict(),
+    )
+
+
+def _partition_moving(partitions: Sequence[int]) -> Reason:
+    return Reason(
+        "partition_moving",
+        f"partition {', '.join(map(str, partitions))} is moving, and takes no requests until the "
+        "move has ended. That usually takes less than a second. If this persists, check the move "
+        "and the metadata group with `raftq cluster status`",
+        {"partitions": list(partitions)},
     )
 
 

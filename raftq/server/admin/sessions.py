@@ -122,6 +122,8 @@ class SessionOperations:
         group = self._context.metadata.group_of(queue, partition)
         if group is None:
             raise Busy(f"partition {partition} of queue {queue} is not known", retry_after=0.1)
+        if self._router.lead_partition(request, group, queue, partition) is None:
+            return
 
         def answer(reply: object) -> ops.ProducerState:
             assert isinstance(reply, ProducerOpened)

@@ -6,7 +6,7 @@ reported as a reason instead of failing the request. The rest comes from the nod
 
 from collections.abc import Iterator
 
-from raftq.errors import Busy, InvalidArgument, RaftqError
+from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.ids import GroupId
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
@@ -87,7 +87,7 @@ class _Collector:
         self._reachable = (*context.host.links.up(), context.config.name)
 
     def situation(self, subscription: str, answers: list[tuple[ops.InGroup, Reply]]) -> Situation:
-        """Raises: Busy while a partition is being opened; InvalidArgument for the subscription."""
+        """Raises: Busy while a partition is being opened, QueueNotFound, InvalidArgument."""
         rows: list[ops.PartitionStatus] = []
         group_statuses: list[dict[str, ops.SubscriptionStatus]] = []
         names: set[str] = set()
@@ -98,7 +98,7 @@ class _Collector:
                 group_statuses.append(reply["outlooks"])
                 # An older node ignores `only` and sends the status of every subscription.
                 names.update(reply.get("subscriptions") or reply["outlooks"])
-            elif isinstance(reply, Busy):
+            elif isinstance(reply, Busy | QueueNotFound):
                 raise reply
             else:
                 leaderless.append(self._leaderless(part["group"], part["partitions"]))
@@ -116,7 +116,7 @@ class _Collector:
             [
                 row["subscriptions"][subscription]
                 for row in rows
-                if subscription in row["subscriptions"]
+                if subscription in row["subscriptions"] and not row.get("moving")
             ],
             statuses.get(subscription),
             leaderless,
@@ -130,6 +130,7 @@ class _Collector:
                 if (problem := row.get("not_forwarded", {}).get(subscription))
             },
             self.queue.config.get("dead_letter_queue", ""),
+            sorted(row["partition"] for row in rows if row.get("moving")),
         )
 
     def _deletion_target(self) -> str | None:

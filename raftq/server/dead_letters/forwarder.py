@@ -22,6 +22,8 @@ Invariants:
    partition, and the others wait.
 5. Each batch needs the current rights and quota of the user who set up forwarding, or it waits.
 6. The leader tells each SQS queue whether its dead-letter queue exists (`queue.consuming.receive_limit`).
+7. A move of the source is like a change of leader: the batch in flight moves with the partition. The
+   producer's sequence numbers move with the target partition.
 
 There is one exception to exactly once. If the source group is unavailable, with a batch in flight,
 for longer than the target remembers a producer, the outcome is lost and the batch is sent again.
@@ -165,6 +167,12 @@ class DeadLetterForwarder:
             for source, forwarder in self._forwarders.get(group.group, {}).items()
             if source[:2] == (queue, partition) and forwarder.problem is not None
         }
+
+    def fenced(self, group: Group, queue: QueueId, partition: Partition) -> None:
+        """Stop a moving partition's tasks. Their producers will be outdated if it returns."""
+        forwarders = self._forwarders.get(group.group, {})
+        for source in [each for each in forwarders if each[:2] == (queue, partition)]:
+            forwarders.pop(source).task.cancel()
 
     def deposed(self, group: Group) -> None:
         for forwarder in self._forwarders.pop(group.group, {}).values():

@@ -117,6 +117,8 @@ class PublishCoalescer:
         group = self._router.leading(number) if number is not None else None
         if group is None or acks != requests.ACKS_QUORUM or metadata.is_limited(queue):
             return None
+        if self._router.awaiting_move.has(queue, partition):
+            return None
         coalesced = self._by_group.get(group.group)
         if coalesced is None:
             coalesced = CoalescedPublishes(

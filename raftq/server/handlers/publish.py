@@ -58,9 +58,8 @@ class PublishHandler:
         publish = requests.decode_publish(request.body)
         header = batch.read_header(publish.batch)
         group_id = group_of(self._context, header)
-        group = self._router.leading(group_id)
+        group = self._router.lead_partition(request, group_id, header.queue, header.partition)
         if group is None:
-            self._router.forward(request, group_id)
             return
         if header.producer:
             self._coalescer.flush_producer(header)

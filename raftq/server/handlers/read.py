@@ -1,7 +1,7 @@
 """Handles READ: returns one partition's batches from an offset, without consuming them.
 
 Only applied, hence committed, offsets are served. A reader at the end of the partition waits until
-the next publish is applied.
+the next publish is applied, and follows the partition if it moves meanwhile.
 """
 
 from asyncio import TimerHandle
@@ -36,9 +36,8 @@ class ReadHandler:
         group_id = self._context.metadata.group_of(read.queue, read.partition)
         if group_id is None:
             raise QueueNotFound(f"partition {read.partition} of queue {read.queue} was not found")
-        group = self._router.leading(group_id)
+        group = self._router.lead_partition(request, group_id, read.queue, read.partition)
         if group is None:
-            self._router.forward(request, group_id)
             return
         at_end = read.wait_us <= 0 or request.is_cancelled
         if not self._serve(group, request, read, at_end=at_end):
@@ -75,10 +74,18 @@ class ReadHandler:
             del partitions[key]
             for request, (read, timer) in readers.items():
                 timer.cancel()
+                if group.machine.unavailable(*key):
+                    self._route_again(request, read, timer.when() - self._context.loop.time())
+                    continue
                 try:
                     self._serve(group, request, read, at_end=True)
                 except RaftqError as error:
                     request.fail(error)
+
+    def _route_again(self, request: Request, read: reading.Read, seconds_left: float) -> None:
+        rest = read._replace(wait_us=max(int(seconds_left * 1_000_000), 0))
+        request.body, request.on_cancel = memoryview(b"".join(reading.encode_read(rest))), None
+        self._router.handle(request)
 
     def deposed(self, group: Group) -> None:
         for readers in self._waiting.pop(group.group, {}).values():

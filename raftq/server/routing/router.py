@@ -11,13 +11,14 @@ from collections.abc import Callable
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, RaftqError
 from raftq.host import Group
 from raftq.host.transport.link import Link
-from raftq.ids import METADATA_GROUP, GroupId
+from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.machine import Buffer
 from raftq.metadata import MetadataMachine
 from raftq.observability.logs import logger
 from raftq.security.permissions import NODE_USER
 from raftq.server.context import NodeContext
 from raftq.server.routing.awaiting_leader import AwaitingLeader
+from raftq.server.routing.awaiting_move import AwaitingMove
 from raftq.server.routing.leaders import LeaderDirectory
 from raftq.server.routing.request import Request
 from raftq.wire import forwarding
@@ -41,6 +42,7 @@ class Router:
         self.check_owner: Handler = lambda _: None
         """Called before every attempt to serve a request of a user; raises to refuse it."""
         self.awaiting_leader = AwaitingLeader(context, self.is_reachable, self.handle)
+        self.awaiting_move = AwaitingMove(context, self.handle)
 
     def serve(self, kind: int, handler: Handler) -> None:
         self._handlers[kind] = handler
@@ -84,6 +86,17 @@ class Router:
         replica = self.leading(group_id)
         if replica is None:
             self.forward(request, group_id)
+        return replica
+
+    def lead_partition(
+        self, request: Request, group: GroupId, queue: QueueId, partition: Partition
+    ) -> Group | None:
+        """`lead_or_forward` for a request to one partition, which waits while that is moving."""
+        replica = self.leading(group)
+        if self.awaiting_move.intercept(request, replica, (queue, partition)):
+            return None
+        if replica is None:
+            self.forward(request, group)
         return replica
 
     def leading(self, group: GroupId) -> Group | None:

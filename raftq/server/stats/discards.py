@@ -4,6 +4,7 @@ The counts are replicated state, so a new leader continues from those of the pre
 """
 
 from collections import Counter
+from collections.abc import Iterable
 from typing import Final
 
 from raftq.ids import QueueId
@@ -11,15 +12,18 @@ from raftq.queue.consuming.leases import ACKED_LATE
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.dead_letters import FORWARDED
 from raftq.queue.state.subscription import SETTLED_BEFORE
+from raftq.server.stats.hosted import hosted
 
 _NOT_DROPPED: Final = frozenset({ACKED_LATE, FORWARDED, SETTLED_BEFORE})
 """Reasons recorded for messages that were acknowledged, or live on in another queue."""
 
 
-def discarded(machine: QueueMachine, queue: QueueId) -> Counter[tuple[str, str]]:
+def discarded(
+    machine: QueueMachine, queue: QueueId, numbers: Iterable[int]
+) -> Counter[tuple[str, str]]:
     """Messages by subscription and reason. Subscriptions that are gone have the empty name."""
     counts = Counter({("", why): count for why, count in machine.deleted_with(queue).items()})
-    for partition in machine.partitions_of(queue):
+    for partition in hosted(machine, queue, numbers):
         for name, subscription in partition.subscriptions.items():
             for reason, count in subscription.discarded.items():
                 if reason not in _NOT_DROPPED:

@@ -15,6 +15,7 @@ from raftq.metadata import Queue
 from raftq.presence.facts import BACKLOG, DEMAND, key, rounded
 from raftq.queue.machine import QueueMachine
 from raftq.server.context import NodeContext
+from raftq.server.stats.hosted import hosted, numbers_in
 from raftq.server.stats.rates import RateCounters
 
 MESSAGE_BYTES: Final = 1_000
@@ -56,7 +57,7 @@ class ElasticPartitions:
             partition.message_bytes
             for group in map(self._context.host.groups.get, dict.fromkeys(queue.groups))
             if group is not None and group.leading and isinstance(group.machine, QueueMachine)
-            for partition in group.machine.partitions_of(queue.queue)
+            for partition in hosted(group.machine, queue.queue, numbers_in(queue, group.group))
         )
 
     def open_partitions(self, queue: Queue) -> int:

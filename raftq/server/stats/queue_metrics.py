@@ -19,6 +19,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.state.group import DELETED_QUEUES
 from raftq.server.context import NodeContext
 from raftq.server.stats.discards import discarded
+from raftq.server.stats.hosted import numbers_in
 from raftq.server.stats.presence import NodeStats
 from raftq.server.stats.queues import ConsumerCounts, QueueSample, SubscriptionSample, sample_queue
 from raftq.server.stats.rates import DELIVERED, PUBLISHED, SETTLED, Totals
@@ -105,7 +106,7 @@ class QueueMetrics:
         page.add_discards(OTHER, other_discards)
         for group in context.host.groups.values():
             if group.leading:
-                page.add_discards("", _discards(group, DELETED_QUEUES))
+                page.add_discards("", _discards(group, DELETED_QUEUES, []))
         return page.encode()
 
     async def _sample(
@@ -119,17 +120,19 @@ class QueueMetrics:
                 await asyncio.sleep(0)
             group = self._context.host.groups.get(number)
             if group is not None and group.leading and not group.stopped:
-                sample = sample_queue(group, queue.queue, self._stats.lease_activity)
+                numbers = numbers_in(queue, number)
+                sample = sample_queue(group, queue.queue, numbers, self._stats.lease_activity)
                 if number == queue.groups[0]:
                     consumers.fill(queue.queue, sample)
                 total.add(sample)
-                discards.update(_discards(group, queue.queue))
+                discards.update(_discards(group, queue.queue, numbers))
                 self._cost += sample.cost
         return total, discards
 
 
-def _discards(group: Group, queue: QueueId) -> _Discards:
-    counts = discarded(group.machine, queue) if isinstance(group.machine, QueueMachine) else {}
+def _discards(group: Group, queue: QueueId, numbers: list[int]) -> _Discards:
+    machine = group.machine
+    counts = discarded(machine, queue, numbers) if isinstance(machine, QueueMachine) else {}
     return Counter({(name, group.group, why): count for (name, why), count in counts.items()})
 
 

@@ -1,6 +1,6 @@
 """Per-queue statistics: the one source of the metrics page and of `queue_stats`."""
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from msgspec import Struct
 
@@ -10,6 +10,7 @@ from raftq.presence import Row
 from raftq.presence.facts import CONSUMERS
 from raftq.queue.administration import backlog
 from raftq.queue.machine import QueueMachine
+from raftq.server.stats.hosted import hosted
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.server.stats.rates import RateCounters
 
@@ -74,12 +75,19 @@ class QueueSample(Struct):
 
 
 def sample_queue(
-    group: Group, queue: QueueId, activity: LeaseActivity, rates: RateCounters | None = None
+    group: Group,
+    queue: QueueId,
+    numbers: Iterable[int] | None,
+    activity: LeaseActivity,
+    rates: RateCounters | None = None,
 ) -> QueueSample:
-    """The queue's partitions in a group that this node leads."""
+    """These partitions of the queue, or all that are open, in a group that this node leads."""
     assert isinstance(group.machine, QueueMachine)
     total = QueueSample()
-    partitions = group.machine.partitions_of(queue)
+    machine = group.machine
+    partitions = (
+        machine.partitions_of(queue) if numbers is None else hosted(machine, queue, numbers)
+    )
     for partition in partitions:
         total.partitions += 1
         total.backlog_bytes += partition.message_bytes

@@ -81,10 +81,17 @@ GroupCursors = TypedDict("GroupCursors", {"cursors": list[CursorRow]})
 GROUP_CURSORS = Operation("group_cursors", InGroup, GroupCursors, "node", "group leader")
 """One group's part of `cursors`."""
 
-GetSamples = TypedDict("GetSamples", {"group": GroupId, "queues": list[QueueId]})
-Samples = TypedDict("Samples", {"queues": list[QueueSample]})
+
+class GetSamples(TypedDict):
+    group: GroupId
+    queues: list[QueueId]
+    partitions: NotRequired[list[list[int]]]
+
+
+Samples = TypedDict("Samples", {"queues": list[QueueSample], "outdated": NotRequired[bool]})
 GROUP_STATS = Operation("group_stats", GetSamples, Samples, "node", "group leader")
-"""One group's part of `queue_stats`. It may cover only the first of the queues."""
+"""One group's part of `queue_stats`. It may cover only the first of the queues. From feature level 3,
+`partitions` lists those to count for each queue, and `outdated` says that one has left the group."""
 
 
 class Subscribed(TypedDict):

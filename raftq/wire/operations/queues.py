@@ -198,7 +198,10 @@ class SubscriptionStatus(TypedDict):
 
 
 class PartitionStatus(PartitionRoute):
-    """One partition. `not_forwarded` says, by subscription, why dead letters are not forwarded."""
+    """One partition. `not_forwarded` says, by subscription, why dead letters are not forwarded.
+
+    `moving` is present while a move has taken the partition out of service.
+    """
 
     leader: str
     first_offset: int
@@ -206,6 +209,7 @@ class PartitionStatus(PartitionRoute):
     released: int
     subscriptions: dict[str, Counts]
     not_forwarded: dict[str, str]
+    moving: NotRequired[bool]
 
 
 class Describe(QueueRequest, total=False):

@@ -1,0 +1,130 @@
+"""Holds requests on a group's leader while their partition is between two groups.
+
+A rejected client would retry after its own backoff, which could double the pause. A held request is
+routed again in the loop iteration in which the partition opens here or is known to be elsewhere.
+
+Rules:
+1. A partition's requests keep their order: new ones queue behind held ones.
+2. They wait for at most `WAIT_SECONDS`. Then they fail with Busy, as do all others until the move ends.
+3. Held requests are bounded in bytes; beyond that, requests fail at once.
+4. The source holds them until it has dropped the partition. The target has then heard of the switch
+   too, and does not send them back.
+"""
+
+from asyncio import TimerHandle
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftq.errors import RaftqError
+from raftq.host import Group
+from raftq.ids import Partition, QueueId
+from raftq.limits import MIB
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state.transit import FENCED
+from raftq.server.context import NodeContext
+from raftq.server.routing.request import Request
+
+WAIT_SECONDS: Final = 1.0
+WAITING_BYTES_MAX: Final = 32 * MIB
+
+_Key = tuple[QueueId, Partition]
+
+
+@dataclass(slots=True)
+class _Held:
+    """One partition's requests."""
+
+    group: Group
+    error: RaftqError
+    timer: TimerHandle
+    requests: dict[Request, None] = field(default_factory=dict)
+    is_overdue: bool = False
+
+
+class AwaitingMove:
+    """One node's held requests, by partition."""
+
+    def __init__(self, context: NodeContext, resume: Callable[[Request], None]) -> None:
+        self._context = context
+        self._resume = resume
+        self._held: dict[_Key, _Held] = {}
+        self._bytes = 0
+
+    def has(self, queue: QueueId, partition: Partition) -> bool:
+        return (queue, partition) in self._held
+
+    def intercept(self, request: Request, group: Group | None, key: _Key) -> bool:
+        """Hold or fail the request if its partition is moving; returns whether it did.
+
+        `group` is the partition's group, if this node leads it.
+        """
+        held = self._held.get(key)
+        if held is None or (held.is_overdue and held.group is not group):
+            error = None if group is None else _machine(group).unavailable(*key)
+            if group is None or error is None:
+                return False
+            if not error.retriable:
+                request.fail(error)
+                return True
+            timer = self._context.loop.call_later(WAIT_SECONDS, self._give_up, key)
+            held = self._held[key] = _Held(group, error, timer)
+        size = len(request.body)
+        if held.is_overdue or request.is_cancelled or self._bytes + size > WAITING_BYTES_MAX:
+            request.fail(held.error)
+            return True
+        requests, refusal = held.requests, held.error
+        requests[request] = None
+        self._bytes += size
+
+        def cancel() -> None:
+            del requests[request]
+            self._bytes -= size
+            request.fail(refusal)
+
+        request.on_cancel = cancel
+        return True
+
+    def review(self) -> None:
+        """Resume the requests that need not wait any longer. Call it when a group's state changes."""
+        for key in list(self._held) if self._held else ():
+            held = self._held.get(key)
+            if held is not None and not self._is_moving(held.group, key):
+                for request in self._take(self._held.pop(key)):
+                    self._resume(request)
+
+    def _is_moving(self, group: Group, key: _Key) -> bool:
+        transit = _machine(group).transit(*key) if group.leading else None
+        if transit is None or transit.destination:
+            return False
+        known = self._context.metadata.group_of(*key)
+        return known == group.group or (known is not None and transit.phase == FENCED)
+
+    def _give_up(self, key: _Key) -> None:
+        held = self._held[key]
+        held.is_overdue = True
+        has_switched = self._context.metadata.group_of(*key) != held.group.group
+        for request in self._take(held):
+            if has_switched:
+                self._resume(request)
+            else:
+                request.fail(held.error)
+
+    def _take(self, held: _Held) -> list[Request]:
+        held.timer.cancel()
+        requests = list(held.requests)
+        held.requests.clear()
+        for request in requests:
+            request.on_cancel = None
+            self._bytes -= len(request.body)
+        return requests
+
+    def stop(self) -> None:
+        """Drop the held requests without a response; their connections are closing."""
+        while self._held:
+            self._take(self._held.popitem()[1])
+
+
+def _machine(group: Group) -> QueueMachine:
+    assert isinstance(group.machine, QueueMachine)
+    return group.machine

@@ -1,0 +1,41 @@
+"""A queue's partitions in one group, for reports that must count each once, even while it moves.
+
+For a moment two groups hold a moving partition, and neither serves it. The metadata decides which counts.
+"""
+
+from collections.abc import Iterable
+
+from raftq.errors import RaftqError
+from raftq.ids import GroupId, QueueId
+from raftq.ids import Partition as PartitionNumber
+from raftq.metadata import Queue
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state.partition import Partition
+
+
+def numbers_in(queue: Queue, group: GroupId) -> list[int]:
+    """The partitions that the metadata places in the group."""
+    return [number for number, each in enumerate(queue.groups) if each == group]
+
+
+def hosted(machine: QueueMachine, queue: QueueId, numbers: Iterable[int]) -> list[Partition]:
+    """Those of the partitions whose state is here: open, fenced, or completely arrived. Read only."""
+    here = {each.number: each for each in machine.partitions_of(queue)}
+    found = (
+        here.get(each) or frozen(machine, queue, each) for each in map(PartitionNumber, numbers)
+    )
+    return [each for each in found if each is not None]
+
+
+def frozen(machine: QueueMachine, queue: QueueId, number: PartitionNumber) -> Partition | None:
+    """The state of a partition that a move has taken out of service. Read only."""
+    transit = machine.transit(queue, number)
+    export = None if transit is None else transit.export or transit.loaded
+    return None if export is None or isinstance(export, RaftqError) else export.partition
+
+
+def check_available(machine: QueueMachine, queue: QueueId, numbers: Iterable[int]) -> None:
+    """Raises: Busy if one of the partitions is moving, QueueNotFound if it is in another cluster."""
+    for number in numbers:
+        if error := machine.unavailable(queue, PartitionNumber(number)):
+            raise error
