@@ -254,6 +254,23 @@ class Bound(NamedTuple):
     offset: Offset
 
 
+class Moved(NamedTuple):
+    """A partition that has left its group, or has moved or is moving into it."""
+
+    queue: QueueId
+    partition: Partition
+    arrival: int
+    """Its batches with a lower arrival number are never read again."""
+    has_left: bool
+
+
+@runtime_checkable
+class Moving(Protocol):
+    """A state machine whose partitions can move between groups."""
+
+    def moved(self) -> tuple[Moved, ...]: ...
+
+
 @runtime_checkable
 class Retaining(Protocol):
     """A state machine whose log can be compacted by removing bodies that are no longer needed.

@@ -10,7 +10,7 @@ from weakref import ref
 from raftq.batch import IMPORTED, PUBLISH, Buffer
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
-from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta
+from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta, Moved
 from raftq.queue import commands, feature_level
 from raftq.queue.administration import operations, queries, reconfigure, retention, sweeps, tick
 from raftq.queue.administration.owners import Owners, claim, open_as
@@ -257,6 +257,9 @@ class QueueMachine:
 
     def kept(self) -> tuple[Kept, ...]:
         return retention.kept(self._state)
+
+    def moved(self) -> tuple[Moved, ...]:
+        return retention.moved(self._state)
 
     def settled(
         self, queue: QueueId, partition: Partition, start: Offset, stop: Offset

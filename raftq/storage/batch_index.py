@@ -169,12 +169,13 @@ class BatchIndex:
         """The partition's highest arrival in this log. Batches of lower ones are never needed."""
         return self._arrivals.get((queue, partition), 0)
 
-    def _note_arrival(self, key: _Key) -> None:
+    def note_arrival(self, key: _Key) -> None:
+        """Hide the partition's earlier arrivals, even if this one has no batch."""
         if key[2] > self._arrivals.get(key[:2], 0):
             self._arrivals[key[:2]] = key[2]
 
     def _add_column(self, key: _Key) -> _Column:
-        self._note_arrival(key)
+        self.note_arrival(key)
         column = self._columns[key] = _Column()
         return column
 
@@ -210,7 +211,7 @@ class BatchIndex:
             locations = self._patched.get(key)
             if locations is None:
                 # Even if all its bodies are compacted, an arrival hides the earlier ones.
-                self._note_arrival(key)
+                self.note_arrival(key)
                 locations = self._patched[key] = []
             if not body_bytes:
                 continue
@@ -360,7 +361,7 @@ class BatchIndex:
                 del self._columns[key]
             self._arrivals.clear()
             for key in (*self._columns, *self._patched):
-                self._note_arrival(key)
+                self.note_arrival(key)
 
     def find(
         self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int

@@ -239,6 +239,10 @@ class Compaction:
 
     # --- Packing ------------------------------------------------------------------------------
 
+    def supersede(self, queue: QueueId, partition: Partition, arrival: int) -> None:
+        """Apply rule 6 to a committed arrival, of which the log may have no batch."""
+        self._contents.batches.note_arrival((queue, partition, arrival))
+
     def passes(self, find_dead: DeadRangeFinder, *, after: Index = _BEGIN) -> Iterator[int]:
         """Run one packing pass over all files, oldest first.
 

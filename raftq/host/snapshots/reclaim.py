@@ -16,7 +16,7 @@ from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros
 from raftq.limits import SECOND
 from raftq.machine import Retaining
-from raftq.storage.compaction import DeadRangeFinder
+from raftq.storage.compaction import Blocked, DeadRangeFinder
 
 FULL_INTERVAL_MICROS: Final = 1 * SECOND
 LOW_INTERVAL_MICROS: Final = 5 * SECOND
@@ -60,13 +60,18 @@ class SpaceReclaimer:
             return
         self._next_check = Micros(now + self.interval)
         blocked = yield from log.compaction.find_blocked(finder)
+        if self.lift(blocked):
+            self.advance_log()
+
+    def lift(self, blocked: Blocked) -> bool:
+        """Request the snapshot and segment that compaction waits for, if that is worthwhile."""
         if blocked.dead_bytes < self._tuning.sizes.segment_bytes_first:
-            return  # Less than a new segment would cost.
+            return False  # Less than a new segment would cost.
         if blocked.needs_snapshot:
             self._snapshot_soon()
         if blocked.needs_roll:
-            log.roll_soon()
-        self.advance_log()
+            self._group.log.roll_soon()
+        return True
 
     def advance_log(self) -> None:
         """On a leader, append an entry at which replicas can snapshot and start a segment."""

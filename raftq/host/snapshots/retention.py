@@ -25,6 +25,7 @@ from typing import Final
 
 from raftq.env import Clock
 from raftq.host.proposals.acks import Propose
+from raftq.host.snapshots.moved import Leftovers
 from raftq.host.snapshots.reclaim import SpaceReclaimer
 from raftq.host.snapshots.truncation import truncate
 from raftq.host.tuning import Tuning
@@ -54,6 +55,7 @@ class Retention:
         reclaimer: SpaceReclaimer,
     ) -> None:
         self._reclaimer = reclaimer
+        self._leftovers = Leftovers(group, tuning, reclaimer)
         self._submit = propose
         self._group = group
         self._tuning = tuning
@@ -89,11 +91,15 @@ class Retention:
         self.extend_log_back()
         if now >= self._next_expiry:
             self._next_expiry = Micros(now + self._tuning.expire_micros)
+            if self._leftovers.refresh():
+                self._next_pass = now
             if group.leading:
                 self._expire()
         if self._pass is None and (now >= self._next_pass or self._bound != compaction.bound):
             self._begin(now)
         pause = NEVER if self._pass is None else self._advance()
+        if self._leftovers.rounds:
+            self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
         next_pass = self._next_pass if self._pass is None else NEVER
         self.deadline = min(next_pass, self._next_expiry, Micros(now + pause))
 
@@ -114,7 +120,8 @@ class Retention:
         self._bound = log.compaction.bound
         every = self._reclaimer.interval if log.is_pressed else self._tuning.retention_micros
         self._next_pass = Micros(now + every)
-        if log.holes or not (self._bound or log.is_pressed):
+        self._leftovers.refresh()
+        if log.holes or not (self._bound or log.is_pressed or self._leftovers.moved):
             return
         log.snapshots.forget_before(self._bound if log.is_pressed else Index(log.first_index - 1))
         self._young.clear()
@@ -126,7 +133,9 @@ class Retention:
         will_go = releasable if group.leading or not log.is_pressed else Index(0)
         finder = self._dead_range_finder()
         self._pass = itertools.chain(
-            self._reclaimer.unblock(finder, now), log.compaction.passes(finder, after=will_go)
+            self._reclaimer.unblock(finder, now),
+            self._leftovers.unblock(now),
+            log.compaction.passes(finder, after=will_go),
         )
 
     def _advance(self) -> Micros:

@@ -20,7 +20,7 @@ from raftq.errors import InvalidArgument
 from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import AUDIT_BYTES_PER_PARTITION
-from raftq.machine import Applied, Bound, Kept, Meta
+from raftq.machine import Applied, Bound, Kept, Meta, Moved
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.retention import Expire, Outcome, ReleasedRange, ReleaseHistory
 from raftq.queue.consuming.settle import RETENTION
@@ -62,6 +62,17 @@ def kept(state: State) -> tuple[Kept, ...]:
 
 def _kept_whole(transit: Transit) -> Kept:
     return Kept(transit.queue, transit.number, Offset(0), Micros(0), 0, None, None)
+
+
+def moved(state: State) -> tuple[Moved, ...]:
+    arrived = [each for each in state.partitions.values() if each.arrival]
+    return (
+        *[Moved(each.queue, each.number, each.arrival, False) for each in arrived],
+        *[
+            Moved(each.queue, each.number, each.arrival, each.phase == GONE)
+            for each in state.transits.values()
+        ],
+    )
 
 
 def _is_gone(state: State, queue: QueueId, number: PartitionNumber) -> bool:
@@ -114,8 +125,10 @@ def _range(state: State, bound: Bound) -> ReleasedRange:
     """For a dropped partition, only the bound is recorded."""
     partition = state.partitions.get((bound.queue, bound.partition))
     before = partition.released if partition else 0
-    outcomes = _outcomes(partition, bound.offset) if partition else ()
-    return ReleasedRange(bound.queue, bound.partition, Offset(before), bound.offset, outcomes)
+    # A move may have copied batches that the source released before it was fenced.
+    offset = Offset(max(bound.offset, before))
+    outcomes = _outcomes(partition, offset) if partition else ()
+    return ReleasedRange(bound.queue, bound.partition, Offset(before), offset, outcomes)
 
 
 def _outcomes(partition: Partition, bound: int) -> tuple[Outcome, ...]:

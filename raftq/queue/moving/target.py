@@ -44,8 +44,8 @@ def begin(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
             QueueNotEmpty(f"queue {command.queue} has had messages; import into a new one")
         )
     arrival = 1 + (known.arrival if known else partition.arrival if partition else 0)
-    if arrival > MAX_ARRIVAL:
-        text = f"a partition moves into one group at most {MAX_ARRIVAL} times; choose another group"
+    if arrival >= MAX_ARRIVAL:
+        text = f"a partition moves into one group at most {MAX_ARRIVAL - 1} times; choose another group"
         return Applied(InvalidArgument(text))
     transit = Transit(*key, command.move, COPYING, arrival)
     transit.since = meta.log_time
@@ -142,7 +142,8 @@ def abort(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     if transit is not None and transit.replaced:
         state.remove_transit(transit)
         configure(state, meta, Configure(*key, *transit.replaced))
-        state.partitions[key].arrival = transit.arrival
+        # Offsets start at 0 again, so publishes must not share the arrival of the imported batches.
+        state.partitions[key].arrival = transit.arrival + 1
     if (partition := state.partitions.get(key)) is not None:
         state.touch(partition)
         partition.last_move = max(partition.last_move, command.move)

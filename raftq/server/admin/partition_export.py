@@ -28,6 +28,8 @@ from raftq.wire import operations as ops
 _PIECE_BATCHES: Final = 1_000
 _READ_BYTES: Final = 128 * KIB
 """The first read of a piece. It bounds the number of batches, which may be tiny."""
+_BUDGET_DIVISOR: Final = 2
+"""A move may use twice the rate of a replica that catches up: at least 64 MiB/s."""
 _STATE_BYTES: Final = 256 * KIB
 _STATE_STEPS: Final = 16
 
@@ -99,7 +101,7 @@ class PartitionExport:
             return
         found, stop = _read_piece(group, partition, start, end)
         data = pieces.encode(found) if found else b""
-        self._share.spent(len(data))
+        self._share.spent(len(data) // _BUDGET_DIVISOR)
         now = group.raft.log_time()
         request.answer_map({"data": data, "stop": stop, "end": end, "log_time": now})
 
