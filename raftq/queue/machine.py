@@ -24,14 +24,14 @@ from raftq.queue.commands.reader import decode
 from raftq.queue.commands.retention import encode_expire, encode_release_history
 from raftq.queue.config import REJECT
 from raftq.queue.consuming import leases, receive_limit, session_commands, settle, transactions
-from raftq.queue.consuming.deliver import begin_command, deliver
+from raftq.queue.consuming.deliver import begin_command, deliver, held_deliveries
 from raftq.queue.effects import Effect, Result
 from raftq.queue.journal import Change
 from raftq.queue.moving import dispatch, guests, loading, target
 from raftq.queue.producing import apply_budget
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.producing.publish import publish, publish_plain
-from raftq.queue.replies import StoredReply
+from raftq.queue.replies import Delivery, Received, StoredReply
 from raftq.queue.snapshots import encoding
 from raftq.queue.state.dead_letters import DeadLetter
 from raftq.queue.state.group import Item, State
@@ -324,6 +324,28 @@ class QueueMachine:
         """The error for a request to a partition in `transits`; None for any other."""
         transit = self.transit(queue, partition)
         return None if transit is None else transit.error()
+
+    @property
+    def has_moves(self) -> bool:
+        """Whether a partition is in `transits`, or a session has guests here."""
+        return bool(self._state.transits or self._state.guests)
+
+    def session(self, session: SessionId) -> Session | None:
+        """For reading only."""
+        return self._state.sessions.get(session)
+
+    def received(self, session: SessionId, number: int) -> tuple[Delivery, ...]:
+        """What a session still holds of its receive with this number."""
+        found = self._state.sessions.get(session)
+        _, reply = found.replies.get(number, (0, None)) if found else (0, None)
+        if found is None or not isinstance(reply, Received):
+            return ()
+        return held_deliveries(self._state, found, reply.deliveries)
+
+    def ready_in(self, queue: QueueId, subscription: str) -> list[Partition]:
+        """The partitions for which `has_ready` holds."""
+        found = ((each, each.subscriptions.get(subscription)) for each in self.partitions_of(queue))
+        return [each.number for each, sub in found if sub and sub.ready_queue.deliverable]
 
     def guests_of(self, origin: int, session: SessionId) -> list[Session]:
         """The guests here that stand for a session; read only."""

@@ -34,6 +34,7 @@ from raftq.server.connection_limit import MAX_PENDING, connection_limit
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.disconnect import DisconnectHandler
+from raftq.server.handlers.relay import homes
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.consumers import Receiver
@@ -249,6 +250,7 @@ class ClientConnection(BufferedProtocol):
         self.ignores_growth = False
         self._marks_forwarded = False
         self._takes_alerts = False
+        self._ignores_moves = False
         self.receiver: Receiver | None = None
         self._timer: TimerHandle | None = None
         self._started_at: int | None = None
@@ -433,6 +435,7 @@ class ClientConnection(BufferedProtocol):
         hello = handshake.decode_hello(frame.body)
         version = handshake.choose_version(hello.versions)
         self.ignores_growth = handshake.GROWTH not in hello.features
+        self._ignores_moves = handshake.PLACEMENT not in hello.features
         try:
             is_complete, scram = self._guard.greet(hello, confirmed)
         except NeedsConfirmation:
@@ -499,9 +502,12 @@ class ClientConnection(BufferedProtocol):
         session_operation = (
             self._session_operation(frame) if frame.kind == FrameKind.CONTROL else None
         )
+        hides_moves = self._ignores_moves and homes.is_affected(frame)
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
             self._requests.pop(stream, None)
+            if hides_moves:
+                parts = homes.hide_moves(kind, parts)
             if kind == FrameKind.ERROR:
                 self._registry.refused_requests.note(errors.decode_error(b"".join(parts)))
             if self._guard.user_id:

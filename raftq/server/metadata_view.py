@@ -35,6 +35,10 @@ class MetadataView:
         self._limited: frozenset[QueueId] = frozenset()
         self.sized_queues: list[Queue] = []
         """Elastic queues with a `partition_size`."""
+        self.homes: dict[QueueId, tuple[GroupId, ...]] = {}
+        """`Queue.homes` of the queues whose partitions have moved."""
+        self.placements: dict[QueueId, int] = {}
+        """Their `Queue.placement`."""
 
     def attach(self, machine: MetadataMachine) -> None:
         self._machine = machine
@@ -73,6 +77,9 @@ class MetadataView:
             queue.queue for queue in machine.queues() if queue.config.get("min_partitions")
         )
         self.sized_queues = [each for each in machine.queues() if "partition_size" in each.config]
+        moved = [each for each in machine.queues() if each.placement]
+        self.homes = {each.queue: each.groups for each in moved}
+        self.placements = {each.queue: each.placement for each in moved}
         self._limited = frozenset(
             queue.queue
             for queue in machine.queues()

@@ -70,6 +70,8 @@ from raftq.server.handlers.leases import LeaseOperations
 from raftq.server.handlers.publish import PublishHandler
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.handlers.receive import ReceiveHandler
+from raftq.server.handlers.relay.guests import GuestOperations
+from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.settle import SettleHandler
 from raftq.server.handlers.transaction import TransactionHandler
 from raftq.server.listener import ClientListener
@@ -163,12 +165,14 @@ class Node:
 
         self.coalescer = PublishCoalescer(context, router, stats)
         self.publish_handler = PublishHandler(context, router, stats, self.coalescer)
-        self.receive_handler = ReceiveHandler(context, router, stats)
-        self.settle_handler = SettleHandler(router, stats)
-        self.transaction_handler = TransactionHandler(context, router, stats)
+        relay = self.relay = Relay(context, router)
+        GuestOperations(relay, operations)
+        self.receive_handler = ReceiveHandler(context, router, stats, relay)
+        self.settle_handler = SettleHandler(router, stats, relay)
+        self.transaction_handler = TransactionHandler(context, router, stats, relay)
         self.read_handler = ReadHandler(context, router)
-        self.disconnect_handler = DisconnectHandler(context, router, operations)
-        LeaseOperations(context, router, operations, stats)
+        self.disconnect_handler = DisconnectHandler(context, router, operations, relay)
+        LeaseOperations(context, router, operations, stats, relay)
         self.access = AccessControl(context, router, operations)
         forwarding = ForwardingAccess(self.access.services)
         self.dead_letter_forwarder = DeadLetterForwarder(context, router, health, forwarding)
@@ -353,6 +357,7 @@ class Node:
         self.router.awaiting_move.stop()
         self.publish_handler.stop()
         for waiting in (
+            self.relay,
             self.receive_handler,
             self.read_handler,
             self.log_export,
@@ -399,6 +404,8 @@ class Node:
     def effects(self, group: Group, effects: Sequence[Effect | Changed]) -> None:
         seen: set[tuple[int, str]] = set()
         for effect in effects:
+            if isinstance(effect, (Fenced, Opened)):
+                self.receive_handler.moved(group, effect.queue)
             if isinstance(effect, Available):
                 key = (effect.queue, effect.subscription)
                 if key not in seen:

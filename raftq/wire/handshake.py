@@ -37,6 +37,9 @@ FORWARDED_REPLIES: Final = "detours"
 GROWTH: Final = "growth"
 """The feature of clients whose consumers notice partitions that are added to a queue."""
 
+PLACEMENT: Final = "placement"
+"""The feature of clients that follow partitions to other groups."""
+
 ALERTS: Final = "alerts"
 """The feature of clients that check their other connections when a node pings them."""
 

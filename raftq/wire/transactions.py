@@ -5,6 +5,7 @@
                | batches x length u32 | the batches
     COMMITTED  term u64 | index u64 | chain 16 bytes | batches u32
                | batches x { queue u32 | partition u32 | base_offset u64 | count u32 }
+               | group u32, only if the entry is in another group than the one that the COMMIT named
 
 All batches and deliveries belong to one group. The decoding rules of `requests.py` apply. A
 transaction must fit in one log entry, so it has at most MAX_TRANSACTION_BATCHES batches,
@@ -35,6 +36,7 @@ _ACKS: Final = Struct("<IIB")
 _ITEM_BYTES: Final = 28
 _COMMITTED: Final = Struct("<QQ16sI")
 _PLACED: Final = Struct("<IIQI")
+_GROUP: Final = Struct("<I")
 
 
 class Acks(NamedTuple):
@@ -73,6 +75,8 @@ class Committed(NamedTuple):
     index: Index  # type: ignore[assignment]  # As above.
     chain: bytes
     batches: tuple[Placed, ...]
+    group: GroupId | None = None
+    """The group whose log has the entry, if the partitions have moved there."""
 
 
 def too_large(request: Commit) -> str | None:
@@ -139,15 +143,18 @@ def decode_commit(body: memoryview) -> Commit:
 
 def encode_committed(reply: Committed) -> list[Buffer]:
     head = _COMMITTED.pack(*reply[:3], len(reply.batches))
-    return [b"".join([head, *[_PLACED.pack(*each) for each in reply.batches]])]
+    tail = b"" if reply.group is None else _GROUP.pack(reply.group)
+    return [b"".join([head, *[_PLACED.pack(*each) for each in reply.batches], tail])]
 
 
 def decode_committed(body: memoryview) -> Committed:
     term, index, chain, count = _unpack(_COMMITTED, body, 0)
-    if len(body) != _COMMITTED.size + count * _PLACED.size:
+    end = _COMMITTED.size + count * _PLACED.size
+    if len(body) not in {end, end + _GROUP.size}:
         raise ProtocolError(f"a COMMITTED claims {count} batches in {len(body)} bytes")
-    rows = _PLACED.iter_unpack(body[_COMMITTED.size :])
-    return Committed(term, index, chain, tuple(map(Placed._make, rows)))
+    rows = _PLACED.iter_unpack(body[_COMMITTED.size : end])
+    group = _GROUP.unpack_from(body, end)[0] if len(body) > end else None
+    return Committed(term, index, chain, tuple(map(Placed._make, rows)), group)
 
 
 def _unpack(fields: Struct, body: memoryview, position: int) -> tuple[Any, ...]:

@@ -33,7 +33,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import GroupSession, Sessions
 from raftq.errors import RaftqError
-from raftq.ids import GroupId
+from raftq.ids import GroupId, Partition
 from raftq.wire.errors import WireError
 
 GRACE_US: Final = 5_000
@@ -122,6 +122,7 @@ class Flow(Generic[AnyMessage]):
         demand: Demand[AnyMessage],
         one_group: bool,
         placement: int,
+        partitions: tuple[Partition, ...],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._now = router.outside.clock.monotonic
@@ -140,6 +141,7 @@ class Flow(Generic[AnyMessage]):
             on_ready=self._notified,
             on_end=self._watch_ended,
             placement=placement,
+            partitions=partitions,
         )
         self._asked = 0
         self._is_taking = False

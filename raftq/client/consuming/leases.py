@@ -25,6 +25,7 @@ from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration
 from raftq.wire import leases, requests
 from raftq.wire import operations as ops
+from raftq.wire.errors import Moved
 
 LeaseResult = Literal["ok", "expired", "gone", "invalid"]
 """Applied; the lease is over; the message was settled or discarded; not a handle of this queue."""
@@ -80,15 +81,23 @@ class _LeaseReceiver(Receiver[BaseMessage]):
             visibility=self._visibility,
             max_messages=wanted.max_messages,
         )
+        if wanted.placement:
+            fields["placement"] = wanted.placement
 
-        async def attempt(own: RetryDeadline) -> ops.Leased | None:
+        async def attempt(own: RetryDeadline) -> ops.Leased | Moved | None:
             dead = self._router.dead_groups
             if group in dead and not dead.issuperset(self._groups):
                 return None
             connection = await self._router.to_leader(group, own.attempt())
-            return await connection.control(fields, own.attempt())
+            try:
+                return await connection.control(fields, own.attempt())
+            except Moved as error:
+                self._router.note_failure(group, error)
+                return error  # The receiver must look the groups up again.
 
         reply = await self._router.with_retries(attempt, deadline.left(), group=group)
+        if isinstance(reply, Moved):
+            raise reply
         if reply is None:
             raise NoQuorum(f"group {group} has no quorum; see `raftq cluster status`")
         for handle, first in leases.ROW.iter_unpack(reply["leases"]):

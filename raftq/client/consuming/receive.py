@@ -43,7 +43,7 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.ids import GroupId, Offset, SessionId
+from raftq.ids import GroupId, Offset, Partition, SessionId
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS
 from raftq.parsing import Duration, parse_duration
 from raftq.wire import operations as ops
@@ -92,8 +92,8 @@ class Receiver(Generic[AnyMessage]):
         self._skipped_until: dict[GroupId, int] = {}
         """Unavailable groups, and until when each is skipped."""
         self._is_pinned = False
-        self._is_relayed = False
-        """Its requests state no placement, so the group relays them for partitions that have left it."""
+        self._relayed: tuple[Partition, ...] = ()
+        """Partitions that have left the pinned group. Requests name them and no placement, so it relays."""
         self._tries = 0
         """How many watches in a row ended with an error."""
 
@@ -217,6 +217,7 @@ class Receiver(Generic[AnyMessage]):
             demand=demand,
             one_group=not prefetch,
             placement=self._placement,
+            partitions=self._relayed,
         )
 
     async def run(self, flow: Flow[AnyMessage], seconds: float | None = None) -> None:
@@ -233,17 +234,18 @@ class Receiver(Generic[AnyMessage]):
 
     @property
     def _placement(self) -> int:
-        return 0 if self._is_relayed else self._info.placement
+        return 0 if self._relayed else self._info.placement
 
-    def pin_to(self, group: GroupId, *, is_relayed: bool = False) -> None:
+    def pin_to(self, group: GroupId, *, relayed_to: GroupId | None = None) -> None:
         """Receive only through this group from now on.
 
-        With `is_relayed`, that includes the partitions that have left it. Otherwise a move makes
-        `receive` raise Moved.
+        With `relayed_to`, it relays the receives to the partitions of that group. Otherwise a move
+        makes `receive` raise Moved.
         """
         self._info = self._router.latest(self._info)
         self._groups, self._turn = [group], 0
-        self._is_pinned, self._is_relayed = True, is_relayed
+        self._is_pinned = True
+        self._relayed = () if relayed_to is None else self._info.by_group().get(relayed_to, ())
 
     async def wait_ready(self, seconds: float) -> None:
         """Wait up to `seconds` until a message may be ready. Nothing is delivered."""
@@ -379,7 +381,7 @@ class Receiver(Generic[AnyMessage]):
         if not self._is_pinned:
             self._groups = list(info.by_group())
             self._skipped_until = {}
-        elif info.placement != known.placement and not self._is_relayed:
+        elif info.placement != known.placement and not self._relayed:
             raise Moved
 
     def _groups_to_poll(self) -> list[GroupId]:
@@ -412,7 +414,7 @@ class Receiver(Generic[AnyMessage]):
             return Receive(
                 group, header.session, header.attachment, header.number, header.wanted, self._info.id,
                 self._subscription, wanted, max_bytes, visibility_us, 0,
-                existing=existing, prefetch=prefetch, placement=placement,
+                existing=existing, prefetch=prefetch, placement=placement, partitions=self._relayed,
             )  # fmt: skip
 
         session, reply = await self._fetch(group, request, deadline, credit)
@@ -519,6 +521,7 @@ class Receiver(Generic[AnyMessage]):
             on_ready=on_ready,
             on_end=on_end,
             placement=self._placement,
+            partitions=self._relayed,
         )
         try:
             await watches.connect(groups, seconds)

@@ -12,7 +12,7 @@ from raftq.client.transport.connection import Connection
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError
-from raftq.ids import GroupId, SessionId
+from raftq.ids import GroupId, Partition, SessionId
 from raftq.wire import requests
 from raftq.wire.errors import WireError
 from raftq.wire.frames import Frame, FrameKind
@@ -35,7 +35,9 @@ class Watches:
         on_ready: Callable[[GroupId], None],
         on_end: Callable[[GroupId, WireError | None], None],
         placement: int,
+        partitions: tuple[Partition, ...],
     ) -> None:
+        self._partitions = partitions
         self._placement = placement
         self._router = router
         self._info = info
@@ -99,4 +101,5 @@ class Watches:
         return requests.Receive(
             group, SessionId(session), 0, 0, 0, self._info.id, self._subscription, messages, 1, 0,
             wait_us, notify_only=True, existing=True, placement=self._placement,
+            partitions=self._partitions,
         )  # fmt: skip

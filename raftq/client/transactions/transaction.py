@@ -300,7 +300,8 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         group = locations.group_of(first)
         if not locations.has_partition(queue, group):
             raise cross_group_error(queue.name, group)
-        receiver.pin_to(first.source.target.group, is_relayed=group != first.source.target.group)
+        through = first.source.target.group
+        receiver.pin_to(through, relayed_to=None if group == through else group)
 
     async def _enter(self, messages: Sequence[BaseMessage]) -> None:
         locations = self._locations
@@ -409,8 +410,8 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._receipts = Receipts(
             [
                 requests.Published(
-                    group, each.partition, each.base_offset, each.count, requests.ACKS_QUORUM, False,
-                    reply.term, reply.index, reply.chain,
+                    reply.group or through, each.partition, each.base_offset, each.count,
+                    requests.ACKS_QUORUM, False, reply.term, reply.index, reply.chain,
                 )
                 for each in reply.batches
             ],

@@ -32,7 +32,7 @@ from raftq.errors import (
     TlsError,
 )
 from raftq.ids import ClusterId
-from raftq.wire.handshake import ALERTS, FORWARDED_REPLIES, GROWTH, VERSIONS, Hello
+from raftq.wire.handshake import ALERTS, FORWARDED_REPLIES, GROWTH, PLACEMENT, VERSIONS, Hello
 
 SLOW_SECONDS: Final = 0.5
 """A node that has not finished the handshake by then may be paused, so another one is dialed too."""
@@ -75,7 +75,11 @@ class ConnectionPool(ABC):
         """The event loop that the connections belong to; None before the first one."""
         self._servers = servers = servers.with_login()
         self._hello = Hello(
-            VERSIONS, (FORWARDED_REPLIES, GROWTH, ALERTS), name, servers.user, servers.act_as
+            VERSIONS,
+            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT),
+            name,
+            servers.user,
+            servers.act_as,
         )
         self._logins = (
             None

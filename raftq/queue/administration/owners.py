@@ -12,6 +12,7 @@ from raftq.queue.consuming.settle import find_held
 from raftq.queue.effects import Result
 from raftq.queue.replies import ProducerOpened, SessionOpened
 from raftq.queue.state.group import State
+from raftq.queue.state.transit import FENCED, VERIFIED
 from raftq.security.permissions import NODE_USER
 
 
@@ -60,7 +61,13 @@ class Owners:
     def delivery(
         self, queue: QueueId, partition: Partition, subscription: str, delivery: int
     ) -> int | None:
-        """None for a delivery that has not been made yet."""
+        """None for a delivery that has not been made yet, or whose partition may be about to open.
+
+        The owner of a delivery in a partition that has left is checked in its present group.
+        """
+        if (queue, partition) not in self._state.partitions:
+            transit = self._state.transits.get((queue, partition))
+            return None if transit is not None and transit.phase in (FENCED, VERIFIED) else 0
         if delivery >= self._state.shared.next_delivery:
             return None
         held = find_held(self._state, (queue, partition, subscription, delivery, 0, 0))

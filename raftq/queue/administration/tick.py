@@ -19,7 +19,7 @@ from typing import Any, Final
 from xxhash import xxh3_64_intdigest
 
 from raftq.ids import Micros
-from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS
+from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS, VISIBILITY_MICROS_MAX
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.expiry import end_lifetimes
 from raftq.queue.administration.operations import has_other_subscription, remove_subscription
@@ -314,6 +314,8 @@ def _expire_session(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ..
     session = state.sessions[number]
     state.touch(session)
     expires = session.used + SESSION_EXPIRES_MICROS
+    if state.transits and not session.guest:
+        expires += VISIBILITY_MICROS_MAX  # Its guests in other groups may hold deliveries.
     if expires <= meta.log_time:
         if not session.holds_any:
             state.close_session(session)

@@ -79,12 +79,18 @@ def _refused(state: State, taker: Taker) -> RaftqError | None:
     """The error for a taker that got nothing; None if it only has to wait."""
     hosted = state.queues.get(taker.queue)
     if not hosted:
-        return QueueNotFound(f"queue {taker.queue} has no partition here (any more)")
+        missing = QueueNotFound(f"queue {taker.queue} has no partition here (any more)")
+        return moved_away(state, taker.queue) or missing
     if not any(taker.subscription in partition.subscriptions for partition in hosted):
         return InvalidArgument(
             f"queue {taker.queue} has no subscription {taker.subscription!r}; subscribe first"
         )
     return too_many_in_flight(state, taker.queue, taker.subscription)
+
+
+def moved_away(state: State, queue: int) -> RaftqError | None:
+    """The error for a queue without partitions in service, if a move is the reason."""
+    return next((each.error() for each in state.transits.values() if each.queue == queue), None)
 
 
 def _in_rotation(state: State, taker: Taker) -> list[Partition]:

@@ -19,6 +19,7 @@ from raftq.machine import Applied, Meta
 from raftq.queue.commands import NO_SESSION, Ack, By, Item
 from raftq.queue.commands.leases import ACK, PURGE, LeaseChange, SettleLeases, TakeLeases
 from raftq.queue.config import BY_KEY
+from raftq.queue.consuming.deliver import moved_away
 from raftq.queue.consuming.overdue import source_for, too_many_in_flight
 from raftq.queue.consuming.settle import (
     RELEASED,
@@ -77,7 +78,8 @@ class LeasesSettled(NamedTuple):
 
 def take(state: State, meta: Meta, command: TakeLeases) -> Result[Leased]:
     if command.queue not in state.queues:
-        return Applied(QueueNotFound(f"queue {command.queue} has no partition in this group"))
+        missing = QueueNotFound(f"queue {command.queue} has no partition in this group")
+        return Applied(moved_away(state, command.queue) or missing)
     subscriptions = _subscriptions(state, command.queue, command.subscription)
     if not subscriptions:
         return Applied(InvalidArgument(f"there is no subscription {command.subscription!r}"))

@@ -37,7 +37,7 @@ RELEASE_WORK = 1_000
 """The work of a RELEASE from feature level 3; see `tick.STEP_WORK`. Ticks do the rest."""
 _UNSEEN_MAX: Final = 4_096
 """The most deliveries that ATTACH repeats from feature level 3. Any others time out."""
-_CLOSED: Final = 1 << 32
+CLOSED: Final = 1 << 32
 """Above every attachment, so that a session refuses commands while it is being closed."""
 _ALL: Final = 1 << 62
 
@@ -97,7 +97,7 @@ def release(state: State, meta: Meta, command: Release) -> Result[Released]:
     blamed = session.releasing.blamed if session.releasing else 0
     session.releasing = Releasing(state.shared.next_delivery, command.goodbye, blamed)
     if command.goodbye:
-        session.attachment = _CLOSED
+        session.attachment = CLOSED
     effects: list[Effect] = []
     most = RELEASE_WORK if state.level >= 3 else _ALL
     messages, _ = continue_release(state, meta, session, most, effects)

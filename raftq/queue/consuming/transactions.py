@@ -32,6 +32,9 @@ from raftq.queue.structures.spans import Span, cut, not_taken
 
 STALE_SHOWN = 3
 
+_Delivery = tuple[int, int, str, int]
+"""Queue, partition, subscription and id."""
+
 
 def commit(state: State, meta: Meta, command: Commit) -> Result[Committed]:
     """Apply an admitted COMMIT. Its publishes follow as separate commands."""
@@ -107,26 +110,27 @@ class Transactions:
 
     def _check_items(self, items: Sequence[Item]) -> Verdict | None:
         """None if every item is held, and still will be when the transaction is applied."""
-        held: dict[int, list[Span]] = {}
+        # After a move, two partitions of a group may have deliveries with the same id.
+        held: dict[_Delivery, list[Span]] = {}
         stale: list[tuple[int, int, int, int, int]] = []
         ends = Index(0)
-        bounds: dict[int, tuple[int, int]] = {}
-        for queue, partition, _, delivery, start, stop in items:
-            if (transit := self._state.transits.get((queue, partition))) is not None:
+        bounds: dict[_Delivery, tuple[int, int]] = {}
+        for item in items:
+            if (transit := self._state.transits.get(item[:2])) is not None:
                 return transit.error()
-            low, high = bounds.get(delivery, (start, stop))
-            bounds[delivery] = min(low, start), max(high, stop)
+            key, (start, stop) = item[:4], item[4:]
+            low, high = bounds.get(key, (start, stop))
+            bounds[key] = min(low, start), max(high, stop)
         for item in items:
             queue, partition, _, delivery, start, stop = item
-            found = find_held(
-                self._state, (*item[:4], *((0, 0) if delivery in held else bounds[delivery]))
-            )
+            key = item[:4]
+            found = find_held(self._state, (*key, *((0, 0) if key in held else bounds[key])))
             if found is not None:
                 ends = max(ends, self.pending_settles.last(item, found.flight))
-                if delivery not in held:
-                    held[delivery] = found.flight.held.copy()
+                if key not in held:
+                    held[key] = found.flight.held.copy()
             # Cut from the copy, so that a range named twice is stale the second time.
-            taken = cut(held[delivery], start, stop) if found else []
+            taken = cut(held[key], start, stop) if found else []
             stale += [(queue, partition, delivery, *part) for part in not_taken(taken, start, stop)]
         if stale:
             return _aborted(stale)

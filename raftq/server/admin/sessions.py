@@ -31,7 +31,6 @@ class SessionOperations:
         self._router = router
         operations.register(ops.OPEN_SESSION, self._open_session)
         operations.register(ops.ATTACH, self._attach)
-        operations.register(ops.CLOSE_SESSION, self._close_session)
         operations.register(ops.OPEN_PRODUCER, self._open_producer)
         operations.register(ops.OPEN_NODE_PRODUCER, self._open_forwarder)
 
@@ -102,10 +101,6 @@ class SessionOperations:
             fields["session"], fields["attachment"], fields["last_seen"]
         )
         self._propose_mapped(request, fields["group"], header, answer)
-
-    def _close_session(self, request: Request[ops.Empty], fields: ops.OfSession) -> None:
-        header = commands.encode_release(fields["session"], fields["attachment"], goodbye=True)
-        self._propose_mapped(request, fields["group"], header, lambda _: {})
 
     def _open_forwarder(
         self, request: Request[ops.ProducerState], fields: ops.OpenForwarder

@@ -18,7 +18,9 @@ from raftq.limits import RELEASE_DELAY_MICROS
 from raftq.machine import Buffer
 from raftq.queue import commands
 from raftq.server.context import NodeContext
-from raftq.server.routing.answering import answer_map
+from raftq.server.handlers.relay.releases import release_guests
+from raftq.server.handlers.relay.sending import Relay
+from raftq.server.routing.answering import answer_with
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -33,12 +35,16 @@ _PAUSE_SECONDS = 0.25
 class DisconnectHandler:
     """Sends and retries RELEASE commands."""
 
-    def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
+    def __init__(
+        self, context: NodeContext, router: Router, operations: Operations, relay: Relay
+    ) -> None:
+        self._relay = relay
         self._context = context
         self._router = router
         self._timers: set[TimerHandle] = set()
         self._led_since: dict[GroupId, int] = {}
         operations.register(ops.RELEASE, self.apply)
+        operations.register(ops.CLOSE_SESSION, self._close_session)
 
     def led(self, group: Group) -> None:
         self._led_since[group.group] = self._context.now()
@@ -81,6 +87,9 @@ class DisconnectHandler:
             request = Request(FrameKind.CONTROL, memoryview(body), answered)
             self._router.submit_internal(request)
 
+    def _close_session(self, request: Request[ops.Empty], fields: ops.OfSession) -> None:
+        self.apply(request, {**fields, "goodbye": True})
+
     def apply(self, request: Request[ops.Empty], fields: ops.Release) -> None:
         """Handle the internal operation `release`: propose it, or forward it to the leader."""
         group_id = self._router.queue_group(fields["group"])
@@ -95,4 +104,5 @@ class DisconnectHandler:
         header = commands.encode_release(
             fields["session"], fields["attachment"], goodbye=bool(fields["goodbye"])
         )
-        group.propose(header, b"", answer_map(request, lambda _: {}), reserve=True)
+        done = answer_with(request, lambda *_: release_guests(self._relay, group, request, fields))
+        group.propose(header, b"", done, reserve=True)

@@ -37,6 +37,7 @@ from raftq.server.handlers.delivered_batches import OwnEntry
 from raftq.server.handlers.waiting import Timeouts, Waiter, Waiters
 from raftq.server.routing.request import Request
 from raftq.wire import requests
+from raftq.wire.errors import Moved
 from raftq.wire.frames import FrameKind
 
 RECEIVES_PER_DELIVER: Final = 256
@@ -89,7 +90,7 @@ class Dispatcher:
         """Answer the receive once there are messages for it, or when its time is up."""
         waiter = self._waiter(group, request, receive)
         waiters = waiter.waiters
-        has_messages = waiters.unclaimed() > 0
+        has_messages = waiters.unclaimed() > 0 and waiters.concerns(waiter)
         if has_messages and receive.notify_only and not waiters.credits:
             request.answer(FrameKind.READY)
         elif has_messages and not receive.notify_only and not waiters.credits:
@@ -108,7 +109,7 @@ class Dispatcher:
         queue, name = receive.queue, receive.subscription
         waiters = self.find(group.group, queue, name)
         if waiters is None:
-            waiters = Waiters(group, queue, name)
+            waiters = Waiters(group, queue, name, self._context.metadata.placements.get(queue, 0))
             self._groups.setdefault(group.group, {}).setdefault(queue, {})[name] = waiters
         waiter = Waiter(request, receive, waiters, self._context.now())
         request.on_cancel = partial(self._stop_waiting, waiter)
@@ -144,6 +145,12 @@ class Dispatcher:
         self._unpark(waiter)
         self._forget_if_unused(waiter.waiters)
         waiter.request.fail(error)
+
+    def interrupt(self, waiters: Waiters) -> None:
+        """End the waiting receives with Moved, and those in a DELIVER if it gives them nothing."""
+        waiters.epoch += 1
+        for waiter in waiters.all():
+            self.fail(waiter, Moved())
 
     def _forget_if_unused(self, waiters: Waiters) -> None:
         if waiters.credits or waiters.watches or waiters.delivering:
@@ -233,8 +240,12 @@ class Dispatcher:
 
     def _notify(self, waiters: Waiters, messages: int) -> None:
         is_spread = messages <= _SPREAD_MAX
-        while messages > 0 and waiters.watches:
-            waiter = next(iter(waiters.watches))
+        left = len(waiters.watches)
+        while messages > 0 and left and waiters.watches:
+            waiter, left = next(iter(waiters.watches)), left - 1
+            if not waiters.concerns(waiter):
+                waiters.watches.move_to_end(waiter)
+                continue
             messages -= 1 if is_spread else max(waiter.receive.max_messages, 1)
             self._unpark(waiter)
             waiter.request.answer(FrameKind.READY)
@@ -346,6 +357,8 @@ class Dispatcher:
                 request.fail(error)
             elif deliveries:
                 self._respond(waiters.group, request, deliveries, entry)
+            elif waiter.epoch != waiters.epoch:
+                request.fail(Moved())
             elif waiter.receive.wait_us and waiters.group.leading and not request.is_cancelled:
                 unserved.append(waiter)
                 continue

@@ -1,10 +1,13 @@
 """Operations on leases. Clients wait for messages with an ordinary notify-only RECEIVE."""
 
+from collections.abc import Callable, Coroutine
+from functools import partial
 from hashlib import blake2b
+from typing import Any, TypeVar
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.host import Group
-from raftq.ids import Micros, Offset, Partition
+from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.queue.commands.leases import (
     QUEUE_VISIBILITY,
     LeaseChange,
@@ -18,6 +21,8 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, Range
 from raftq.server.context import NodeContext
 from raftq.server.handlers.delivered_batches import OpenBatches, stored
+from raftq.server.handlers.relay.leases import RelayedLeases
+from raftq.server.handlers.relay.sending import Relay
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -26,36 +31,53 @@ from raftq.server.stats.presence import NodeStats
 from raftq.wire import leases, requests
 from raftq.wire import operations as ops
 
+_Fields = TypeVar("_Fields", bound=ops.OfLeases)
+
 
 class LeaseOperations:
     """Handles `lease`, `settle_leases` and `purge_leases`."""
 
     def __init__(
-        self, context: NodeContext, router: Router, operations: Operations, stats: NodeStats
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        stats: NodeStats,
+        relay: Relay,
     ) -> None:
+        self._relay = relay
         self._context = context
         self._router = router
         self._recent = OpenBatches()
         self._stats = stats
-        operations.register(ops.LEASE, self._lease)
-        operations.register(ops.SETTLE_LEASES, self._settle)
-        operations.register(ops.PURGE_LEASES, self._purge)
+        operations.register(ops.LEASE, partial(self._serve, self._lease, RelayedLeases.lease))
+        operations.register(ops.SETTLE_LEASES, self._check_rows)
+        operations.register(
+            ops.PURGE_LEASES, partial(self._serve, self._purge, RelayedLeases.purge)
+        )
 
-    def _lead(self, request: Request, fields: ops.OfLeases) -> Group | None:
-        group = self._router.lead_or_forward(request, fields["group"])
-        if group is None:
-            return None
+    def _serve(
+        self,
+        here: Callable[[Group, Request, _Fields], None],
+        relayed: Callable[[RelayedLeases, _Fields], Coroutine[Any, Any, None]],
+        request: Request,
+        fields: _Fields,
+    ) -> None:
+        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
+            return
         queue = fields["queue"]
+        if self._relay.is_moving(group, queue):
+            work = partial(relayed, RelayedLeases(self._relay, group, request, here), fields)
+            self._relay.serve(request, work)
+            return
         if not _machine(group).has_queue(queue):
             known = self._router.metadata().queue_by_id(queue)
             if known is not None and known.state == "creating":
                 raise Busy(f"queue {known.name!r} is being created")
             raise QueueNotFound(f"queue {queue} was deleted, or is not in group {group.group}")
-        return group
+        here(group, request, fields)
 
-    def _lease(self, request: Request[ops.Leased], fields: ops.Lease) -> None:
-        if (group := self._lead(request, fields)) is None:
-            return
+    def _lease(self, group: Group, request: Request[ops.Leased], fields: ops.Lease) -> None:
         self._stats.lease_activity.note(fields["queue"], fields["subscription"])
         machine, visibility = _machine(group), fields.get("visibility")
         key = b"" if machine.lease_key else self._context.environment.entropy.bits(128).to_bytes(16)
@@ -101,21 +123,27 @@ class LeaseOperations:
             "delivered": b"".join(requests.encode_delivered(delivered)),
         }
 
-    def _settle(self, request: Request[ops.Settled], fields: ops.SettleLeases) -> None:
+    def _check_rows(self, request: Request[ops.Settled], fields: ops.SettleLeases) -> None:
         if len(fields["leases"]) % leases.ROW.size:
             raise InvalidArgument(f"leases must consist of rows of {leases.ROW.size} bytes")
-        if (group := self._lead(request, fields)) is None:
-            return
-        queue, name, key = fields["queue"], fields["subscription"], _machine(group).lease_key
-        rows = list(leases.ROW.iter_unpack(fields["leases"]))
-        acks = {action == leases.ACK for _, action in rows}
-        if len(acks) > 1 or any(action < leases.ACK for _, action in rows):
+        actions = [action for _, action in leases.ROW.iter_unpack(fields["leases"])]
+        if (
+            len({each == leases.ACK for each in actions}) > 1
+            or min(actions, default=0) < leases.ACK
+        ):
             raise InvalidArgument("leases must be either all acks or all visibility timeouts")
+        self._serve(self._settle, RelayedLeases.settle, request, fields)
+
+    def _settle(
+        self, group: Group, request: Request[ops.Settled], fields: ops.SettleLeases
+    ) -> None:
+        queue, name, machine = fields["queue"], fields["subscription"], _machine(group)
+        rows = list(leases.ROW.iter_unpack(fields["leases"]))
         results = [leases.INVALID] * len(rows)
         changes = {
             position: LeaseChange(handle.partition, handle.delivery, handle.offset, action)
             for position, (data, action) in enumerate(rows)
-            if (handle := leases.verify(data, queue, name, key))
+            if (handle := _verified(machine, data, queue, name))
         }
 
         def settled(reply: object) -> ops.Settled:
@@ -133,9 +161,9 @@ class LeaseOperations:
         else:
             request.answer_map({"results": results})
 
-    def _purge(self, request: Request[ops.PurgedLeases], fields: ops.OfLeases) -> None:
-        if (group := self._lead(request, fields)) is None:
-            return
+    def _purge(
+        self, group: Group, request: Request[ops.PurgedLeases], fields: ops.OfLeases
+    ) -> None:
 
         def purged(reply: object) -> ops.PurgedLeases:
             assert isinstance(reply, LeasesSettled)
@@ -143,6 +171,16 @@ class LeaseOperations:
 
         command = _machine(group).lease_purge(fields["queue"], fields["subscription"])
         group.propose(encode_settle(command), b"", answer_map(request, purged), reserve=True)
+
+
+def _verified(
+    machine: QueueMachine, data: bytes, queue: QueueId, name: str
+) -> leases.Handle | None:
+    """The handle, if this group signed it, or one that its partition was in before."""
+    if handle := leases.verify(data, queue, name, machine.lease_key):
+        return handle
+    keys = machine.lease_keys(queue, Partition(leases.read(data).partition))
+    return next(filter(None, (leases.verify(data, queue, name, key) for key in keys)), None)
 
 
 def _machine(group: Group) -> QueueMachine:

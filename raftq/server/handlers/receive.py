@@ -23,6 +23,8 @@ from raftq.queue.replies import Delivery
 from raftq.server.context import NodeContext
 from raftq.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_published, stored
 from raftq.server.handlers.dispatch import NOTHING, Dispatcher
+from raftq.server.handlers.relay.receives import RelayedReceives
+from raftq.server.handlers.relay.sending import Relay
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
@@ -39,7 +41,11 @@ Key = tuple[GroupId, QueueId, str]
 class ReceiveHandler:
     """Handles RECEIVE."""
 
-    def __init__(self, context: NodeContext, router: Router, stats: NodeStats) -> None:
+    def __init__(
+        self, context: NodeContext, router: Router, stats: NodeStats, relay: Relay
+    ) -> None:
+        self._relay = relay
+        self._relayed = RelayedReceives(relay, self._serve)
         self._context = context
         self._router = router
         self._stats = stats
@@ -63,10 +69,17 @@ class ReceiveHandler:
             self._router.forward(request, receive.group)
             return
         _check(receive)
-        machine, key = _machine(group), (receive.group, receive.queue, receive.subscription)
         request.receives = receive
+        if _machine(group).has_moves or receive.queue in self._context.metadata.homes:
+            self._relayed.handle(group, request, receive)
+        else:
+            self._serve(group, request, receive)
+
+    def _serve(self, group: Group, request: Request, receive: requests.Receive) -> None:
+        """Handle a request with the partitions that are in service in its group."""
+        machine, key = _machine(group), (receive.group, receive.queue, receive.subscription)
         missing = machine.not_subscribed(receive.queue, receive.subscription)
-        if not machine.has_queue(receive.queue):
+        if not (machine.has_queue(receive.queue) or self._relay.is_moving(group, receive.queue)):
             self._refuse(request, receive)
         elif receive.notify_only and not (receive.max_messages or receive.wait_us):
             self.dispatcher.available(*key, notify=1)
@@ -200,17 +213,28 @@ class ReceiveHandler:
             group.set_trailer(partial(self.dispatcher.trailer, group))
 
     def queues_changed(self) -> None:
-        """End the receives of queues that were deleted, and the watches of those that have grown."""
+        """End the receives of queues that were deleted or moved, and the watches of those that have grown."""
         machine, dispatcher = self._context.metadata.machine, self.dispatcher
         assert machine is not None, "called after a metadata change"
         for waiters in list(dispatcher.subscriptions()):
             if machine.was_deleted(waiters.queue):
                 for waiter in waiters.all():
                     dispatcher.fail(waiter, QueueNotFound(f"queue {waiters.queue} was deleted"))
-            elif (queue := machine.queue_by_id(waiters.queue)) is not None and queue.has_grown:
+            elif (queue := machine.queue_by_id(waiters.queue)) is None:
+                continue
+            elif queue.placement != waiters.placement:
+                waiters.placement = queue.placement
+                dispatcher.interrupt(waiters)
+            elif queue.has_grown:
                 for waiter in waiters.all():
                     if self._misses_partitions(waiter.receive):
                         dispatcher.fail(waiter, Moved())
+
+    def moved(self, group: Group, queue: QueueId) -> None:
+        """A partition was fenced or opened: make the queue's waiting receives start again."""
+        for waiters in list(self.dispatcher.subscriptions()):
+            if waiters.group is group and waiters.queue == queue:
+                self.dispatcher.interrupt(waiters)
 
     def available(self, group: Group, queue: QueueId, subscription: str) -> None:
         """Messages may have become ready."""

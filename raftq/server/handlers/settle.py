@@ -1,10 +1,12 @@
 """Handles SETTLE: acks, nacks, starts or extends offset ranges of deliveries."""
 
-from raftq.host import LogPosition
+from raftq.host import Group, LogPosition
 from raftq.ids import Offset, Partition
 from raftq.queue import commands
-from raftq.queue.replies import Settled
+from raftq.queue.replies import PartlySettled, Settled
 from raftq.server.handlers.lazy_acks import hold_micros
+from raftq.server.handlers.relay.sending import Relay
+from raftq.server.handlers.relay.settles import away_partitions, settle_away
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -16,7 +18,8 @@ from raftq.wire.frames import FrameKind
 class SettleHandler:
     """Handles SETTLE. Settling frees space, so it may use the disk's reserve."""
 
-    def __init__(self, router: Router, stats: NodeStats) -> None:
+    def __init__(self, router: Router, stats: NodeStats, relay: Relay) -> None:
+        self._relay = relay
         self._router = router
         self._stats = stats
         router.serve(FrameKind.SETTLE, self.handle)
@@ -29,14 +32,16 @@ class SettleHandler:
             return
 
         def settled(reply: object, _position: LogPosition) -> None:
-            assert isinstance(reply, Settled)
+            assert isinstance(reply, Settled | PartlySettled)
             stale = tuple(
                 requests.Item(partition, delivery, Offset(start), Offset(stop))
                 for _, partition, delivery, start, stop in reply.stale
             )
+            if away := away_partitions(self._relay, group, settle, reply):
+                self._settle_away(group, request, settle, stale, away)
+                return
             request.answer(FrameKind.SETTLED, *requests.encode_settled(requests.Settled(stale)))
-            if settle.action == requests.ACK:
-                self._count(settle, stale)
+            self._count(settle, stale)
 
         command, done = command_of(settle), answer_with(request, settled)
         if not request.is_cancelled and (hold := hold_micros(group, settle)):
@@ -45,8 +50,29 @@ class SettleHandler:
         else:
             group.propose(command, b"", done, reserve=True)
 
+    def _settle_away(
+        self,
+        group: Group,
+        request: Request,
+        settle: requests.Settle,
+        stale: tuple[requests.Item, ...],
+        away: list[Partition],
+    ) -> None:
+        stale = tuple(item for item in stale if item.partition not in away)
+        here = tuple(item for item in settle.items if item.partition not in away)
+
+        async def relay() -> None:
+            more = await settle_away(self._relay, group, request, settle, away)
+            reply = requests.Settled((*stale, *more))
+            request.answer(FrameKind.SETTLED, *requests.encode_settled(reply))
+            self._count(settle._replace(items=here), stale)
+
+        self._relay.serve(request, relay)
+
     def _count(self, settle: requests.Settle, stale: tuple[requests.Item, ...]) -> None:
         """Count the acknowledged messages, excluding stale ones."""
+        if settle.action != requests.ACK:
+            return
         settled: dict[Partition, int] = {}
         for partition, _, start, stop in settle.items:
             settled[partition] = settled.get(partition, 0) + stop - start

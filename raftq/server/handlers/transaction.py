@@ -3,15 +3,18 @@
 This handler checks that every batch belongs to the requested group; admission checks the rest.
 """
 
-from raftq.batch import read_header
+from functools import partial
+
+from raftq.batch import Header, read_header
 from raftq.errors import CrossGroupTransaction
-from raftq.host import LogPosition
+from raftq.host import Group, LogPosition
 from raftq.ids import GroupId
 from raftq.queue.commands.commit import encode_commit
-from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Committed
 from raftq.server.context import NodeContext
 from raftq.server.handlers.publish import command_of, group_of
+from raftq.server.handlers.relay.commits import RelayedCommit, separated, was_aborted
+from raftq.server.handlers.relay.sending import Relay, machine_of
 from raftq.server.handlers.transaction_use import TransactionUseReporter
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
@@ -24,7 +27,12 @@ from raftq.wire.frames import FrameKind
 class TransactionHandler:
     """Handles COMMIT. A transaction without publishes frees space, so it may use the disk's reserve."""
 
-    def __init__(self, context: NodeContext, router: Router, stats: NodeStats) -> None:
+    def __init__(
+        self, context: NodeContext, router: Router, stats: NodeStats, relay: Relay
+    ) -> None:
+        self._relay = relay
+        self._proposed: dict[tuple[GroupId, int, int], int] = {}
+        """The number of attempts in flight, by group, session and command number."""
         self._context = context
         self._router = router
         self._stats = stats
@@ -37,11 +45,39 @@ class TransactionHandler:
         headers = [read_header(data) for data in decoded.batches]
         # Check before forwarding: only the leader of group 0 can confirm that a queue is missing.
         for header in headers:
-            _check_group(group_id, group_of(self._context, header), header.queue)
+            group_of(self._context, header)
         group = self._router.leading(group_id)
         if group is None:
             self._router.forward(request, group_id)
             return
+        homes, machine = self._context.metadata.homes, machine_of(group)
+        queues = (each.queue for each in (*headers, *decoded.acks))
+        if not (machine.has_moves or (homes and any(each in homes for each in queues))):
+            self._commit(group, request, decoded, headers)
+            return
+        published = [(header.queue, header.partition) for header in headers]
+        relayed = RelayedCommit(self._relay, group, request, decoded, published)
+
+        def commit_here() -> bool:
+            # A guest knows nothing of an attempt that the session itself has in the log.
+            is_proposed = (group_id, decoded.session, decoded.number) in self._proposed
+            is_here = is_proposed or relayed.is_local()
+            if is_here:
+                self._commit(group, request, decoded, headers)
+            return is_here
+
+        if not commit_here():
+            self._relay.serve(request, partial(relayed.run, commit_here))
+
+    def _commit(
+        self, group: Group, request: Request, decoded: transactions.Commit, headers: list[Header]
+    ) -> None:
+        machine = machine_of(group)
+        is_retry = machine.knows_number(decoded.session, decoded.number)
+        if is_retry and was_aborted(machine, decoded):
+            raise separated(decoded)
+        for header in () if is_retry else headers:
+            self._check_group(group, header)
         publishes = [
             command_of(self._context, *each) for each in zip(decoded.batches, headers, strict=True)
         ]
@@ -52,8 +88,6 @@ class TransactionHandler:
         ]
         by = (decoded.session, decoded.attachment, decoded.number, decoded.wanted)
         commit = encode_commit(*by, items, [stamp for stamp, _ in publishes])
-        assert isinstance(group.machine, QueueMachine)
-        is_retry = group.machine.knows_number(decoded.session, decoded.number)
 
         def committed(reply: object, position: LogPosition) -> None:
             assert isinstance(reply, Committed)
@@ -69,14 +103,28 @@ class TransactionHandler:
             answer = transactions.Committed(position.term, position.index, position.chain, batches)
             request.answer(FrameKind.COMMITTED, *transactions.encode_committed(answer))
 
-        group.propose(
-            commit, b"", answer_with(request, committed), rest=publishes, reserve=not publishes
+        key, respond = (
+            (group.group, decoded.session, decoded.number),
+            answer_with(request, committed),
         )
 
+        def done(reply: object, position: LogPosition | None) -> None:
+            self._proposed[key] -= 1
+            if not self._proposed[key]:
+                del self._proposed[key]
+            respond(reply, position)
 
-def _check_group(expected: GroupId, group: GroupId, queue: int) -> None:
-    if group != expected:
-        raise CrossGroupTransaction(
-            f"queue {queue} is in group {group}, but the transaction is in group {expected}: "
-            "create the queues with colocate_with"
-        )
+        self._proposed[key] = self._proposed.get(key, 0) + 1
+        group.propose(commit, b"", done, rest=publishes, reserve=not publishes)
+
+    def _check_group(self, group: Group, header: Header) -> None:
+        """Raises: CrossGroupTransaction. Admission refuses partitions that are moving."""
+        found, machine = group_of(self._context, header), machine_of(group)
+        key = (header.queue, header.partition)
+        if found == group.group or machine.transit(*key) or machine.next_offset(*key) is not None:
+            return
+        if not self._relay.is_from(group, *key):
+            raise CrossGroupTransaction(
+                f"queue {header.queue} is in group {found}, but the transaction is in group "
+                f"{group.group}: create the queues with colocate_with"
+            )

@@ -23,12 +23,15 @@ _SLACK_MICROS_MAX: Final = 1 << 19
 class Waiter:
     """One receive. It is a *watch* if it is notify-only, and otherwise *credit*."""
 
-    __slots__ = ("deadline", "is_capped", "is_delivering", "receive", "request", "share", "waiters")
+    __slots__ = (
+        "deadline", "epoch", "is_capped", "is_delivering", "receive", "request", "share", "waiters",
+    )  # fmt: skip
 
     def __init__(self, request: Request, receive: Receive, waiters: "Waiters", now: int) -> None:
         self.request = request
         self.receive = receive
         self.waiters = waiters
+        self.epoch = waiters.epoch
         step = min(1 << max(receive.wait_us.bit_length() - _SLACK_BITS, 0), _SLACK_MICROS_MAX)
         self.deadline = -(-(now + receive.wait_us) // step) * step
         """Rounded up, so that receives share timers."""
@@ -44,15 +47,19 @@ class Waiters:
     """The receives of one subscription in one group, each kind oldest first."""
 
     __slots__ = (
-        "credits", "delivering", "group", "machine", "name", "promised", "queue", "timer", "watches",
+        "credits", "delivering", "epoch", "group", "machine", "name", "placement", "promised",
+        "queue", "timer", "watches",
     )  # fmt: skip
 
-    def __init__(self, group: Group, queue: QueueId, name: str) -> None:
+    def __init__(self, group: Group, queue: QueueId, name: str, placement: int) -> None:
         assert isinstance(group.machine, QueueMachine)
         self.group = group
         self.machine = group.machine
         self.queue = queue
         self.name = name
+        self.placement = placement
+        self.epoch = 0
+        """Rises when a move ends the waiting receives, so that those in a DELIVER do not wait again."""
         self.credits = OrderedDict[Waiter, None]()
         self.watches = OrderedDict[Waiter, None]()
         self.delivering = 0
@@ -67,6 +74,13 @@ class Waiters:
     def unclaimed(self) -> int:
         """Ready messages beyond those that DELIVER commands are about to take. May be negative."""
         return self.machine.ready_count(self.queue, self.name) - self.promised
+
+    def concerns(self, waiter: Waiter) -> bool:
+        """With messages ready: whether some are in the partitions that the receive accepts."""
+        accepted = waiter.receive.partitions
+        return not accepted or not set(accepted).isdisjoint(
+            self.machine.ready_in(self.queue, self.name)
+        )
 
     def blocked(self) -> int:
         """Messages that wait for an earlier one of their key."""

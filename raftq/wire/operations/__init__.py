@@ -7,6 +7,7 @@
     users         users, credentials and quotas
     federation    the registry of a federation, and what moves and mirrors need
     moves         moving partitions, and the stream that carries them
+    guests        what a moved partition's group does for its former groups
     logs          logs and snapshots in chunks
     internal      operations between nodes
 
@@ -30,6 +31,7 @@ from raftq.wire.operations.cluster import *
 from raftq.wire.operations.declaration import *
 from raftq.wire.operations.declaration import Operation
 from raftq.wire.operations.federation import *
+from raftq.wire.operations.guests import *
 from raftq.wire.operations.internal import *
 from raftq.wire.operations.logs import *
 from raftq.wire.operations.moves import *

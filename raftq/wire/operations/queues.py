@@ -66,7 +66,9 @@ class StoredConfig(TypedDict, total=False):
     semantics: str
 
 
-PartitionRoute = TypedDict("PartitionRoute", {"partition": int, "group": GroupId})
+PartitionRoute = TypedDict(
+    "PartitionRoute", {"partition": int, "group": GroupId, "home": NotRequired[GroupId]}
+)
 
 
 class QueueDefinition(TypedDict):

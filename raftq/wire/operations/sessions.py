@@ -79,8 +79,11 @@ gets the same response."""
 
 
 class OfLeases(GroupRequest):
+    """With `placement`, only the group's own partitions are used; see [Moved partitions](#moved-partitions)."""
+
     queue: QueueNumber
     subscription: SubscriptionName
+    placement: NotRequired[int | None]
 
 
 class Lease(OfLeases):

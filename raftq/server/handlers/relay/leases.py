@@ -1,0 +1,151 @@
+"""Relays the operations on leases. They have no session, so they need no guests.
+
+A request with a placement is served from its group's own partitions only. Relayed requests have one.
+"""
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.errors import Busy
+from raftq.host import Group
+from raftq.ids import GroupId, Partition
+from raftq.limits import MAX_LEASES
+from raftq.metadata import Queue
+from raftq.server.handlers.dispatch import NOTHING
+from raftq.server.handlers.relay.sending import Relay, Sent, decode_reply, machine_of
+from raftq.server.routing.request import Request
+from raftq.wire import leases
+from raftq.wire import operations as ops
+from raftq.wire.errors import Moved
+from raftq.wire.frames import FrameKind
+
+Serve = Callable[[Group, Request, Any], None]
+
+
+class RelayedLeases:
+    """One request. `serve_here` handles it with the partitions that are in service in its group."""
+
+    def __init__(self, relay: Relay, group: Group, request: Request, serve_here: Serve) -> None:
+        self._relay = relay
+        self._group = group
+        self._request = request
+        self._serve_here = serve_here
+
+    async def lease(self, fields: ops.Lease) -> None:
+        is_served = False
+
+        async def attempt() -> ops.Leased | None:
+            nonlocal is_served
+            queue = self._relay.queue(fields["queue"])
+            if _is_outdated(fields, queue):
+                return None
+            targets, problem = self._groups(fields, queue)
+            here, homes = self._group.group, self._relay.homes(queue)
+            if not fields.get("placement") and here in homes:
+                # A client that asked a group twice with one request id would get its leases twice.
+                targets = [each for each in targets if here == _asker(queue, homes, each)]
+            seed = xxh3_64_intdigest(fields["request_id"].encode())
+            for target in sorted(targets, key=lambda each: xxh3_64_intdigest(b"%d" % each, seed)):
+                try:
+                    reply = await self._call(ops.LEASE, target, fields, queue)
+                except Busy as error:
+                    problem = error
+                    continue
+                if reply["leases"]:
+                    return reply
+                is_served = True
+            if problem is not None:
+                raise problem
+            return None
+
+        try:
+            found = await self._relay.retry(attempt)
+        except Busy:
+            if not is_served:
+                raise
+            found = None
+        if found is None and _is_outdated(fields, self._relay.queue(fields["queue"])):
+            raise Moved
+        self._request.answer_map(found or {"leases": b"", "delivered": b"".join(NOTHING)})
+
+    async def settle(self, fields: ops.SettleLeases) -> None:
+        data, size = fields["leases"], leases.ROW.size
+        left = {at // size: data[at : at + size] for at in range(0, len(data), size)}
+        results = [leases.INVALID] * len(left)
+
+        async def attempt() -> None:
+            queue = self._relay.queue(fields["queue"])
+            by_group: dict[GroupId, list[int]] = {}
+            for position, row in left.items():
+                handle = leases.read(row)
+                found = self._relay.locate(self._group, queue.queue, Partition(handle.partition))
+                if found is not None and handle.queue == queue.queue:
+                    by_group.setdefault(found, []).append(position)
+            if fields.get("placement") and by_group.keys() - {self._group.group}:
+                raise Moved
+            for target, positions in by_group.items():
+                part = fields.copy()
+                part["leases"] = b"".join([left[each] for each in positions])
+                reply = await self._call(ops.SETTLE_LEASES, target, part, queue)
+                for position, result in zip(positions, reply["results"], strict=True):
+                    results[position] = result
+                    del left[position]
+
+        await self._relay.retry(attempt)
+        self._request.answer_map({"results": results})
+
+    async def purge(self, fields: ops.OfLeases) -> None:
+        purged = found = 0
+
+        async def attempt() -> None:
+            nonlocal purged, found
+            queue = self._relay.queue(fields["queue"])
+            targets, fenced = self._groups(fields, queue)
+            if fenced is not None:
+                raise fenced
+            if _is_outdated(fields, queue):
+                raise Moved
+            for target in targets:
+                reply = await self._call(ops.PURGE_LEASES, target, fields, queue)
+                purged, found = purged + reply["purged"], found + reply["found"]
+
+        await self._relay.retry(attempt)
+        self._request.answer_map({"purged": purged, "found": min(found, MAX_LEASES)})
+
+    def _groups(self, fields: ops.OfLeases, queue: Queue) -> tuple[list[GroupId], Busy | None]:
+        """The groups to ask, and the error for partitions that are changing groups."""
+        relay, group = self._relay, self._group
+        partitions = relay.own_partitions(group, queue)
+        if not fields.get("placement"):
+            partitions += relay.former_partitions(group, queue)
+        places, fenced = relay.places(group, queue.queue, partitions)
+        return list(places), fenced
+
+    async def _call(
+        self,
+        operation: ops.Operation[..., Any, ops.Reply],
+        target: GroupId,
+        fields: Any,
+        queue: Queue,
+    ) -> ops.Reply:
+        if target != self._group.group:
+            relayed = operation(**{**fields, "group": target, "placement": queue.placement})
+            return await self._relay.call(relayed, self._request)
+        if not machine_of(self._group).has_queue(queue.queue) or not self._group.leading:
+            raise Moved
+        sent = Sent(self._request, FrameKind.CONTROL)
+        self._serve_here(self._group, sent.request, fields)
+        return cast("ops.Reply", decode_reply(await sent.body()))
+
+
+def _is_outdated(fields: ops.OfLeases, queue: Queue) -> bool:
+    return 0 < (fields.get("placement") or 0) < queue.placement
+
+
+def _asker(queue: Queue, homes: tuple[GroupId, ...], target: GroupId) -> GroupId:
+    """The one group through which a client that knows only the homes reaches `target`."""
+    if target in homes or target not in queue.groups:
+        return target
+    return homes[queue.groups.index(target)]

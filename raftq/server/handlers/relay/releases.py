@@ -1,0 +1,72 @@
+"""Releases the guests of a session whose connection has ended."""
+
+from functools import partial
+
+from raftq.errors import Busy, QueueNotFound
+from raftq.host import Group
+from raftq.ids import GroupId, Partition
+from raftq.queue.consuming.session_commands import CLOSED
+from raftq.server.handlers.relay.sending import Key, Relay, machine_of, results
+from raftq.server.routing.request import Request
+from raftq.wire import operations as ops
+
+
+def release_guests(
+    relay: Relay, group: Group, request: Request[ops.Empty], fields: ops.Release
+) -> None:
+    """Finish a request whose session itself was released."""
+    left = dict.fromkeys(_partitions(relay, group, fields))
+
+    async def release() -> None:
+        await relay.retry(partial(_attempt, relay, group, fields, left))
+        request.answer_map({})
+
+    if left:
+        relay.serve(request, release)
+    else:
+        request.answer_map({})
+
+
+def _partitions(relay: Relay, group: Group, fields: ops.Release) -> list[Key]:
+    """The partitions in which a session of this group may have guests."""
+    machine = machine_of(group)
+    found = [(each.queue, each.number) for each in machine.transits.values()]
+    for guest in machine.guests_of(relay.origin(group), fields["session"]):
+        assert guest.guest is not None
+        found.append((guest.guest.queue, guest.guest.partition))
+    metadata = relay.context.metadata
+    for queue, homes in metadata.homes.items():
+        for partition, home in enumerate(homes):
+            if home == group.group != metadata.group_of(queue, Partition(partition)):
+                found.append((queue, Partition(partition)))
+    return found
+
+
+async def _attempt(relay: Relay, group: Group, fields: ops.Release, left: dict[Key, None]) -> None:
+    # Guests learn of a new attachment only when they are used.
+    attachment = machine_of(group).attachment(fields["session"])
+    if attachment is not None and fields["attachment"] < attachment < CLOSED:
+        return
+    targets: dict[GroupId | None, list[Key]] = {}
+    fenced: Busy | None = None
+    for key in left:
+        try:
+            targets.setdefault(relay.locate(group, *key), []).append(key)
+        except Busy as error:
+            fenced = error
+        except QueueNotFound:
+            continue  # Another cluster has it, where the visibility timeout requeues its messages.
+
+    async def release(target: GroupId, keys: list[Key]) -> None:
+        await relay.call(
+            ops.RELEASE_GUESTS(
+                group=target, origin=relay.origin(group), session=fields["session"],
+                attachment=fields["attachment"], goodbye=fields["goodbye"], partitions=keys,
+            )
+        )  # fmt: skip
+        for key in keys:
+            del left[key]
+
+    await results(release(target, keys) for target, keys in targets.items() if target is not None)
+    if fenced is not None:
+        raise fenced

@@ -1,0 +1,286 @@
+"""Sends a client's request on to the group that has its partition now."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+from raftq.errors import Busy, QueueNotFound, RaftqError, SessionExpired
+from raftq.host import Group
+from raftq.ids import GroupId, Partition, QueueId, SessionId
+from raftq.limits import MAX_ANSWER_BYTES, SECOND, SESSION_EXPIRES_MICROS
+from raftq.machine import Buffer
+from raftq.metadata import Queue
+from raftq.observability.logs import logger
+from raftq.queue import commands
+from raftq.queue.machine import QueueMachine
+from raftq.queue.moving.guests import guest_id, origin_of
+from raftq.queue.state.sessions import taken_over, unknown_session
+from raftq.queue.state.transit import VERIFIED
+from raftq.server.context import NodeContext
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.wire import cbor, errors
+from raftq.wire import operations as ops
+from raftq.wire.errors import Moved, NotLeader
+from raftq.wire.frames import FrameKind
+
+_log = logger("raftq.server")
+
+HOLD_MICROS: Final = 1 * SECOND
+"""How long a request waits for a fenced partition. A client gives each attempt several times as long."""
+
+_PAUSE_FIRST_SECONDS: Final = 0.004
+_PAUSE_MAX_SECONDS: Final = 0.05
+_TOUCH_MICROS: Final = SESSION_EXPIRES_MICROS // 10
+_NO_DELIVERY: Final = 1 << 62
+_UNREACHABLE: Final = "a partition has moved to a group that is not serving it yet; retry"
+
+FAILURES: Final = (RaftqError, Moved)
+
+Key = tuple[QueueId, Partition]
+Places = dict[GroupId, list[Partition]]
+Result = TypeVar("Result")
+
+
+class Caller(NamedTuple):
+    """The session that guests stand for."""
+
+    origin: int
+    session: SessionId
+    attachment: int
+    owner: int
+
+
+class Sent:
+    """A request of this node, whose response can be awaited."""
+
+    def __init__(self, parent: Request | None, kind: int, *parts: Buffer) -> None:
+        """It is made as the user of `parent`."""
+        self.response: asyncio.Future[tuple[int, bytes]] = (
+            asyncio.get_running_loop().create_future()
+        )
+        self.request: Request = Request(kind, memoryview(b"".join(parts)), self._answered)
+        self.request.is_internal = True
+        if parent is not None:
+            self.request.user_id, self.request.principal = parent.user_id, parent.principal
+            self.request.name_queues = parent.name_queues
+
+    def _answered(self, kind: int, parts: tuple[Buffer, ...]) -> None:
+        if not self.response.done():
+            self.response.set_result((kind, b"".join(parts)))
+
+    async def body(self) -> memoryview:
+        """Raises: the error that came back."""
+        kind, body = await self.response
+        if kind != FrameKind.ERROR:
+            return memoryview(body)
+        error = errors.decode_error(body)
+        # The client would take the hint for one about its own group.
+        raise Busy(_UNREACHABLE) if isinstance(error, NotLeader) else error
+
+
+class Relay:
+    """Owns the tasks that relay requests. Its coroutines raise `FAILURES`."""
+
+    def __init__(self, context: NodeContext, router: Router) -> None:
+        self.context = context
+        self.router = router
+        self._tasks: dict[asyncio.Task[None], None] = {}
+
+    def serve(self, request: Request, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `work`, which responds to the request or raises its error."""
+
+        async def run() -> None:
+            try:
+                await work()
+            except Exception as error:
+                if not isinstance(error, FAILURES):
+                    _log.exception("request failed", kind=request.kind)
+                if not request.is_answered:
+                    request.fail(error)
+
+        if not self.context.stopped:
+            task = self.context.loop.create_task(run())
+            self._tasks[task] = None
+            task.add_done_callback(self._tasks.pop)
+
+    def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    # --- Where partitions are -----------------------------------------------------------------
+
+    def is_moving(self, group: Group, queue: QueueId) -> bool:
+        """Whether partitions of an existing queue have moved, or are moving into or out of the group."""
+        metadata, machine = self.context.metadata, machine_of(group)
+        if queue in metadata.homes:
+            return True
+        is_away = machine.transits and machine.away(queue)
+        return bool(is_away) and metadata.group_of(queue, Partition(0)) is not None
+
+    def locate(self, group: Group, queue: QueueId, partition: Partition) -> GroupId | None:
+        """The group that serves a partition, as far as `group` knows; None if it was deleted.
+
+        Raises: Busy while it is changing groups; QueueNotFound if it is in another cluster.
+        """
+        machine = machine_of(group)
+        if machine.next_offset(queue, partition) is not None:
+            return group.group
+        found = self.context.metadata.group_of(queue, partition)
+        transit = machine.transit(queue, partition)
+        if transit is None or found is None:
+            return found
+        if transit.destination or transit.phase == VERIFIED or found == group.group:
+            raise transit.error()
+        return found
+
+    def is_from(self, group: Group, queue: QueueId, partition: Partition) -> bool:
+        """Whether a client may expect the partition in this group because of a move."""
+        homes = self.context.metadata.homes.get(queue, ())
+        is_home = partition < len(homes) and homes[partition] == group.group
+        return is_home or machine_of(group).transit(queue, partition) is not None
+
+    def places(
+        self, group: Group, queue: QueueId, partitions: Iterable[Partition]
+    ) -> tuple[Places, Busy | None]:
+        """The partitions by group, and the error for those that are changing groups."""
+        places: Places = {}
+        fenced = None
+        for partition in dict.fromkeys(partitions):
+            try:
+                if (found := self.locate(group, queue, partition)) is not None:
+                    places.setdefault(found, []).append(partition)
+            except Busy as error:
+                fenced = error
+        return places, fenced
+
+    def own_partitions(self, group: Group, queue: Queue) -> list[Partition]:
+        """The partitions that the group has, or will have when the present step of a move ends."""
+        machine = machine_of(group)
+        found = {each.number for each in machine.partitions_of(queue.queue)}
+        for number in machine.away(queue.queue):
+            is_assigned = queue.groups[number : number + 1] == (group.group,)
+            is_verified = machine.transits[queue.queue, number].phase == VERIFIED
+            if is_assigned or is_verified:
+                found.add(number)
+        return sorted(found)
+
+    def former_partitions(self, group: Group, queue: Queue) -> list[Partition]:
+        """The partitions for which `is_from` holds."""
+        numbers = map(Partition, range(len(queue.groups)))
+        return [each for each in numbers if self.is_from(group, queue.queue, each)]
+
+    def homes(self, queue: Queue) -> tuple[GroupId, ...]:
+        return self.context.metadata.homes.get(queue.queue, queue.groups)
+
+    def queue(self, queue: QueueId) -> Queue:
+        """Raises: QueueNotFound."""
+        if (found := self.router.metadata().queue_by_id(queue)) is None:
+            raise deleted(queue)
+        return found
+
+    def origin(self, group: Group) -> int:
+        return origin_of(self.context.host.identity.cluster, group.group)
+
+    # --- Requests -----------------------------------------------------------------------------
+
+    async def send(self, parent: Request, kind: int, *parts: Buffer) -> memoryview:
+        """Send a request as the user of `parent`, and return the body of its response."""
+        sent = Sent(parent, kind, *parts)
+        self.router.handle(sent.request)
+        return await sent.body()
+
+    async def call(self, fields: ops.Call[ops.Reply], parent: Request | None = None) -> ops.Reply:
+        """Call an operation as the user of `parent`, or else as this node."""
+        sent = Sent(parent, FrameKind.CONTROL, cbor.encode(fields))
+        (self.router.handle if parent else self.router.submit_internal)(sent.request)
+        return cast("ops.Reply", decode_reply(await sent.body()))
+
+    async def retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+        """Repeat an attempt while it is refused because of a fence or an election.
+
+        Raises: Busy with the outcome "unknown" when time is up, so that the client keeps its number.
+        """
+        until, pause = self.context.now() + HOLD_MICROS, _PAUSE_FIRST_SECONDS
+        while True:
+            try:
+                return await attempt()
+            except (Busy, Moved) as error:
+                if isinstance(error, Busy) and error.outcome == "unknown":
+                    raise
+                if self.context.now() >= until:
+                    text = str(error) if isinstance(error, Busy) else _UNREACHABLE
+                    raise Busy(text, outcome="unknown") from error
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _PAUSE_MAX_SECONDS)
+
+    # --- Guests -------------------------------------------------------------------------------
+
+    def caller(self, group: Group, session: SessionId, attachment: int) -> Caller:
+        """Check a session as its own commands would, and keep it from expiring.
+
+        Raises: SessionExpired, Busy.
+        """
+        if not group.leading:
+            raise Busy(f"group {group.group} has a new leader", outcome="unknown")
+        found = machine_of(group).session(session)
+        if found is None:
+            raise unknown_session(session)
+        if found.attachment != attachment:
+            raise taken_over(found, attachment)
+        if found.used + _TOUCH_MICROS < group.raft.log_time():
+            header = commands.encode_attach(session, attachment, _NO_DELIVERY)
+            group.propose(header, b"", lambda *_: None, reserve=True)
+        return Caller(self.origin(group), session, attachment, found.owner)
+
+    async def as_guest(
+        self,
+        caller: Caller,
+        target: GroupId,
+        key: Key,
+        send: Callable[[SessionId], Awaitable[Result]],
+    ) -> Result:
+        """Call `send` with the caller's guest in a partition, which is opened or attached if need be."""
+        origin, session, attachment, owner = caller
+        guest = guest_id(origin, session, *key)
+        try:
+            return await send(guest)
+        except SessionExpired:
+            opened = await self.call(
+                ops.OPEN_GUEST(
+                    group=target, queue=key[0], partition=key[1], origin=origin, session=session,
+                    attachment=attachment, owner=owner,
+                )
+            )  # fmt: skip
+        if opened["attachment"] > attachment:
+            raise SessionExpired(f"another connection has taken over session {session}")
+        try:
+            return await send(guest)
+        except SessionExpired as error:
+            raise Moved from error  # The guest has left with its partition.
+
+    def is_deleted(self, queue: QueueId) -> bool:
+        found = self.router.metadata().queue_by_id(queue)
+        return found is None or found.state == "deleting"
+
+
+async def results(work: Iterable[Awaitable[Result]]) -> list[Result]:
+    """Run all to their ends, so that one failure stops no other. Raises: the first failure."""
+    found = await asyncio.gather(*work, return_exceptions=True)
+    for each in found:
+        if isinstance(each, BaseException):
+            raise each
+    return cast("list[Result]", found)
+
+
+def decode_reply(body: memoryview) -> dict[str, Any]:
+    return cbor.decode(body, max_bytes=MAX_ANSWER_BYTES)
+
+
+def machine_of(group: Group) -> QueueMachine:
+    assert isinstance(group.machine, QueueMachine)
+    return group.machine
+
+
+def deleted(queue: QueueId) -> QueueNotFound:
+    return QueueNotFound(f"queue {queue} was deleted")

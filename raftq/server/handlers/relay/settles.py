@@ -1,0 +1,66 @@
+"""Relays the items of a SETTLE whose partitions are not in the session's group."""
+
+from functools import partial
+
+from raftq.errors import QueueNotFound
+from raftq.host import Group
+from raftq.ids import Partition, SessionId
+from raftq.queue.replies import PartlySettled, Settled
+from raftq.server.handlers.relay.sending import Relay, deleted, machine_of, results
+from raftq.server.routing.request import Request
+from raftq.wire import requests
+from raftq.wire.frames import FrameKind
+from raftq.wire.requests import Item, Settle
+
+
+def away_partitions(
+    relay: Relay, group: Group, settle: Settle, reply: Settled | PartlySettled
+) -> list[Partition]:
+    """The partitions whose items the group could not settle itself."""
+    away = [partition for _, partition in reply.away] if isinstance(reply, PartlySettled) else []
+    if reply.stale and settle.queue in relay.context.metadata.homes:
+        # A queue that was colocated with a moved one has never been in its home.
+        for partition in dict.fromkeys(each[1] for each in reply.stale):
+            is_absent = machine_of(group).next_offset(settle.queue, partition) is None
+            if is_absent and relay.is_from(group, settle.queue, partition):
+                away.append(partition)
+    return away
+
+
+async def settle_away(
+    relay: Relay, group: Group, request: Request, settle: Settle, away: list[Partition]
+) -> list[Item]:
+    """Settle the items in the partitions `away`, and return their stale ranges."""
+    by_partition: dict[Partition, list[Item]] = {partition: [] for partition in away}
+    for item in settle.items:
+        if item.partition in by_partition:
+            by_partition[item.partition].append(item)
+    if settle.action == requests.ACK:
+        settle = settle._replace(time_us=0)  # A CANCEL could not end the wait for another entry.
+    parts = [settle._replace(items=tuple(items)) for items in by_partition.values()]
+    stale = await results(
+        relay.retry(partial(_attempt, relay, group, request, part)) for part in parts
+    )
+    return [item for some in stale for item in some]
+
+
+async def _attempt(
+    relay: Relay, group: Group, request: Request, settle: Settle
+) -> tuple[Item, ...]:
+    key = (settle.queue, settle.items[0].partition)
+
+    async def send(guest: SessionId) -> tuple[Item, ...]:
+        assert target is not None
+        parts = requests.encode_settle(settle._replace(group=target, session=guest))
+        body = await relay.send(request, FrameKind.SETTLE, *parts)
+        return requests.decode_settled(body).stale
+
+    try:
+        if (target := relay.locate(group, *key)) is None:
+            raise deleted(settle.queue)
+        caller = relay.caller(group, settle.session, settle.attachment)
+        return await relay.as_guest(caller, target, key, send)
+    except QueueNotFound:
+        if relay.is_deleted(settle.queue):
+            return settle.items
+        raise
