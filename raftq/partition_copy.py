@@ -5,6 +5,7 @@ state: after any error, run it again, and it resumes from what the target has.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, Protocol
 
@@ -18,6 +19,7 @@ SAME_CLOCK_MICROS: Final = 100_000
 """Log times that differ by less are taken as equal, so that timers keep their absolute times."""
 _PASSES_MAX: Final = 8
 """If producers outrun the copy, the source is fenced after this many passes, and the pause is longer."""
+_PIECES_AT_ONCE: Final = 4
 _COPIES_AT_ONCE: Final = 2
 _FINISHES_AT_ONCE: Final = 8
 
@@ -50,33 +52,41 @@ class PartitionCopy:
         self.is_verified = False
         self.last_pass_pieces = 0
         self._shift = 0
+        self._copied = 0
+        """The end of the last imported batch. It is below `offset` if compacted batches follow."""
 
     async def begin(self) -> None:
         before = await self._status()
         probe = await self._source(ops.EXPORT_BATCHES(start=1 << 63, **self._from))
         self._shift = _shift(before, probe["log_time"], await self._status())
         self.offset, self.end, self.is_verified = before["copied"], probe["end"], before["verified"]
+        self._copied = before["copied"]
 
     async def _status(self) -> ops.ImportProgress:
         request = ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **self._to)
         return await self._target(request)
 
     async def copy_batches(self) -> None:
-        """Copy what the source has now. The next piece is read while one is imported."""
+        """Copy what the source has now. The next piece is read while earlier ones are imported."""
         self.last_pass_pieces = 0
-        piece = await self._source(ops.EXPORT_BATCHES(start=self.offset, **self._from))
-        end = piece["end"]
-        while piece["data"]:
-            request = ops.EXPORT_BATCHES(start=piece["stop"], **self._from)
-            following = _started(self._source(request)) if piece["stop"] < end else None
-            try:
-                await self._import(piece)
-                if following is None:
-                    return
-                piece = await following
-            finally:
-                if following is not None:
-                    following.cancel()
+        imports: deque[asyncio.Future[None]] = deque()
+        try:
+            piece = await self._source(ops.EXPORT_BATCHES(start=self._copied, **self._from))
+            end = piece["end"]
+            while piece["data"]:
+                # The target assembles one fragmented piece at a time, and takes pieces in order.
+                is_alone = len(piece["data"]) > FRAGMENT_BYTES
+                await _until_at_most(0 if is_alone else _PIECES_AT_ONCE - 1, imports)
+                imports.append(_started(self._import(piece)))
+                if piece["stop"] >= end:
+                    break
+                piece = await self._source(ops.EXPORT_BATCHES(start=piece["stop"], **self._from))
+                if is_alone:
+                    await _until_at_most(0, imports)
+            await _until_at_most(0, imports)
+        finally:
+            for task in imports:
+                task.cancel()
         self.offset, self.end = piece["stop"], piece["end"]
 
     async def _import(self, piece: ops.ExportedBatches) -> None:
@@ -91,7 +101,8 @@ class PartitionCopy:
                     **self._to,
                 )
                 copied = (await self._target(request))["copied"]
-        self.offset, self.end = piece["stop"], piece["end"]
+        self._copied = max(self._copied, piece["stop"])
+        self.offset, self.end = self._copied, piece["end"]
         self.last_pass_pieces += 1
         self._on_progress(len(data))
 
@@ -151,7 +162,12 @@ async def copy_partitions(copies: Sequence[PartitionCopy]) -> None:
     await _each([each.finish for each in copies], _FINISHES_AT_ONCE)
 
 
-def _started(work: Awaitable[ops.Reply]) -> asyncio.Future[ops.Reply]:
+async def _until_at_most(most: int, tasks: deque[asyncio.Future[None]]) -> None:
+    while len(tasks) > most:
+        await tasks.popleft()
+
+
+def _started(work: Awaitable[None]) -> asyncio.Future[None]:
     """A task whose error may go unread."""
     task = asyncio.ensure_future(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())

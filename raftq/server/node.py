@@ -229,7 +229,7 @@ class Node:
         router, operations = self.router, self.operations
         self.partition_mover = PartitionMover(context, router)
         self.partition_export = PartitionExport(context, router, operations)
-        self.partition_import = PartitionImport(router, operations)
+        self.partition_import = PartitionImport(context, router, operations, self.stats.rows)
         PartitionMoveOperations(context, router, operations, self.metadata_proposer)
 
     @property

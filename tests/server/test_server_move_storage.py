@@ -3,6 +3,7 @@
 import asyncio
 import random
 from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -10,13 +11,16 @@ from server_moves import call, cancel, finished, groups_of, held_at_fence, move,
 from server_world import World, read_bodies
 
 from raftq import batch
+from raftq.errors import Busy
 from raftq.host.tuning import Tuning
 from raftq.limits import KIB, MAX_MESSAGE_BYTES, MIB
 from raftq.partition_copy import PartitionCopy
 from raftq.queue.moving import pieces
 from raftq.server.handlers.read import offset_at
 from raftq.storage.group_log import Condition, Sizes
+from raftq.wire import cbor
 from raftq.wire import operations as ops
+from raftq.wire.frames import FrameKind
 
 SMALL = Tuning(
     snapshot_entries=50,
@@ -274,6 +278,29 @@ def test_a_cancelled_import_from_another_cluster_leaves_no_message(site_with):
     assert read_bodies(site.world.connect().read(site.queue)) == site.sent
 
 
+def test_pieces_in_flight_together_are_taken_once_and_in_order(site_with):
+    site = site_with(IDLE)
+    wire = site.world.connect(site.world.leader(site.home))
+    number = wire.control(do="begin_import", name="q", id=site.key[0], note="")["move"]["move"]
+    where = {"group": site.home, "move": number, "queue": site.key[0], "partition": 0}
+    request = partial(ops.IMPORT_BATCHES, position=0, shift=0, **where)
+    wire.control(**request(data=b"", size=0))
+
+    def send(offset, after):
+        copied = pieces.CopiedBatch(offset, 1, batch.encode([b"m"], queue=99, partition=0))
+        data = pieces.encode([copied], after)
+        return wire.ask(FrameKind.CONTROL, cbor.encode(request(data=data, size=len(data))))
+
+    first, repeated, early, second = send(0, 0), send(0, 0), send(9, 6), send(5, 1)
+    for refused in repeated, early:
+        with pytest.raises(Busy, match="do not continue"):
+            wire.reply(refused)
+    for taken in first, second, send(9, 6):
+        wire.reply(taken)
+    stored = site.leader(site.home).log.batches(*site.key, 0, 99, MIB)
+    assert [each.base_offset for each in stored] == [0, 5, 9]
+
+
 def test_reads_lookups_and_expiry_use_the_times_of_the_original_publishes(site_with):
     site = site_with(retain_seconds=20, audit_retention=0)
     site.send(5, 100)
@@ -362,3 +389,21 @@ def test_a_batch_of_the_maximum_size_moves(site_with):
     site.send(1)
     site.move(site.other)
     site.check_replicas(site.other, range(3))
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_full_target_cancels_the_move_and_frees_its_part_of_the_copy(site_with, role):
+    """The leader knows its own free space exactly, and that of its followers with a delay."""
+    site = site_with(replace(IDLE, sizes=Sizes(16 * KIB, 64 * KIB, MIB, 4 * MIB)))
+    site.send(12, 256 * KIB)
+    leader = site.world.leader(site.other)
+    name = leader if role == "leader" else min(set(site.world.names) - {leader})
+    disk = site.world.machines[name].disk
+    disk.capacity_bytes = disk.used_bytes + (6 * MIB if role == "leader" else 4 * MIB)
+    site.world.run(3)
+    ended = site.run(finished, site.run(start_move, "q", group=site.other))
+    assert ended["phase"] == "cancelled"
+    assert f"disk of node {name!r}" in ended["note"]
+    site.send(1)
+    site.until_freed(site.other)
+    assert site.consume() == site.sent

@@ -1,8 +1,10 @@
 """A piece: some consecutive stored batches of one partition, as a move sends them.
 
-"rqpb" | version u8 | three zeros | count u32
+"rqpb" | version u8 | three zeros | count u32 | after u64
 | count x { base offset u64 | appended at i64 | length u32 | the batch's checksum u64 }
 | xxh3 of all before, u64 | the batches
+
+`after` is the end of the piece before, so that the target can tell a lost piece from a gap in the offsets.
 """
 
 from collections.abc import Sequence
@@ -20,7 +22,7 @@ from raftq.queue.commands.packing import OFFSET_MAX
 
 _MAGIC: Final = b"rqpb"
 _VERSION: Final = 1
-_HEAD: Final = Struct("<4sB3xI")
+_HEAD: Final = Struct("<4sB3xIQ")
 _ROW: Final = Struct("<QqIQ")
 _CHECKSUM: Final = Struct("<Q")
 _BATCH_CHECKSUM_AT: Final = batch.HEADER_BYTES - _CHECKSUM.size
@@ -36,12 +38,12 @@ class CopiedBatch(NamedTuple):
     data: Buffer
 
 
-def encode(batches: Sequence[CopiedBatch]) -> bytes:
+def encode(batches: Sequence[CopiedBatch], after: int = 0) -> bytes:
     rows = [
         _ROW.pack(base, time, len(data), *_CHECKSUM.unpack_from(data, _BATCH_CHECKSUM_AT))
         for base, time, data in batches
     ]
-    table = _HEAD.pack(_MAGIC, _VERSION, len(rows)) + b"".join(rows)
+    table = _HEAD.pack(_MAGIC, _VERSION, len(rows), after) + b"".join(rows)
     checksum = _CHECKSUM.pack(xxh3_64_intdigest(table))
     return b"".join((table, checksum, *(each.data for each in batches)))
 
@@ -54,7 +56,7 @@ def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch
     view = memoryview(piece)
     if len(view) < _HEAD.size or bytes(view[: len(_MAGIC)]) != _MAGIC:
         raise Corrupted("the data is not a piece of a partition's batches")
-    _, version, count = _HEAD.unpack_from(view)
+    _, version, count, _ = _HEAD.unpack_from(view)
     if version != _VERSION:
         raise UnsupportedVersion(f"a piece of batches has version {version}; upgrade raftq")
     end = _HEAD.size + count * _ROW.size
@@ -76,6 +78,11 @@ def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch
     if at != len(view):
         raise Corrupted("a piece of batches has trailing bytes")
     return found
+
+
+def follows(piece: Buffer) -> int:
+    """The offset up to which a target must have the batches before it takes this verified piece."""
+    return int(_HEAD.unpack_from(piece)[3])
 
 
 def as_commands(

@@ -110,6 +110,7 @@ class QueueAdmission:
         "_activation",
         "_budget",
         "_delivers",
+        "_imported",
         "_in_flight",
         "_log_time",
         "_new_producers",
@@ -127,6 +128,8 @@ class QueueAdmission:
         """The DELIVER and LEASE headers in flight. They are decoded only by `_check_overflow`."""
         self._activation = _NO_INDEX
         """Index of a feature level activation or a move's FENCE in flight; 0 is none."""
+        self._imported: dict[_Key, int] = {}
+        """For each import, the offset after its last admitted batch."""
         self._budget = ApplyBudget()
         self._log_time = Micros(0)
         self._new_producers = 0
@@ -243,21 +246,26 @@ class QueueAdmission:
     ) -> Verdict:
         """Storage indexes imported batches whatever apply does, so they must continue their import."""
         key = (command.queue, command.partition)
-        if command.action == move.BATCHES:
-            if (tail := self._tails.get(key)) is not None and tail.fence:
-                return Later(tail.fence)
-            transit, first = self._state.transits.get(key), read_stamp(batches[0][0])
-            if (
-                transit is None
-                or (transit.move, transit.phase, transit.loaded_at) != (command.move, COPYING, 0)
-                or transit.arrival != first.arrival
-                or transit.copied > first.base_offset
-            ):
-                return Busy(f"the import into queue {command.queue} has advanced meanwhile; retry")
-        elif command.action == move.FENCE:
-            self._activation = index
-        self._fence(key, index)
-        return Admitted(header, tuple([stamp for stamp, _ in batches]))
+        stamps = tuple([stamp for stamp, _ in batches])
+        if command.action != move.BATCHES:
+            if command.action == move.FENCE:
+                self._activation = index
+            self._imported.pop(key, None)
+            self._fence(key, index)
+            return Admitted(header, stamps)
+        if (tail := self._tails.get(key)) is not None and tail.fence:
+            return Later(tail.fence)
+        transit = self._state.transits.get(key)
+        first, last = read_stamp(stamps[0]), read_stamp(stamps[-1])
+        if (
+            transit is None
+            or (transit.move, transit.phase, transit.loaded_at) != (command.move, COPYING, 0)
+            or transit.arrival != first.arrival
+            or not command.position <= self._imported.get(key, transit.copied) <= first.base_offset
+        ):
+            return Busy(f"the batches do not continue the import into queue {command.queue}; retry")
+        self._imported[key] = last.base_offset + last.count
+        return Admitted(header, stamps)
 
     def _fence(self, key: _Key, index: Index) -> None:
         tail = self._tails.get(key)

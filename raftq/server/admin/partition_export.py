@@ -100,7 +100,7 @@ class PartitionExport:
             self._timers[request] = retry
             return
         found, stop = _read_piece(group, partition, start, end)
-        data = pieces.encode(found) if found else b""
+        data = pieces.encode(found, fields["start"]) if found else b""
         self._share.spent(len(data) // _BUDGET_DIVISOR)
         now = group.raft.log_time()
         request.answer_map({"data": data, "stop": stop, "end": end, "log_time": now})

@@ -1,16 +1,20 @@
 """The operations with which a move writes a partition to its target group."""
 
+from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, StorageFull
 from raftq.host import Done, Group
 from raftq.ids import GroupId
-from raftq.limits import KIB
+from raftq.limits import KIB, MIB, SECOND
+from raftq.presence import Row
+from raftq.presence.facts import load_of
 from raftq.queue.commands import move
 from raftq.queue.moving import pieces
 from raftq.queue.state.transit import COPYING, GONE, VERIFIED, Transit
 from raftq.raft import Command
 from raftq.server.admin.move_steps import Step, lead_step, machine_of
+from raftq.server.context import NodeContext
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -19,12 +23,24 @@ from raftq.wire import operations as ops
 
 _VERIFIED_AT_ONCE_BYTES: Final = 16 * KIB
 """A smaller state is decoded by VERIFY itself, which saves a commit."""
+_ROWS_MICROS: Final = SECOND // 4
+"""Reading the node status table computes this node's row, which is too slow for every piece."""
 
 
 class PartitionImport:
     """Handles `import_batches`, `import_state` and `verify_import`."""
 
-    def __init__(self, router: Router, operations: Operations) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        rows: Callable[[], Mapping[str, Row]],
+    ) -> None:
+        self._context = context
+        self._rows = rows
+        self._rows_until = 0
+        self._free_bytes: dict[str, int] = {}
         self._router = router
         self._fragments: dict[tuple[GroupId, int, int], bytearray] = {}
         operations.register(ops.IMPORT_BATCHES, self._batches)
@@ -56,9 +72,31 @@ class PartitionImport:
             return
         if transit.loaded_at:
             raise InvalidArgument("the import has its state, and takes no more batches")
+        self._check_room(group, len(piece))
         rest = pieces.as_commands(found, command.queue, transit.arrival, fields["shift"])
-        header = move.encode_move(command._replace(action=move.BATCHES))
+        after = pieces.follows(piece)
+        header = move.encode_move(command._replace(action=move.BATCHES, position=after))
         group.propose(header, b"", _answer(request, step), rest=[Command(*each) for each in rest])
+
+    def _check_room(self, group: Group, size: int) -> None:
+        """An import stops well before a disk is so full that publishes are refused.
+
+        Raises: StorageFull.
+        """
+        context = self._context
+        if (now := context.now()) >= self._rows_until:
+            self._rows_until = now + _ROWS_MICROS
+            loads = {name: load_of(row.facts) for name, row in self._rows().items()}
+            up = context.host.links.up()
+            self._free_bytes = {name: load.free_bytes for name in up if (load := loads.get(name))}
+        self._free_bytes[context.config.name] = context.environment.disk.free_bytes()
+        low = context.config.tuning.sizes.pressed_bytes
+        for name in group.nodes.values():
+            if name in self._free_bytes and self._free_bytes[name] - size < low:
+                raise StorageFull(
+                    f"the move would leave the disk of node {name!r} with less than "
+                    f"{low // MIB} MiB; free some space, or choose another group"
+                )
 
     def _assemble(self, group: Group, fields: ops.ImportBatches) -> bytes:
         """The piece if this fragment completes it, else nothing."""
