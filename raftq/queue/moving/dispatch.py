@@ -46,6 +46,9 @@ def _load(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     transit = state.transits.get((command.queue, command.partition))
     if transit is None or transit.move != command.move or transit.phase == GONE:
         return Applied(MoveStep(GONE, is_loaded=True))
+    if transit.phase == FENCED and not transit.loaded_at:
+        state.touch(transit)
+        transit.loaded_at = meta.index  # So that a replica that restores also decodes in advance.
     if transit.phase == FENCED or target.begin_loading(state, meta, command, transit):
         run(islice(loading.steps(transit), loading.LOAD_STEPS))
     return Applied(target.progress(transit))

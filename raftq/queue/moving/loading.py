@@ -62,7 +62,11 @@ def _load(transit: Transit) -> Generator[None, None, Export | RaftqError]:
         for number, (kind, reply) in guest.replies.items():
             if isinstance(reply, Committed):  # A retry waits until this index is applied.
                 guest.replies[number] = (kind, reply._replace(index=transit.loaded_at))
-    return export._replace(partition=partition, fenced_at=export.fenced_at + transit.shift)
+    return export._replace(
+        partition=partition,
+        fenced_at=export.fenced_at + transit.shift,
+        unfinished_tick=export.unfinished_tick and export.unfinished_tick + transit.shift,
+    )
 
 
 def _check(transit: Transit, partition: Partition) -> Steps:
@@ -102,6 +106,7 @@ def install(state: State, transit: Transit, now: int) -> tuple[Effect, ...]:
     state.remove_transit(transit)
     state.touch(shared)
     shared.next_delivery = max(shared.next_delivery, export.next_delivery)
+    shared.unfinished_tick = max(shared.unfinished_tick, min(export.unfinished_tick, now))
     for reason, messages in export.deleted.items():
         state.count_deleted(partition.queue, reason, messages)
     keys = dict.fromkeys(filter(None, (export.lease_key, *partition.lease_keys)))
@@ -113,6 +118,9 @@ def install(state: State, transit: Transit, now: int) -> tuple[Effect, ...]:
     if (grace := min(DEADLINE_FLOOR_MICROS, now - export.fenced_at)) > 0:
         for subscription in partition.subscriptions.values():
             subscription.in_flight.postpone(now, grace)
+    if now < export.fenced_at:  # This log time is slightly behind, and `used` must never decrease.
+        for producer in partition.producers.values():
+            producer.used = min(producer.used, now)
     for guest in export.guests:
         guest.used, guest.check_at = now, now + SESSION_EXPIRES_MICROS
         state.add_session(guest)

@@ -63,8 +63,10 @@ def _detach(state: State, partition: Partition, origin: int, now: int) -> Export
     is_last = len(state.queues[partition.queue]) == 1
     deleted = shared.deleted.get(partition.queue, {}) if is_last else {}
     state.remove_partition(partition)
-    moved = list(guests.values())
-    return Export(partition, moved, holders, shared.next_delivery, shared.lease_key, deleted, now)
+    moved, times = list(guests.values()), (now, shared.unfinished_tick)
+    return Export(
+        partition, moved, holders, shared.next_delivery, shared.lease_key, deleted, *times
+    )
 
 
 def _take_over(guest: Session, session: Session) -> None:

@@ -152,7 +152,7 @@ def _subscription(subscription: Subscription) -> list[Any]:
 
 
 def export_values(export: Export) -> list[Any]:
-    partition, guests, holders, next_delivery, lease_key, deleted, fenced_at = export
+    partition, guests, holders, next_delivery, lease_key, deleted, *times = export
     items = [_partition(partition), list(map(_session, guests))]
     return [
         *items,
@@ -160,7 +160,7 @@ def export_values(export: Export) -> list[Any]:
         next_delivery,
         lease_key,
         list(deleted.items()),
-        fenced_at,
+        *times,
     ]
 
 
@@ -228,7 +228,7 @@ def _read_state(state: State, reader: Reader) -> Steps:
 
 
 def read_export(values: Any) -> Generator[None, None, Export]:
-    encoded, sessions, holders, next_delivery, lease_key, deleted, fenced_at = values
+    encoded, sessions, holders, next_delivery, lease_key, deleted, *times = values
     partition = yield from _read_partition(encoded)
     partition.traits.is_stepped = True
     guests = []
@@ -236,9 +236,7 @@ def read_export(values: Any) -> Generator[None, None, Export]:
         for each in some:
             guests.append((yield from _read_session(each)))
         yield
-    return Export(
-        partition, guests, dict(holders), next_delivery, lease_key, dict(deleted), fenced_at
-    )
+    return Export(partition, guests, dict(holders), next_delivery, lease_key, dict(deleted), *times)
 
 
 def _read_transit(values: Any) -> Generator[None, None, Transit]:

@@ -194,10 +194,11 @@ class State:
         holders: list[Iterator[tuple[int, int, int]]] = []
         run(self._watch_partition(partition, holders))
         run(self._restore_held(holders))
-        for number, producer in partition.producers.items():
-            if producer.max_time is not None:
-                key = (partition.queue, partition.number, number)
-                self._producer_order.added(key, producer.used)
+        self._count_all(partition, 1)
+        self._producer_order.reset()
+        where = (partition.queue, partition.number, "")
+        checks = [(each.check_at, PRODUCER, n, *where) for n, each in partition.producers.items()]
+        self.deadlines.push_all(checks)
 
     def put_transit(self, transit: Transit) -> None:
         """Add a record, or replace the partition's earlier one."""
@@ -210,8 +211,7 @@ class State:
     def remove_partition(self, partition: Partition) -> None:
         self.touch(self.shared)
         del self.partitions[partition.queue, partition.number]
-        for number in partition.producers:
-            self._count(partition, number, -1)
+        self._count_all(partition, -1)
         siblings = self.queues[partition.queue]
         siblings.remove(partition)
         if not siblings:
@@ -320,6 +320,23 @@ class State:
             self.producer_holdings.add(producer.owner, key, producer.used)
         else:
             self.producer_holdings.remove(producer.owner, key)
+
+    def _count_all(self, partition: Partition, step: int) -> None:
+        """`_count` for all its producers, without a call for each."""
+        producers, queue, number = partition.producers, partition.queue, partition.number
+        owners = [each.owner for each in producers.values() if each.max_time is None]
+        self.producers += step * len(owners)
+        self.unnamed_producers += step * (len(producers) - len(owners))
+        owned: dict[int, dict[tuple[int, int, int], None]] = {
+            owner: {} for owner in owners if owner
+        }
+        for producer, each in producers.items() if owned else ():
+            if each.owner and each.max_time is None:
+                owned[each.owner][queue, number, producer] = None
+        for owner, keys in owned.items():
+            (self.producer_holdings.add_all if step > 0 else self.producer_holdings.remove_all)(
+                owner, keys
+            )
 
     def _producer_keys(self) -> Iterator[tuple[int, int, int]]:
         for key, partition in self.partitions.items():
@@ -506,6 +523,11 @@ class State:
             yield
         for partition in self.partitions.values():
             yield
+            for producers in batches(partition.producers.items()):
+                for number, producer in producers:
+                    self._count(partition, number, 1)
+                    self.watch_producer(partition, number, producer)
+                yield
             yield from self._watch_partition(partition, holders)
             yield from partition.restore_unevictable()
         yield from self._restore_held(holders)
@@ -513,12 +535,7 @@ class State:
     def _watch_partition(
         self, partition: Partition, holders: list[Iterator[tuple[int, int, int]]]
     ) -> Steps:
-        """Count its producers, schedule its timers, and add its deliveries to `holders`."""
-        for producers in batches(partition.producers.items()):
-            for number, producer in producers:
-                self._count(partition, number, 1)
-                self.watch_producer(partition, number, producer)
-            yield
+        """Schedule its timers, except those of producers, and add its deliveries to `holders`."""
         self.watch_schedules(partition)
         self.watch_sweeps(partition)
         for subscription in partition.subscriptions.values():

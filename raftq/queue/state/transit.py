@@ -37,6 +37,8 @@ class Export(NamedTuple):
     deleted: dict[str, int]
     """The queue's row of `Shared.deleted`, if this was its last partition in the group."""
     fenced_at: int
+    unfinished_tick: int
+    """That of `Shared`: receives must go on allowing for the timers that it left due."""
 
 
 class Transit:

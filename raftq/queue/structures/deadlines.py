@@ -8,8 +8,10 @@ Rules:
 3. Whenever the heap has doubled in size, a new one is started, and each push moves some live entries to it.
 """
 
+from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush
+from itertools import repeat
 from typing import Final, NamedTuple
 
 DELIVERY: Final = 0
@@ -60,6 +62,11 @@ class Deadlines:
         elif len(self._heap) > self._clear_at:
             self._old, self._heap, self._moved = self._heap, [], set()
             self._move_some()
+
+    def push_all(self, rows: list[tuple[int, int, int, int, int, str]]) -> None:
+        """`push` for the fields of many deadlines, without a Python call for each."""
+        deque(map(heappush, repeat(self._heap), map(tuple.__new__, repeat(Deadline), rows)), 0)
+        self._clear_at += len(rows)
 
     def _move_some(self) -> None:
         for entry in self._old[-_MOVED_PER_PUSH:]:

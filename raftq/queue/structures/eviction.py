@@ -27,9 +27,13 @@ class LeastRecentlyUsed(Generic[Key]):
 
     def added(self, key: Key, now: int) -> None:
         if len(self._heap) >= self._size_max:
-            self._heap, self._size_max = [], 0
+            self.reset()
         else:
             heappush(self._heap, (now, key))
+
+    def reset(self) -> None:
+        """Call it instead of `added` for many rows."""
+        self._heap, self._size_max = [], 0
 
     def oldest(self) -> Key:
         """The table must have a row that can be evicted."""

@@ -29,6 +29,18 @@ class Holdings(Generic[Key]):
                 del self._keys[owner]
                 self._orders.pop(owner, None)
 
+    def add_all(self, owner: int, keys: dict[Key, None]) -> None:
+        self._keys.setdefault(owner, {}).update(keys)
+        self._orders.pop(owner, None)
+
+    def remove_all(self, owner: int, keys: dict[Key, None]) -> None:
+        held = self._keys[owner]
+        for key in keys:
+            del held[key]
+        if not held:
+            del self._keys[owner]
+            self._orders.pop(owner, None)
+
     def owners(self) -> Iterable[int]:
         """In no particular order."""
         return self._keys.keys()
