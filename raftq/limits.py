@@ -196,6 +196,8 @@ MAX_NODE_PRODUCERS = 100_000
 """Producers of one group that forward dead letters, counted separately from feature level 3."""
 MAX_UNNAMED_PRODUCERS = 100_000
 """Unnamed producers of one group. From feature level 2, the least recently used is evicted."""
+MOVING_RETRY_SECONDS = 0.02
+"""How soon a request for a partition that is moving is retried."""
 MAX_SESSIONS = 100_000
 """Sessions of one group. From feature level 2, the least recently used is evicted."""
 SESSION_REPLIES = 64

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from raftq.errors import Busy, QueueNotFound, RaftqError
 from raftq.ids import Index, QueueId
 from raftq.ids import Partition as PartitionNumber
+from raftq.limits import MOVING_RETRY_SECONDS
 from raftq.queue.config import QueueConfig
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.sessions import Session
@@ -21,8 +22,6 @@ COPYING: Final = "copying"
 VERIFIED: Final = "verified"
 OPEN: Final = "open"
 """In a reply only: the partition is in service here."""
-
-_RETRY_SECONDS: Final = 0.02
 
 
 class Export(NamedTuple):
@@ -104,5 +103,5 @@ class Transit:
             return QueueNotFound(f"queue {self.queue} has moved to {self.destination}")
         return Busy(
             f"partition {self.number} of queue {self.queue} is moving to another group; retry",
-            retry_after=_RETRY_SECONDS,
+            retry_after=MOVING_RETRY_SECONDS,
         )
