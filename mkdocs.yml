@@ -75,6 +75,7 @@ nav:
       - Handle failures: operating/losses.md
       - Upgrade a cluster: operating/upgrade.md
       - Grow and shrink a cluster: operating/scaling.md
+      - Move partitions: operating/partition-moves.md
       - Use several clusters: operating/federation.md
       - Replace a node: operating/replace-a-node.md
       - Recover from quorum loss: operating/recover-a-majority.md

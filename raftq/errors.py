@@ -148,6 +148,12 @@ class MomentOutOfRange(RaftqError, LookupError):
     code = 27
 
 
+class MoveFailed(RaftqError):
+    """A partition was not moved, and stays in service in its group; the message gives the reason."""
+
+    code = 28
+
+
 class NoQuorum(RaftqError):
     """A majority of the group's replicas cannot be reached; bring nodes back, then retry."""
 

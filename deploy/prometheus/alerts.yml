@@ -35,6 +35,14 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} cannot elect a leader. raftq cluster status names the cause and the queues."
 
+      - alert: RaftqPartitionFenced
+        expr: max by (job) (raftq_partition_fenced_seconds) > 30
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A move has kept a partition out of service for over a minute. Run raftq queue moves."
+
       - alert: RaftqGroupUnderReplicated
         expr: max by (job, group) (raftq_group_under_replicated) == 1
         for: 5m

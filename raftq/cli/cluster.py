@@ -9,6 +9,7 @@ from raftq.cli import scaling
 from raftq.cli.abandon import abandon
 from raftq.cli.connect import with_client
 from raftq.cli.declared import App
+from raftq.cli.moves import show_moves
 from raftq.cli.options import DEFAULT_SERVERS, JsonOption, Servers
 from raftq.cli.output import print_error, print_json, print_table, print_text
 from raftq.cli.recover import recover
@@ -142,6 +143,11 @@ def _show_status(found: ops.Status) -> None:
         print_text(
             f"{found['node']} keeps {directory}: it is not used, but may be the only copy of some messages; archive it"
         )
+    if found.get("rebalancing"):
+        print_text("a rebalance is running; follow it with `raftq cluster rebalance --wait`")
+    if found.get("partition_moves"):
+        print_text("")
+        show_moves(found["partition_moves"])
     _show_load(found)
     _show_placement(found)
     print_text("")

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.cli import past
+from raftq.cli import moves, past
 from raftq.cli.connect import with_client
 from raftq.cli.declared import App, takes
 from raftq.cli.options import (
@@ -27,10 +27,12 @@ from raftq.parsing import exact_duration, exact_size
 app = App(
     no_args_is_help=True,
     rich_markup_mode="markdown",
-    help="Create, inspect, update and delete queues.",
+    help="Create, inspect, update, move and delete queues.",
 )
 app.command("at")(past.at)
 app.command("history")(past.history)
+app.command()(moves.move)
+app.command()(moves.moves)
 
 
 @app.command()

@@ -1,4 +1,4 @@
-"""The `raftq cluster` commands that move replicas and leaders, and remove nodes."""
+"""The `raftq cluster` commands that move replicas, partitions and leaders, and remove nodes."""
 
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, cast
@@ -11,6 +11,7 @@ from raftq.cli.output import print_json, print_table, print_text
 from raftq.cli.progress import Progress
 from raftq.client.administration.cluster import ClusterAdmin, Transferred
 from raftq.client.client import AsyncClient
+from raftq.limits import MIB
 from raftq.wire import operations as ops
 
 NodeArgument = Annotated[str, typer.Argument(metavar="NAME", help="The node's name.")]
@@ -21,18 +22,28 @@ DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the plan and
 def rebalance(
     wait: WaitOption = False,
     dry_run: DryRunOption = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also separate partitions that transactions span.")
+    ] = False,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="Start no further partition move.")
+    ] = False,
     servers: Servers = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Spread replicas and leaders evenly over nodes and racks, starting now.
+    """Spread replicas and leaders over nodes and racks, and partitions over groups, starting now.
+
+    Exit status with --wait: 1 if a partition could not be moved.
 
     ```
     raftq cluster rebalance --dry-run
     raftq cluster rebalance --wait
     ```
     """
-    change = _Change(servers, wait=wait, dry_run=dry_run, as_json=as_json)
-    change.run(lambda admin: admin.rebalance(dry_run=dry_run), "the cluster is balanced")
+    _Change(servers, wait=wait and not cancel, dry_run=dry_run, as_json=as_json).run(
+        lambda admin: admin.rebalance(dry_run=dry_run, force=force, cancel=cancel),
+        "no further partition move will start" if cancel else "the cluster is balanced",
+    )
 
 
 def drain(
@@ -157,9 +168,14 @@ def configure(
             help="Rebuild a node's replicas elsewhere once it is down this long.", **DURATION
         ),
     ] = None,
-    max_moves: Annotated[int | None, typer.Option(min=1, help="Groups moved at a time.")] = None,
+    max_moves: Annotated[
+        int | None, typer.Option(min=1, help="Groups or partitions moved at a time.")
+    ] = None,
     auto_rebalance: Annotated[
-        bool | None, typer.Option(help="Rebalance without being asked.", show_default=False)
+        bool | None,
+        typer.Option(
+            help="Rebalance replicas and leaders without being asked.", show_default=False
+        ),
     ] = None,
     groups: Annotated[int | None, typer.Option(min=1, help="Raise the number of groups.")] = None,
     wait: WaitOption = False,
@@ -220,7 +236,8 @@ class _Change:
         elif self._dry_run:
             print_text(f"dry run: {len(result['steps'])} step(s) planned, nothing was changed")
         elif self._wait or not (result["steps"] or node):
-            print_text(done)
+            is_limited = result.get("notes") or (result.get("problems") and not self._wait)
+            print_text(f"{done}, except as noted above" if is_limited else done)
         else:
             print_text("started; repeat with --wait to follow it, or see `raftq cluster status`")
 
@@ -233,12 +250,24 @@ def _show_plan(result: ops.Plan) -> None:
     if settings := dict(cast("dict[str, Any]", result.get("settings", {}))):
         settings["down_timeout"] = f"{settings.pop('down_timeout_us') / 1e6:.0f} s"
         print_table(("setting", "value"), [(k.replace("_", "-"), v) for k, v in settings.items()])
-    if result["steps"]:
+    if steps := [step for step in result["steps"] if step["action"] != "partition"]:
         rows = [
             (s["group"], s["action"], _names(s["before"]), _names(s["after"]), s["blocked"])
-            for s in result["steps"]
+            for s in steps
         ]
         print_table(("group", "step", "from", "to", "blocked by"), rows)
+    if moves := [_move_row(step) for step in result["steps"] if step["action"] == "partition"]:
+        print_table(("queue", "partition", "from group", "to group", "size"), moves)
+    for label, key in (("note", "notes"), ("warning", "problems")):
+        for text in cast("list[str]", result.get(key, [])):
+            print_text(f"{label}: {text}")
+
+
+def _move_row(step: ops.PlannedStep) -> tuple[object, ...]:
+    (name, number), *others = step["partitions"]
+    size = "running" if step["running"] else f"{step['bytes'] / MIB:.1f} MiB"
+    partitions = f"{number} and {len(others)} more" if others else number
+    return name, partitions, step["source"], step["group"], size
 
 
 async def _follow(admin: ClusterAdmin, node: str | None) -> None:
@@ -253,6 +282,7 @@ async def _follow(admin: ClusterAdmin, node: str | None) -> None:
             shown = text
             bar.step(text, total - len(steps), total)
         notes = {f"group {s['group']} waits: {s['blocked']}" for s in steps if s["blocked"]}
+        notes.update(progress.get("problems", ()) if progress["rebalancing"] else ())
         if not steps and node in progress["departing"]:
             notes.add(f"node {node} waits: {progress['departing'][node]}")
         for note in sorted(notes - noted):

@@ -10,6 +10,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftq.embedded.readiness import not_ready
+from raftq.ids import METADATA_GROUP
 from raftq.limits import SECOND
 from raftq.observability.admin_port import METRICS_TYPE, Answer, Page
 from raftq.observability.histogram import BOUNDS_MICROS, Histogram
@@ -96,6 +97,7 @@ class NodeCollector(Collector):
         )
         yield from self._groups()
         yield self._dead_groups()
+        yield from self._moves()
         yield self._refused_requests()
         yield from self._latencies()
 
@@ -124,6 +126,40 @@ class NodeCollector(Collector):
                 is_dead = self._node.health.dead(group.group) is not None
                 family.add_metric([str(group.group)], is_dead)
         return family
+
+    def _moves(self) -> Iterator[Metric]:
+        node = self._node
+        metadata, is_leader = node.metadata.machine, node.router.leading(METADATA_GROUP) is not None
+        rows = metadata.partition_moves() if metadata is not None and is_leader else []
+        yield GaugeMetricFamily(
+            "raftq_partition_moves_running",
+            "Unfinished partition moves; reported by the metadata leader.",
+            value=sum(not row.is_finished for row in rows),
+        )
+        outcomes = CounterMetricFamily(
+            "raftq_partition_moves",
+            "Partition moves that were switched or cancelled while this node led the metadata group.",
+            labels=["outcome"],
+        )
+        for outcome in ("switched", "cancelled"):
+            outcomes.add_metric([outcome], node.move_control.watch.outcomes[outcome])
+        yield outcomes
+        yield CounterMetricFamily(
+            "raftq_partition_move_copied_bytes",
+            "Bytes of messages that this node has copied to other groups.",
+            value=node.partition_mover.copied_bytes,
+        )
+        ages = node.move_control.watch.fenced_micros()
+        yield GaugeMetricFamily(
+            "raftq_partitions_fenced",
+            "Partitions that a move has taken out of service, in the groups that this node leads.",
+            value=len(ages),
+        )
+        yield GaugeMetricFamily(
+            "raftq_partition_fenced_seconds",
+            "How long the oldest of the fenced partitions has been fenced; aggregate with max.",
+            value=max(ages, default=0) / SECOND,
+        )
 
     def _latencies(self) -> Iterator[Metric]:
         for group in self._node.host.groups.values():

@@ -11,6 +11,8 @@ alone and is idempotent, so any leader can resume it after a crash.
     groups, moves, recoveries      creating groups; replacing, moving and recovering replicas
     queues, forwarding, history    queue life cycle; dead-letter sources; rows of past queues
     partition_moves                starting and deciding the moves of partitions
+    lost_moves                     what the loss of a group does to the moves of partitions
+    rebalance, transactions        a requested rebalance; the queues that it must keep together
     users, shares                  accounts, credentials and quotas; per-user resource limits
     federation, feature_level      the federation registry; the cluster's feature level
     work                           what each node and each group's leader has to do

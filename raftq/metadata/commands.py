@@ -255,6 +255,22 @@ class RecordTransaction(_PlacementCommand, frozen=True, tag="record_transaction"
     reach: Annotated[int, Meta(ge=1, le=3)]
 
 
+class RepairPartition(_PlacementCommand, frozen=True, tag="repair_partition"):
+    """After a forced recovery, this group has the partition, in at most this generation."""
+
+    repair: Version
+    queue: AnyQueue
+    partition: AnyPartition
+    group: Annotated[GroupId, Meta(ge=1, le=MAX_ID)]
+    generation: Annotated[int, Meta(ge=0, le=MAX_GENERATION)]
+
+
+class EndRepair(_PlacementCommand, frozen=True, tag="end_repair"):
+    """Every partition is served by its group alone."""
+
+    repair: Version
+
+
 class Avoid(Struct, frozen=True, forbid_unknown_fields=True):
     """What was unavailable when the command was proposed, so that placement is deterministic."""
 
@@ -534,13 +550,15 @@ class _MoveCommand(_Command, frozen=True):
         return 3
 
 
-class MovePartition(_MoveCommand, frozen=True, tag="move_partition"):
+class MovePartition(_MoveCommand, frozen=True, tag="move_partition", omit_defaults=True):
     """Start to move a partition, and those colocated with it, to another group."""
 
     queue: AnyQueue
     partition: AnyPartition
     target: AnyGroup
     at_least: Amount = 0
+    others: tuple[tuple[AnyQueue, AnyPartition], ...] = ()
+    """Further partitions of its group that move with it."""
 
 
 class ExportQueue(_MoveCommand, frozen=True, tag="export_queue"):
@@ -567,11 +585,13 @@ class EndMove(_MoveCommand, frozen=True, tag="end_move"):
     reason: Label = ""
 
 
-class MoveFollowed(_MoveCommand, frozen=True, tag="move_followed"):
+class MoveFollowed(_MoveCommand, frozen=True, tag="move_followed", omit_defaults=True):
     """A group has applied a move's decision."""
 
     move: Version
     group: AnyGroup
+    generation: Annotated[int, Meta(ge=0, le=MAX_GENERATION)] = 0
+    """The highest among the partitions that have arrived in it."""
 
 
 Command = (
@@ -588,6 +608,8 @@ Command = (
     | StartRebalance
     | ReportRebalance
     | RecordTransaction
+    | RepairPartition
+    | EndRepair
     | DrainNode
     | JoinNode
     | MoveGroup

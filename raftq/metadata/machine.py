@@ -26,6 +26,7 @@ from raftq.metadata import (
     federation,
     groups,
     history,
+    lost_moves,
     membership,
     moves,
     nodes,
@@ -45,6 +46,7 @@ from raftq.metadata.records import (
     Queue,
     Rebalance,
     RemovedNode,
+    Repair,
     Settings,
     TransactionUse,
 )
@@ -68,6 +70,8 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.StartRebalance: rebalance.start,
     commands.ReportRebalance: rebalance.report,
     commands.RecordTransaction: transactions.record,
+    commands.RepairPartition: lost_moves.repair,
+    commands.EndRepair: lost_moves.end_repair,
     commands.DrainNode: membership.drain,
     commands.RemoveNode: membership.remove,
     commands.ConfigureCluster: membership.configure,
@@ -249,6 +253,11 @@ class MetadataMachine:
     @property
     def rebalance(self) -> Rebalance:
         return self._tables.rebalances.get(0) or Rebalance()
+
+    @property
+    def repair(self) -> Repair | None:
+        """Set while a forced recovery may have left partitions misplaced."""
+        return self._tables.repairs.get(0)
 
     @property
     def transaction_use(self) -> dict[QueueId, TransactionUse]:

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MAX_NODES
-from raftq.metadata import groups
+from raftq.metadata import groups, rebalance
 from raftq.metadata.commands import (
     ConfigureCluster,
     DrainNode,
@@ -101,6 +101,7 @@ def drain(tables: Tables, command: DrainNode) -> NodeReply:
         if node.is_staying:
             check_drain(tables, node.name)
         tables.put_node(replace(node, departure=command.departure))
+        rebalance.forget_problems(tables)
     return NodeReply(node.name, tables.version)
 
 
@@ -124,4 +125,6 @@ def configure(tables: Tables, command: ConfigureCluster) -> Changed:
     given = {name: value for name, value in asdict(command).items() if value is not None}
     if (settings := replace(tables.settings, **given)) != tables.settings:
         tables.put_settings(settings)
+    if command.rebalancing is not False:
+        rebalance.forget_problems(tables)
     return Changed(tables.version)

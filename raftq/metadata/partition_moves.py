@@ -3,7 +3,8 @@
     copying --switch--> switched      and in both cases each group involved then reports that it has followed
     copying --cancel--> cancelled
 
-The decision is final. Its proposer, not this table, knows whether the target has a complete copy.
+The decision is final, unless a group is lost (`lost_moves.py`). Its proposer, not this table, knows
+whether the target has a complete copy.
 """
 
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
-from raftq.ids import GroupId, Partition, QueueId
+from raftq.ids import GroupId, Index, Partition, QueueId
 from raftq.metadata.commands import (
     DeleteQueue,
     EndMove,
@@ -21,7 +22,7 @@ from raftq.metadata.commands import (
     MoveFollowed,
     MovePartition,
 )
-from raftq.metadata.records import OUTSIDE, MovedPart, PartitionMove, Queue
+from raftq.metadata.records import OUTSIDE, MovedPart, PartitionMove, Queue, QueueHistory
 from raftq.metadata.replies import MoveReply
 from raftq.metadata.tables import Tables
 
@@ -48,14 +49,20 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
         if part is not None and row.phase != "cancelled" and part.target == command.target:
             return MoveReply(row, tables.version)
     if source == command.target:
-        _check_idle(tables, queue, number)
+        check_idle(tables, queue, number)
         return MoveReply(None, tables.version)
     if target.state != "active":
         raise Busy(f"group {command.target} is being created; retry", retry_after=_RETRY_SECONDS)
-    together = colocated(tables, queue, number)
-    for each in together:
-        _check_idle(tables, _movable(tables, each.queue), number)
-    parts = [MovedPart(each.queue, number, source, command.target) for each in together]
+    together: dict[tuple[QueueId, Partition], None] = {}
+    for other, at in ((queue.queue, number), *command.others):
+        found = _movable(tables, other)
+        if found.groups[at : at + 1] != (source,):
+            raise InvalidArgument(f"partition {at} of queue {other} is not in group {source}")
+        if (other, at) not in together:
+            together |= {(each.queue, at): None for each in colocated(tables, found, at)}
+    for other, at in together:
+        check_idle(tables, _movable(tables, other), at)
+    parts = [MovedPart(*each, source, command.target) for each in together]
     return _start(tables, command.at_least, parts, "")
 
 
@@ -93,7 +100,7 @@ def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
     queue = _movable(tables, command.queue)
     if queue.adding:
         raise Busy(f"queue {queue.name!r} is growing; retry", retry_after=_RETRY_SECONDS)
-    _check_idle(tables, queue, None)
+    check_idle(tables, queue, None)
     parts = [
         MovedPart(
             queue.queue, Partition(number), *((group, OUTSIDE) if is_export else (OUTSIDE, group))
@@ -119,7 +126,8 @@ def unfinished(tables: Tables, queue: QueueId) -> list[PartitionMove]:
     return [row for row in rows if any(part.queue == queue for part in row.parts)]
 
 
-def _check_idle(tables: Tables, queue: Queue, number: Partition | None) -> None:
+def check_idle(tables: Tables, queue: Queue, number: Partition | None) -> None:
+    """Raises: Busy while that partition, or with None any, is in a move."""
     for row in unfinished(tables, queue.queue):
         if number is None or any(part[:2] == (queue.queue, number) for part in row.parts):
             raise Busy(
@@ -155,6 +163,8 @@ def _start(tables: Tables, at_least: int, parts: list[MovedPart], note: str) -> 
     row = PartitionMove(max(at_least, max(rows, default=0) + 1), tuple(parts), "copying", (), note)
     for number in finished[:-FINISHED_KEPT]:
         del rows[number]
+    for part in () if row.is_external else parts:
+        keep_name(tables, part.queue, part[2:])
     tables.put_partition_move(row)
     return MoveReply(row, tables.version)
 
@@ -175,7 +185,8 @@ def end(tables: Tables, command: EndMove) -> MoveReply:
     if command.switch and all(part.queue in tables.queues for part in row.parts):
         row = replace(row, phase="switched", pending=pending)
         for part in () if row.is_external else row.parts:
-            tables.put_queue(_placed(tables.queues[part.queue], part.partition, part.target))
+            place(tables, part.queue, part.partition, part.target)
+            inherit(tables, part.target, tables.groups[part.source].highest_generation)
     else:
         reason = "the queue was deleted" if command.switch else command.reason
         row = replace(row, phase="cancelled", pending=pending, note=reason)
@@ -183,9 +194,23 @@ def end(tables: Tables, command: EndMove) -> MoveReply:
     return MoveReply(row, tables.version)
 
 
-def _placed(queue: Queue, number: Partition, group: GroupId) -> Queue:
+def place(tables: Tables, key: QueueId, number: Partition, group: GroupId) -> None:
+    queue = tables.queues[key]
     groups = (*queue.groups[:number], group, *queue.groups[number + 1 :])
-    return replace(queue, groups=groups, placement=queue.placement + 1)
+    tables.put_queue(replace(queue, groups=groups, placement=queue.placement + 1))
+
+
+def inherit(tables: Tables, number: GroupId, generation: int) -> None:
+    """If the group is abandoned, its partitions must restart above this generation."""
+    if (group := tables.groups[number]).highest_generation < generation:
+        tables.put_group(replace(group, inherited=generation))
+
+
+def keep_name(tables: Tables, queue: QueueId, groups: tuple[GroupId, ...]) -> None:
+    """These groups' logs refer to the queue, even if it has no partition there when it is deleted."""
+    row = tables.queue_history.get(queue, QueueHistory(queue))
+    ends = dict.fromkeys(groups, Index(0)) | dict(row.ends)
+    tables.queue_history[queue] = replace(row, ends=tuple(sorted(ends.items())))
 
 
 def followed(tables: Tables, command: MoveFollowed) -> MoveReply:
@@ -194,6 +219,7 @@ def followed(tables: Tables, command: MoveFollowed) -> MoveReply:
     if command.group in row.pending:
         row = replace(row, pending=tuple(each for each in row.pending if each != command.group))
         tables.put_partition_move(row)
+        inherit(tables, command.group, command.generation)
     return MoveReply(row, tables.version)
 
 

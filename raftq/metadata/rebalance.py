@@ -14,7 +14,9 @@ PROBLEMS_MAX: Final = 20
 def start(tables: Tables, command: StartRebalance) -> None:
     """Joins a rebalance that is running, so that a retry does not erase its problems."""
     last = tables.rebalances.get(0, Rebalance())
-    row = last if last.is_running else Rebalance(number=last.number + 1, is_running=True)
+    first_move = max(tables.partition_moves, default=0) + 1
+    new = Rebalance(number=last.number + 1, is_running=True, first_move=first_move)
+    row = last if last.is_running else new
     tables.rebalances[0] = replace(row, force=row.force or command.force)
     tables.put_settings(replace(tables.settings, rebalancing=True))
 
@@ -27,4 +29,12 @@ def report(tables: Tables, command: ReportRebalance) -> None:
     changed = replace(row, problems=problems, is_running=not command.is_finished)
     if changed != row:
         tables.rebalances[0] = changed
+        tables.version += 1
+
+
+def forget_problems(tables: Tables) -> None:
+    """Another change has begun, and whoever waits for it is not concerned with the last rebalance."""
+    row = tables.rebalances.get(0)
+    if row is not None and row.problems and not row.is_running:
+        tables.rebalances[0] = replace(row, problems=())
         tables.version += 1

@@ -76,8 +76,19 @@ class Rebalance(Struct, frozen=True, array_like=True):
     is_running: bool = False
     force: bool = False
     """Whether it may separate partitions that are used together in transactions."""
+    first_move: int = 0
+    """Its moves have this id or a higher one."""
     problems: tuple[str, ...] = ()
     """Why it leaves the cluster less even than planned."""
+
+
+class Repair(Struct, frozen=True, array_like=True):
+    """A table of one row, present while a forced recovery may have left partitions misplaced."""
+
+    key: int
+    number: int
+    is_stale: bool
+    """Whether group 0 was recovered, so that these tables may lack moves."""
 
 
 class Replica(Struct, frozen=True, array_like=True):
@@ -110,7 +121,14 @@ class Group(Struct, frozen=True, array_like=True):
     since: ReplicaId = NOBODY
     """The replica that the last recovery or restart began with; all lower ids were given up."""
     generation: int = 0
-    """How often the group was abandoned."""
+    """Rises whenever the group is abandoned."""
+    inherited: int = 0
+    """The highest generation that a partition had when it arrived here."""
+
+    @property
+    def highest_generation(self) -> int:
+        """No offset or epoch of its partitions belongs to a later generation."""
+        return max(self.generation, self.inherited)
 
     @property
     def founder(self) -> Replica | None:

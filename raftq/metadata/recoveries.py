@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId, QueueId, ReplicaId
-from raftq.metadata import groups
+from raftq.metadata import groups, lost_moves
 from raftq.metadata.commands import MAX_ID, AbandonGroup, GroupRecovered
 from raftq.metadata.records import Group, Replica
 from raftq.metadata.replies import GroupReply
@@ -82,6 +82,7 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
     if tables.level < 3:
         return groups.reply(tables, groups.put(tables, group))
     group = groups.put(tables, replace(group, since=command.replica))
+    lost_moves.recovered(tables, group.group)
     _configure_again(tables, group.group)
     return groups.reply(tables, group)
 
@@ -126,6 +127,8 @@ def abandon(tables: Tables, command: AbandonGroup) -> GroupReply:
         raise InvalidArgument(f"there is no queue group {command.group}")
     if group.generation >= command.generation:
         return groups.reply(tables, group)
+    if group.inherited >= command.generation:
+        raise Busy(f"a partition has just moved to group {group.group}")
     if max(group.nodes) != command.highest:
         raise Busy(f"the replicas of group {group.group} have just changed")
     nodes = tuple(dict.fromkeys(command.nodes))
@@ -144,5 +147,6 @@ def abandon(tables: Tables, command: AbandonGroup) -> GroupReply:
         generation=command.generation,
     )
     tables.put_group(group)
+    lost_moves.abandoned(tables, group.group)
     _configure_again(tables, group.group)
     return groups.reply(tables, group)

@@ -31,6 +31,7 @@ from raftq.metadata.records import (
     Rebalance,
     Relocation,
     RemovedNode,
+    Repair,
     Replica,
     Settings,
     TransactionUse,
@@ -58,6 +59,7 @@ _Row = TypeVar("_Row", bound=msgspec.Struct)
 _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "cluster_settings": Settings,
     "rebalances": Rebalance,
+    "repairs": Repair,
     "transaction_use": TransactionUse,
     "removed_nodes": RemovedNode,
     "relocations": Relocation,
@@ -107,6 +109,7 @@ class Tables:
         self.queues: dict[QueueId, Queue] = {}
         self.cluster_settings: dict[int, Settings] = {}
         self.rebalances: dict[int, Rebalance] = {}
+        self.repairs: dict[int, Repair] = {}
         self.transaction_use: dict[QueueId, TransactionUse] = {}
         self.removed_nodes: dict[int, RemovedNode] = {}
         self.relocations: dict[int, Relocation] = {}

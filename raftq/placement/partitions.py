@@ -11,7 +11,7 @@ twice. A group's *load* is the weight of its bundles.
 3. Rule 2 starts only if it would still apply with less traffic and fewer bytes in the source, and
    more in the target. Once started, it goes on by the measured figures. The difference between the
    two keeps noise from undoing a plan.
-4. No group is filled beyond 1.3 times the mean number of partitions. If the groups in use are
+4. No group is filled beyond 1.3 times the mean number of partitions, or one above it. If the groups in use are
    balanced, each empty group causes at most that many moves.
 
 Among the possible bundles, it prefers one that spreads its queue, then one that the ring proposes.
@@ -101,6 +101,11 @@ class PartitionPlanner:
         self._mean = self._load_max = self._count_max = self._budget = 0
         self._moved: dict[_Item, None] = {}
 
+    @property
+    def moved(self) -> int:
+        """An upper bound for the number of `moves` so far."""
+        return len(self._moved)
+
     def moves(self) -> list[Relocation]:
         """At most one for each bundle, in the order in which they should start."""
         moved = (item for item in self._moved if item.group != item.bundle.group)
@@ -145,7 +150,7 @@ class PartitionPlanner:
             yield
         self._mean = self._load.total() // groups
         self._load_max = self._mean * (3 * groups - 1) // (2 * groups)
-        self._count_max = 13 * partitions // (10 * groups)
+        self._count_max = max(13 * partitions // (10 * groups), partitions // groups + 1)
         for queue, counts in self._spread.items():
             self._limit[queue] = -(-counts.total() * (4 + groups) // (4 * groups))
 
@@ -254,7 +259,7 @@ class PartitionPlanner:
         def is_useful(item: _Item) -> bool:
             margin = item.weight // 8
             if is_cautious:
-                margin = item.weight // 2 + self._noise[source] - item.noise + self._noise[target]
+                margin = item.weight // 6 + self._noise[source] - item.noise + self._noise[target]
             fits = item.weight < weight_max and item.size <= count_max
             return fits and gap - item.weight > margin and self._may_move(item, target)
 

@@ -57,6 +57,7 @@ from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.disk_pressure import DiskPressure
 from raftq.server.controller.leader_balance import LeaderBalancer
 from raftq.server.controller.members import MembershipController
+from raftq.server.controller.move_control import MoveControl
 from raftq.server.controller.offers import RecoveryOffers
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.controller.queue_history import QueueHistoryController
@@ -182,6 +183,8 @@ class Node:
         self.membership = MembershipController(context, operations)
         self.controller = ClusterController(context, router, stats)
         survey = ReplicaSurvey(context, operations, self.replicas)
+        moves = MoveControl(context, router, operations, self.controller, stats, health, survey)
+        self.move_control = moves
         offers = RecoveryOffers(context, operations, self.replicas, survey)
         restarts = GroupRestarts(context, survey)
         self.reconciler = Reconciler(
@@ -199,7 +202,7 @@ class Node:
         ClusterOperations(context, router, operations, self.metadata_proposer)
         FederationOperations(context, router, operations, self.metadata_proposer)
         ScalingOperations(
-            context, router, operations, self.metadata_proposer, self.controller, health
+            context, router, operations, self.metadata_proposer, self.controller, health, moves
         )
         AbandonOperation(
             context, router, operations, self.metadata_proposer, self.controller, survey
@@ -230,7 +233,8 @@ class Node:
         self.partition_mover = PartitionMover(context, router)
         self.partition_export = PartitionExport(context, router, operations)
         self.partition_import = PartitionImport(context, router, operations, self.stats.rows)
-        PartitionMoveOperations(context, router, operations, self.metadata_proposer)
+        control, mover = self.move_control, self.partition_mover
+        PartitionMoveOperations(context, router, operations, self.metadata_proposer, control, mover)
 
     @property
     def stopped(self) -> bool:
@@ -278,6 +282,7 @@ class Node:
         self.router.leaders.announce()
         self.health.tick(now)
         self.controller.tick(now)
+        self.move_control.tick(now)
         self.leader_balancer.tick(now)
         self.disk_pressure.check(now)
         self.growth.resume()
@@ -349,6 +354,7 @@ class Node:
         self.reconciler.stop()
         self.queue_history.stop()
         self.partition_mover.stop()
+        self.move_control.stop()
         self.stats.stop()
         self.dead_letter_forwarder.stop()
         self.host.stop()

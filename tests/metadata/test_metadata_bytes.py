@@ -50,6 +50,8 @@ COMMANDS = {
     "start_rebalance": commands.StartRebalance(force=True),
     "report_rebalance": commands.ReportRebalance(number=2, problems=("full",), is_finished=True),
     "record_transaction": commands.RecordTransaction(queues=(1, 7), reach=3),
+    "repair_partition": commands.RepairPartition(9, queue=1, partition=2, group=3, generation=1),
+    "end_repair": commands.EndRepair(repair=9),
     "activate_level": commands.ActivateLevel(level=2),
     "partition_dropped_at": PartitionDropped(queue=7, partition=2, index=90),
     "record_queues": commands.RecordQueues(

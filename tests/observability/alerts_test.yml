@@ -11,6 +11,8 @@ tests:
         values: 1x29 0x40
       - series: 'raftq_group_is_leader{job="raftq",instance="n2",group="1"}'
         values: 0x70
+      - series: 'raftq_partition_fenced_seconds{job="raftq",instance="n1"}'
+        values: 0x29 0+60x40
       - series: 'raftq_group_is_dead{job="raftq",instance="n1",group="2"}'
         values: 0x29 1x40
       - series: 'raftq_queue_discarded_total{job="raftq",instance="n1",queue="jobs",subscription="default",group="1",reason="expired"}'
@@ -62,6 +64,7 @@ tests:
           - {labels: '{alertname="RaftqNodeNotReady"}', value: 1}
           - {labels: '{alertname="RaftqGroupHasNoLeader"}', value: 1}
           - {labels: '{alertname="RaftqGroupDead"}', value: 1}
+          - {labels: '{alertname="RaftqPartitionFenced"}', value: 1}
           - {labels: '{alertname="RaftqMessagesDiscarded"}', value: 1}
           - {labels: '{alertname="RaftqGroupUnderReplicated"}', value: 1}
           - {labels: '{alertname="RaftqReplicaDamaged"}', value: 1}

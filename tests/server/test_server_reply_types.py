@@ -178,6 +178,8 @@ def use_groups(world, wire, queue):
         ops.MEMBERS(),
         ops.HAS_ROOM(),
         ops.LOG_RANGES(),
+        ops.MOVE_COPIES(),
+        ops.GROUP_HOLDINGS(group=group, version=0),
         ops.TAKES_GROUP(leads=0, reaches=["n1"]),
         ops.LEADERS(node="elsewhere", groups=[(99, 1, ("n9",))]),
         ops.SURVEY_REPLICAS(groups=[group], queues=[queue.id], closed=True),

@@ -1,4 +1,7 @@
-"""Cluster administration: rebalancing, draining and removing nodes. Needs the admin permission."""
+"""Cluster administration: moving partitions, rebalancing, draining and removing nodes.
+
+Needs the admin permission.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -6,11 +9,27 @@ from typing import Final, TypedDict
 
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, Timeout
+from raftq.errors import (
+    InvalidArgument,
+    MoveFailed,
+    NoQuorum,
+    ProtocolError,
+    StorageFull,
+    Timeout,
+    UnsupportedVersion,
+)
 from raftq.ids import GroupId
 from raftq.parsing import Duration, parse_duration
 from raftq.wire import operations as ops
-from raftq.wire.operations import Abandoned, ClusterProgress, Impact, NewSettings, NodePlan, Plan
+from raftq.wire.operations import (
+    Abandoned,
+    ClusterProgress,
+    Impact,
+    MoveStatus,
+    NewSettings,
+    NodePlan,
+    RebalancePlan,
+)
 
 POLL_SECONDS: Final = 0.2
 
@@ -35,13 +54,115 @@ class ClusterAdmin:
         self._router = router
         self._seconds = seconds
 
-    async def rebalance(self, *, dry_run: bool = False) -> Plan:
-        """Even out replicas and leaders, and create the groups that new nodes call for.
+    async def rebalance(
+        self, *, dry_run: bool = False, force: bool = False, cancel: bool = False
+    ) -> RebalancePlan:
+        """Create the groups that new nodes call for, and even out replicas, partitions and leaders.
+
+        Partitions move from feature level 3. Then `notes` say what transactions keep together, and
+        `problems` why the groups will stay uneven.
 
         Args:
             dry_run: Only plan the change.
+            force: Also separate partitions that transactions have used together.
+            cancel: Start no further partition move of the running rebalance.
         """
-        return await self._call(ops.REBALANCE(dry_run=dry_run))
+        request = ops.REBALANCE(dry_run=dry_run, force=force or None, cancel=cancel or None)
+        return await self._call_at_level_3(request)
+
+    async def move_partition(
+        self,
+        name: str,
+        partition: int,
+        group: int,
+        *,
+        force: bool = False,
+        wait: bool = True,
+        on_progress: Callable[[MoveStatus], None] | None = None,
+    ) -> MoveStatus | None:
+        """Move a partition, and those colocated with it. Returns None if it is in that group already.
+
+        Args:
+            name: The name of the queue.
+            partition: The number of the partition.
+            group: The number of its new group.
+            force: Move it even if transactions use it together with other partitions.
+            wait: Wait, without a time limit, until it is in service there.
+            on_progress: Called with the move's status while waiting.
+
+        Raises:
+            MoveFailed: The move was cancelled.
+            CrossGroupTransaction: It would break transactions.
+            StorageFull: A node of the group lacks the space.
+            NoQuorum: The group died after the move was decided.
+            UnsupportedVersion: The cluster is below feature level 3.
+        """
+        request = ops.MOVE_PARTITION(
+            name=name, partition=partition, group=GroupId(group), force=force
+        )
+        move = (await self._call_at_level_3(request))["move"]
+        if move is None or not wait:
+            return move
+        move = await self._ended(move, on_progress)
+        if move["phase"] == "cancelled":
+            raise MoveFailed(f"the move was cancelled: {move['note']}")
+        if not move["finished"] and move.get("blocked", "").startswith(f"group {group} "):
+            raise NoQuorum(f"the partition has moved, but {move['blocked']}")
+        return move
+
+    async def partition_moves(self, name: str | None = None) -> list[MoveStatus]:
+        """The moves in progress and the last 100 that have finished, oldest first.
+
+        Args:
+            name: Only those of this queue.
+
+        Raises:
+            UnsupportedVersion: The cluster is below feature level 3.
+        """
+        moves = (await self._call_at_level_3(ops.PARTITION_MOVES()))["moves"]
+        return [m for m in moves if name is None or any(p["name"] == name for p in m["parts"])]
+
+    async def cancel_move(self, name: str, partition: int) -> MoveStatus | None:
+        """Cancel a partition's move, and wait until it is back in service. None if it is not moving.
+
+        Args:
+            name: The name of the queue.
+            partition: The number of the partition.
+
+        Raises:
+            InvalidArgument: It is too late, or the queue is moving to or from another cluster.
+            UnsupportedVersion: The cluster is below feature level 3.
+        """
+        for move in await self.partition_moves(name):
+            parts = [p for p in move["parts"] if (p["name"], p["partition"]) == (name, partition)]
+            if move["finished"] or not parts:
+                continue
+            if not (parts[0]["source"] and parts[0]["target"]):
+                raise InvalidArgument(
+                    f"queue {name!r} is moving between clusters; see `raftq federation move --help`"
+                )
+            ended = (await self._call(ops.END_MOVE(move=move["move"], switch=False)))["move"]
+            if ended["phase"] == "switched":
+                raise InvalidArgument(f"it has already moved to group {parts[0]['target']}")
+            return await self._ended(ended, None)
+        await self._router.queue(name, self._seconds)
+        return None
+
+    async def _ended(
+        self, move: MoveStatus, on_progress: Callable[[MoveStatus], None] | None
+    ) -> MoveStatus:
+        """Wait until the move has finished, or only a dead group has yet to follow it."""
+        pause, number = POLL_SECONDS / 8, move["move"]
+        while not (move["finished"] or "blocked" in move):
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, POLL_SECONDS)
+            found = [each for each in await self.partition_moves() if each["move"] == number]
+            if not found:
+                raise Timeout(f"move {number} is no longer listed", outcome="unknown")
+            move = found[0]
+            if on_progress is not None:
+                on_progress(move)
+        return move
 
     async def drain(self, name: str, *, cancel: bool = False, dry_run: bool = False) -> NodePlan:
         """Move all replicas off a node.
@@ -134,7 +255,7 @@ class ClusterAdmin:
         Args:
             replication_factor: Replicas of each queue group: 1, 3 or 5.
             down_timeout: Seconds after which a down node's replicas are rebuilt elsewhere.
-            max_moves: Groups that move at the same time.
+            max_moves: Groups, or partitions, that move at the same time.
             auto_rebalance: Whether the cluster rebalances without being asked.
             groups: Groups on the hash ring; it can only grow.
             dry_run: Only plan the change.
@@ -161,6 +282,9 @@ class ClusterAdmin:
         """Wait, without a time limit, until no step is left or node `name` is drained or removed.
 
         `on_progress` is called with the remaining `steps` and the `departing` nodes.
+
+        Raises:
+            MoveFailed: A rebalance has ended without some of its partition moves.
         """
         while True:
             progress = await self._call(ops.CLUSTER_PROGRESS())
@@ -170,6 +294,8 @@ class ClusterAdmin:
                 raise InvalidArgument(f"node {name!r} is not being drained, or that was cancelled")
             is_busy = progress["steps"] or progress["rebalancing"]
             if not (is_busy if name is None else name in progress["departing"]):
+                if name is None and (problems := progress.get("problems")):
+                    raise MoveFailed(f"the rebalance is incomplete: {'; '.join(problems)}")
                 return
             await asyncio.sleep(POLL_SECONDS)
 
@@ -179,3 +305,15 @@ class ClusterAdmin:
 
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request.without_nulls(), self._seconds)
+
+    async def _call_at_level_3(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        """A released node does not know the operation, or one of its fields."""
+        try:
+            return await self._router.call(
+                request.without_nulls(), self._seconds, no_retry=(StorageFull,)
+            )
+        except (ProtocolError, InvalidArgument) as error:
+            if "no operation is called" not in str(error) and "has no field" not in str(error):
+                raise
+            message = "moving partitions needs feature level 3; upgrade every node"
+            raise UnsupportedVersion(message) from error

@@ -88,6 +88,9 @@ class BlockingClusterAdmin(Blocking[ClusterAdmin]):
     """`Client.cluster`. See `ClusterAdmin`; `on_progress` runs on the client's own thread."""
 
     rebalance = blocking(ClusterAdmin.rebalance)
+    move_partition = blocking(ClusterAdmin.move_partition)
+    partition_moves = blocking(ClusterAdmin.partition_moves)
+    cancel_move = blocking(ClusterAdmin.cancel_move)
     drain = blocking(ClusterAdmin.drain)
     remove = blocking(ClusterAdmin.remove)
     transfer = blocking(ClusterAdmin.transfer)

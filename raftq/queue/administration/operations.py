@@ -7,6 +7,7 @@ replies. Their texts are therefore snapshot data, and must not change.
 from itertools import chain, islice
 from typing import Final
 
+from raftq.batch import MAX_ARRIVAL
 from raftq.errors import (
     RETRY_SOON_SECONDS,
     Busy,
@@ -61,6 +62,7 @@ from raftq.queue.state.origins import CANCELLED
 from raftq.queue.state.partition import PURGED, Partition
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
 from raftq.queue.state.tenants import displaces, make_room_for_producer
+from raftq.queue.state.transit import GONE
 from raftq.queue.structures.chunks import run
 from raftq.queue.structures.message_bytes import MessageBytes
 from raftq.queue.structures.ranges import RangeSet
@@ -117,7 +119,9 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
 def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Result[Configured]:
     """Open an empty partition whose offsets and epochs are above those that it had before."""
     queue, number, version, config, _, subscriptions = command.partition
-    if state.was_dropped(queue, number) or (queue, number) in state.partitions:
+    transit = state.transits.get((queue, number))
+    is_held = (queue, number) in state.partitions or (transit and transit.phase != GONE)
+    if state.was_dropped(queue, number) or is_held:
         return Applied(InvalidArgument(f"queue {queue} already had partition {number} in this log"))
     first = command.generation * GENERATION_OFFSETS
     partition = Partition(queue, number, version, config)
@@ -126,6 +130,10 @@ def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Re
     partition.needed_from = partition.released = first
     partition.log_start = first if config.is_log else None
     partition.epoch = command.generation * GENERATION_EPOCHS
+    if transit is not None:
+        state.remove_transit(transit)
+        partition.arrival = min(transit.arrival + 1, MAX_ARRIVAL)
+        partition.last_move = transit.move
     state.open_partition(partition)
     for name, expires_us in subscriptions:
         _begin(state, meta, partition, Subscription(queue, name, first), expires_us)

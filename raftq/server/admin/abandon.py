@@ -3,9 +3,10 @@
 from collections.abc import Collection, Sequence
 
 from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
-from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId
+from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition
 from raftq.metadata import Group, MetadataMachine, encode
 from raftq.metadata.commands import AbandonGroup
+from raftq.metadata.lost_moves import returns_to_source
 from raftq.placement.plan import plan_replicas
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.context import NodeContext
@@ -198,7 +199,7 @@ def _commands(view: ClusterView, records: list[Group]) -> list[AbandonGroup]:
         commands.append(
             AbandonGroup(
                 group=record.group,
-                generation=record.generation + 1,
+                generation=record.highest_generation + 1,
                 highest=max(record.nodes),
                 nodes=nodes[first:] + nodes[:first],
             )
@@ -210,8 +211,15 @@ def _response(
     machine: MetadataMachine, commands: list[AbandonGroup], kept: dict[GroupId, str]
 ) -> ops.Abandoned:
     partitions: dict[GroupId, list[ops.LostPartition]] = {command.group: [] for command in commands}
+    returning = {
+        (part.queue, part.partition): part.source
+        for row in machine.partition_moves()
+        for part in row.parts
+        if part.target in partitions and returns_to_source(row, part.target)
+    }
     for queue in machine.queues():
-        for number, group in enumerate(queue.groups):
+        for number, host in enumerate(queue.groups):
+            group = returning.get((queue.queue, Partition(number)), host)
             if group in partitions:
                 partitions[group].append({"queue": queue.name, "partition": number})
     return {

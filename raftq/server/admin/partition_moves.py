@@ -1,27 +1,34 @@
 """The operations that start, list and end the moves of partitions."""
 
-from raftq.errors import InvalidArgument, QueueNotFound, UnsupportedVersion
+from contextlib import suppress
+
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, UnsupportedVersion
 from raftq.ids import Partition
 from raftq.metadata import Command, MetadataMachine, encode
 from raftq.metadata.commands import EndMove, ExportQueue, ImportQueue, MovePartition
 from raftq.metadata.records import OUTSIDE, PartitionMove
 from raftq.metadata.replies import MoveReply
+from raftq.queue.machine import QueueMachine
 from raftq.queue.state.transit import FENCED, VERIFIED
+from raftq.server.admin import move_checks
 from raftq.server.admin.fan_out import FanOut
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.move_steps import machine_of
 from raftq.server.context import NodeContext
+from raftq.server.controller.move_control import MoveControl
+from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.stats.partition_loads import stored_bytes
 from raftq.wire import operations as ops
 
 _LEVEL = 3
 
 
 class PartitionMoveOperations:
-    """All but `group_move_ready` run on the leader of group 0."""
+    """All but the internal ones run on the leader of group 0."""
 
     def __init__(
         self,
@@ -29,7 +36,11 @@ class PartitionMoveOperations:
         router: Router,
         operations: Operations,
         proposer: MetadataProposer,
+        control: MoveControl,
+        mover: PartitionMover,
     ) -> None:
+        self._control = control
+        self._mover = mover
         self._context = context
         self._router = router
         self._proposer = proposer
@@ -39,6 +50,7 @@ class PartitionMoveOperations:
         operations.register(ops.BEGIN_IMPORT, proposer.when_current(self._import))
         operations.register(ops.END_MOVE, proposer.when_current(self._end))
         operations.register(ops.GROUP_MOVE_READY, self._ready)
+        operations.register(ops.MOVE_COPIES, self._copies)
 
     def _now(self) -> int:
         """A lower bound for the id, so that ids ascend even if a forced recovery loses some."""
@@ -53,13 +65,62 @@ class PartitionMoveOperations:
 
     def _move(self, request: Request[ops.StartedMove], fields: ops.MovePartition) -> None:
         queue, number = self._context.metadata.queue(fields["name"]), Partition(fields["partition"])
-        self._propose(request, MovePartition(queue.queue, number, fields["group"], self._now()))
+        command = MovePartition(queue.queue, number, fields["group"], self._now())
+        metadata = self._router.metadata()
+        reply, is_new = metadata.draft().attempt(encode(command))
+        if not is_new or not isinstance(reply, MoveReply) or (row := reply.move) is None:
+            self._propose(request, command)
+            return
+        move_checks.check_groups(self._control.watch, row)
+        if not fields.get("force"):
+            move_checks.check_transactions(metadata, row)
+
+        async def start() -> None:
+            rows = [row, *self._control.watch.running()]
+            queues = [part.queue for each in rows for part in each.parts]
+            loads = await self._control.loads.measure(range(min(queues), max(queues) + 1))
+            move_checks.check_space(metadata, row, loads)
+            self._propose(request, command)
+
+        self._control.serve(request, start())
 
     def _list(self, request: Request[ops.AllMoves], _: ops.Empty) -> None:
-        metadata = self._router.metadata()
-        request.answer_map(
-            {"moves": [move_map(metadata, row) for row in metadata.partition_moves()]}
-        )
+        self._check_level()
+        self._control.serve(request, self._list_with_progress(request))
+
+    async def _list_with_progress(self, request: Request[ops.AllMoves]) -> None:
+        metadata, watch = self._router.metadata(), self._control.watch
+        sources = [row.parts[0].source for row in watch.running() if row.phase == "copying"]
+        leaders = {self._router.leader_node(group) for group in sources}
+        copies = self._own_copies()
+        for node in [name for name in self._context.host.links.up() if name in leaders]:
+            with suppress(RaftqError):
+                copies += (await self._control.calls.peer(node, ops.MOVE_COPIES()))["copies"]
+        moves = {row.move: move_map(metadata, row) for row in metadata.partition_moves()}
+        for number, copied, total, is_fenced in copies:
+            if number in moves and moves[number]["phase"] == "copying":
+                moves[number].update({"copied_bytes": copied, "total_bytes": total})
+                moves[number]["fenced"] = is_fenced
+        for row in metadata.partition_moves():
+            if obstacle := watch.obstacle(row):
+                moves[row.move]["blocked"] = obstacle
+        request.answer_map({"moves": list(moves.values())})
+
+    def _copies(self, request: Request[ops.Copies], _: ops.Empty) -> None:
+        request.answer_map({"copies": self._own_copies()})
+
+    def _own_copies(self) -> list[ops.CopyRow]:
+        found = []
+        for number, copies in self._mover.copies.items():
+            row = self._router.metadata().partition_move(number)
+            if row is not None and (group := self._router.leading(row.parts[0].source)):
+                offsets = [each.offset for each in copies]
+                found.append((number, *_progress(machine_of(group), row, offsets)))
+        return found
+
+    def _check_level(self) -> None:
+        if self._router.metadata().level < _LEVEL:
+            raise UnsupportedVersion(f"moves need feature level {_LEVEL}; upgrade every node")
 
     def _export(self, request: Request[ops.OneMove], fields: ops.BeginTransfer) -> None:
         self._check_id(fields)
@@ -75,8 +136,7 @@ class PartitionMoveOperations:
 
     def _end(self, request: Request[ops.OneMove], fields: ops.EndMove) -> None:
         metadata, number = self._router.metadata(), fields["move"]
-        if metadata.level < _LEVEL:
-            raise UnsupportedVersion(f"moves need feature level {_LEVEL}; upgrade every node")
+        self._check_level()
         command = EndMove(number, fields["switch"], fields.get("reason") or "cancelled on request")
         row = metadata.partition_move(number)
         if row is None or row.phase != "copying" or not command.switch:
@@ -111,6 +171,25 @@ class PartitionMoveOperations:
             return {"ready": phases.count(FENCED) + phases.count(VERIFIED)}
 
         group.read(answer_map(request, ready))
+
+
+def _progress(
+    machine: QueueMachine, row: PartitionMove, offsets: list[int]
+) -> tuple[int, int, bool]:
+    """The copied and total bytes of a move whose copies are at `offsets`, and whether it is fenced."""
+    copied = total = 0
+    is_fenced = False
+    for part, offset in zip(row.parts, offsets, strict=True):
+        found = [
+            each for each in machine.partitions_of(part.queue) if each.number == part.partition
+        ]
+        if (transit := machine.transit(part.queue, part.partition)) and transit.export:
+            found, is_fenced = [transit.export.partition], True
+        for partition in found:
+            size, first = stored_bytes(partition), partition.released
+            total += size
+            copied += size * max(offset - first, 0) // max(partition.next_offset - first, 1)
+    return min(copied, total), total, is_fenced
 
 
 def move_map(metadata: MetadataMachine, row: PartitionMove) -> ops.MoveStatus:

@@ -1,6 +1,6 @@
 """Operations that rebalance, drain and remove, and that preview their effect."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -9,10 +9,13 @@ from msgspec.structs import replace
 from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Command, ConfigureCluster, DrainNode, MetadataMachine, Node, encode
+from raftq.metadata.commands import ReportRebalance, StartRebalance
 from raftq.metadata.records import Departure
+from raftq.placement.partitions import Bundle, Relocation
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.context import NodeContext
 from raftq.server.controller.cluster import ClusterController
+from raftq.server.controller.move_control import MoveControl
 from raftq.server.controller.planning import ClusterView, impact, obstacle, plan
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.leaders import voter_nodes
@@ -51,13 +54,15 @@ class ScalingOperations:
         proposer: MetadataProposer,
         controller: ClusterController,
         health: GroupHealth,
+        moves: MoveControl,
     ) -> None:
+        self._moves = moves
         self._health = health
         self._context = context
         self._router = router
         self._proposer = proposer
         self._controller = controller
-        operations.register(ops.REBALANCE, self._decided(_rebalance))
+        operations.register(ops.REBALANCE, self._rebalance)
         operations.register(ops.DRAIN_NODE, self._decided(_drain))
         operations.register(ops.REMOVE_NODE, self._decided(_remove))
         operations.register(ops.CONFIGURE_CLUSTER, self._decided(_configure))
@@ -83,6 +88,68 @@ class ScalingOperations:
             leader.read(done)
         else:
             self._proposer.propose(request, encode(command), done)
+
+    def _rebalance(self, request: Request[ops.RebalancePlan], fields: ops.Rebalance) -> None:
+        check_level(self._context)
+        if self._router.leading(METADATA_GROUP) is None or self._router.metadata().level < 3:
+            self._serve(_rebalance_replicas, request, fields)
+        elif fields.get("cancel"):
+            self._serve(_cancel_rebalance, request, fields)
+        else:
+            self._moves.serve(request, self._rebalance_all(request, fields))
+
+    async def _rebalance_all(
+        self, request: Request[ops.RebalancePlan], fields: ops.Rebalance
+    ) -> None:
+        """The partition moves are a forecast: they are planned again once the replicas are in place."""
+        machine, force = self._router.metadata(), bool(fields.get("force"))
+        view = self._controller.view(machine)
+        steps = _steps(view, balance=True)
+        groups = {g.group: g.planned_nodes for g in view.groups.values() if g.is_on_ring}
+        for step in steps:
+            is_new = step["group"] not in view.groups
+            if is_new or (step["action"] == "move" and step["group"] in groups):
+                groups[step["group"]] = tuple(step["after"])
+        planned = await self._moves.spreader.plan(groups, force=force)
+        steps += self._partition_steps(machine, planned.moves, groups)
+        response: ops.RebalancePlan = {
+            "steps": steps,
+            "notes": planned.notes,
+            "problems": planned.problems,
+        }
+        self._serve(lambda *_: (StartRebalance(force), response), request, fields)
+
+    def _partition_steps(
+        self,
+        machine: MetadataMachine,
+        waiting: Iterable[Relocation],
+        nodes: Mapping[GroupId, tuple[str, ...]],
+    ) -> list[ops.PlannedStep]:
+        """The running moves, then the waiting ones."""
+        running = [
+            Relocation(
+                Bundle(tuple((p.queue, p.partition) for p in row.parts), row.parts[0].source),
+                row.parts[0].target,
+            )
+            for row in self._moves.watch.running()
+        ]
+        return [
+            {
+                "action": "partition",
+                "group": target,
+                "before": list(nodes.get(bundle.group, machine.nodes_of(bundle.group))),
+                "after": list(nodes.get(target, machine.nodes_of(target))),
+                "running": position < len(running),
+                "blocked": None,
+                "source": bundle.group,
+                "partitions": [
+                    (found.name if (found := machine.queue_by_id(queue)) else "", number)
+                    for queue, number in bundle.parts
+                ],
+                "bytes": bundle.stored_bytes,
+            }
+            for position, (bundle, target) in enumerate([*running, *waiting])
+        ]
 
     def _what_if(self, request: Request[ops.Impact], fields: ops.WhatIf) -> None:
         """Queries the nodes directly, because a replica may have just lost its vote."""
@@ -111,8 +178,10 @@ class ScalingOperations:
             elif node.departure and _groups_on(view, node.name):
                 departing[node.name] = "it still has replicas"
         rebalancing = view.settings.rebalancing
+        moves = self._partition_steps(machine, self._moves.spreader.waiting, {})
         return None, {
-            "steps": _steps(view, balance=rebalancing),
+            "steps": _steps(view, balance=rebalancing) + moves,
+            "problems": list(machine.rebalance.problems),
             "rebalancing": rebalancing,
             "departing": departing,
             "staying": [node.name for node in view.nodes if not node.is_draining],
@@ -173,10 +242,19 @@ def _groups_on(view: ClusterView, name: str) -> list[GroupId]:
     ]
 
 
-def _rebalance(
-    _machine: MetadataMachine, view: ClusterView, _fields: ops.DryRun
-) -> Decision[ops.Plan]:
+def _rebalance_replicas(
+    _machine: MetadataMachine, view: ClusterView, fields: ops.Rebalance
+) -> Decision[ops.RebalancePlan]:
+    if fields.get("force") or fields.get("cancel"):
+        raise UnsupportedVersion("moving partitions needs feature level 3; upgrade every node")
     return ConfigureCluster(rebalancing=True), {"steps": _steps(view, balance=True)}
+
+
+def _cancel_rebalance(
+    machine: MetadataMachine, _view: ClusterView, _fields: ops.Rebalance
+) -> Decision[ops.RebalancePlan]:
+    problems = ("it was cancelled on request",)
+    return ReportRebalance(machine.rebalance.number, problems, is_finished=True), {"steps": []}
 
 
 def _drain(

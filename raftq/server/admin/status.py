@@ -1,5 +1,6 @@
 """Read-only operations that any node serves: routes, cluster status and state digests."""
 
+from itertools import islice
 from typing import Final
 
 from raftq.errors import Busy
@@ -10,6 +11,7 @@ from raftq.limits import MAX_ANSWER_BYTES
 from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
 from raftq.server.admin.paging import PAGE_GROUPS
+from raftq.server.admin.partition_moves import move_map
 from raftq.server.admin.queues import queue_map, visible_queues
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level
@@ -26,6 +28,7 @@ from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
 
+_MOVES_MAX: Final = 100
 _NODE_STATES: Final = {"": "active", "drain": "draining", "remove": "removing"}
 
 
@@ -186,6 +189,9 @@ class StatusOperations:
             "busiest": [each for each in busiest if request.principal.sees(each["queue"])],
             "secured": machine is not None and machine.is_secured,
         }
+        if machine is not None and machine.level >= 3:
+            status["partition_moves"] = _unfinished_moves(machine, request)
+            status["rebalancing"] = machine.settings.rebalancing
         if after is not None:
             status["next"] = page[-1] if page.stop < end else None
         request.answer_map(status)
@@ -201,6 +207,14 @@ class StatusOperations:
             request.answer_map({"applied_index": index, "digest": digest, "chain": chain})
 
         group.snapshotter.digest(answer, request.fail)
+
+
+def _unfinished_moves(machine: MetadataMachine, request: Request) -> list[ops.MoveStatus]:
+    """Those whose queues the caller may all see. Notes are for administrators."""
+    moves = (move_map(machine, row) for row in machine.partition_moves() if not row.is_finished)
+    sees = request.principal.sees
+    visible = (each for each in moves if all(sees(part["name"]) for part in each["parts"]))
+    return [{**each, "note": ""} for each in islice(visible, _MOVES_MAX)]
 
 
 def _disk_problem(context: NodeContext) -> str | None:

@@ -92,7 +92,8 @@ class ClusterController:
             self._planned = (view, balance, plan(view, balance=balance))
         steps = self._planned[2]
         if settings.rebalancing and all(step.action == "transfer" for step in steps):
-            self._finish_rebalance(leader, view, steps, now)
+            if not machine.rebalance.is_running:
+                self._finish_rebalance(leader, view, steps, now)
         elif commands := _startable(view, steps):
             self._transfer_rounds = 0
             if balance and not settings.rebalancing:
@@ -102,6 +103,17 @@ class ClusterController:
         for node in machine.nodes():
             if node.departure == "remove" and not self.removal_obstacle(view, leader, node.name):
                 self._propose(leader, RemoveNode(name=node.name, incarnation=node.incarnation))
+
+    def are_replicas_placed(self) -> bool:
+        """On the leader: whether the last plan of a rebalance had only leaders left to move."""
+        if self._planned is None:
+            return False
+        view, balance, steps = self._planned
+        machine = self._router.metadata()
+        is_current = view.settings == machine.settings and all(
+            view.groups.get(group.group) == group for group in machine.groups()
+        )
+        return balance and is_current and all(step.action == "transfer" for step in steps)
 
     def _watch_nodes(self, now: Micros) -> None:
         host = self._context.host

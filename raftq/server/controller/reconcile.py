@@ -49,6 +49,7 @@ from raftq.server.controller.feature_level import activation, active_level
 from raftq.server.controller.members import MembershipController
 from raftq.server.controller.moves import advance_metadata_group, advance_move
 from raftq.server.controller.offers import RecoveryOffers
+from raftq.server.controller.placement_repair import may_have_arrived
 from raftq.server.controller.restart import GroupRestarts
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.request import Request
@@ -270,7 +271,7 @@ class Reconciler:
                 dropped = PartitionDropped(queue=work.queue, partition=work.partition)
                 header = commands.encode_drop(*partition, force=work.force, forward=forward)
                 self._execute(group, work, header, dropped)
-            else:
+            elif not _awaits_repair(machine, group, *partition):
                 ready = PartitionReady(
                     queue=work.queue, partition=work.partition, version=work.version
                 )
@@ -320,3 +321,14 @@ def _must_wait(group: Group, queue: QueueId, partition: Partition) -> bool:
     """Whether a sealed partition still has dead letters, so that another drop would do nothing."""
     assert isinstance(group.machine, QueueMachine)
     return group.machine.is_emptying(queue, partition)
+
+
+def _awaits_repair(
+    machine: MetadataMachine, group: Group, queue: QueueId, partition: Partition
+) -> bool:
+    """A recovered log may lack a partition's arrival. Configuring it would create an empty one."""
+    found = machine.queue_by_id(queue)
+    if machine.repair is None or found is None or not may_have_arrived(found):
+        return False
+    assert isinstance(group.machine, QueueMachine)
+    return all(each.number != partition for each in group.machine.partitions_of(queue))

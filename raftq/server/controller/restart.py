@@ -55,7 +55,12 @@ class GroupRestarts:
             return None
         headers = [encode_activate_level(machine.level)]
         for queue in queues:
-            headers += _partitions(queue, work, found.subscriptions.get(queue.queue))
+            subscriptions = found.subscriptions.get(queue.queue)
+            headers += [
+                restart_command(queue, Partition(number), work.generation, subscriptions)
+                for number, group in enumerate(queue.groups)
+                if group == work.group
+            ]
         return headers
 
 
@@ -65,16 +70,11 @@ def _other_groups(machine: MetadataMachine, queues: list[Queue]) -> list[GroupId
     return [g.group for g in machine.groups() if g.group in hosts and g.founder is None]
 
 
-def _partitions(
-    queue: Queue, work: ReplicaWork, subscriptions: dict[str, int] | None
-) -> list[bytes]:
+def restart_command(
+    queue: Queue, number: Partition, generation: int, subscriptions: dict[str, int] | None
+) -> bytes:
+    """The command that opens one partition empty."""
     config, names = QueueConfig.from_map(queue.config), subscriptions or {DEFAULT_SUBSCRIPTION: 0}
     # One version behind, so that the leader applies whatever the queue's state asks for.
-    return [
-        encode_restart_partition(
-            work.generation,
-            encode_add_partition(queue.queue, Partition(number), queue.version - 1, config, names),
-        )
-        for number, group in enumerate(queue.groups)
-        if group == work.group
-    ]
+    add = encode_add_partition(queue.queue, number, queue.version - 1, config, names)
+    return encode_restart_partition(generation, add)

@@ -13,6 +13,7 @@ from raftq.wire.operations.declaration import (
     Positive,
     QueueName,
 )
+from raftq.wire.operations.moves import MoveStatus
 from raftq.wire.operations.queues import QueueDefinition, Rates
 
 NodeName = Annotated[str, Field(low=1, high=MAX_NODE_NAME)]
@@ -174,6 +175,8 @@ class Status(TypedDict):
     replication_factor: NotRequired[int | None]
     changing: list[ReplicaChange]
     dead_groups: NotRequired[list[DeadGroup]]
+    partition_moves: NotRequired[list[MoveStatus]]
+    rebalancing: NotRequired[bool]
     lost: list[GroupId]
     void: list[GroupId]
     moved_aside: list[str]
@@ -185,7 +188,7 @@ class Status(TypedDict):
 
 STATUS = Operation("status", PageRequest, Status, "authenticated")
 """The cluster as the responding node sees it. Paged by group. `placement` lists every group, and
-`groups` only those with a replica on that node."""
+`groups` only those with a replica on that node. `partition_moves` has up to 100 unfinished ones."""
 
 Digest = TypedDict("Digest", {"applied_index": int, "digest": bytes, "chain": bytes})
 DIGEST = Operation("digest", GroupRequest, Digest, "audit", audit="denials")
@@ -235,20 +238,41 @@ JOIN_NODE = Operation("join_node", Join, Joined, "admin", "metadata leader")
 
 
 class PlannedStep(TypedDict):
-    """One change of a group's replicas, voters or leader. `blocked` says what it waits for."""
+    """One change of a group's replicas, voters or leader. `blocked` says what it waits for.
 
-    action: Literal["move", "create", "voters", "transfer"]
+    The action "partition" moves `partitions` from the group `source` to `group`; `before` and `after` are
+    the nodes of the two groups.
+    """
+
+    action: Literal["move", "create", "voters", "transfer", "partition"]
     group: GroupId
     before: list[str]
     after: list[str]
     running: bool
     blocked: str | None
+    source: NotRequired[GroupId]
+    partitions: NotRequired[list[Annotated[tuple[str, int], "queue, partition"]]]
+    bytes: NotRequired[int]
 
 
 DryRun = TypedDict("DryRun", {"dry_run": bool | None}, total=False)
 Plan = TypedDict("Plan", {"steps": list[PlannedStep]})
-REBALANCE = Operation("rebalance", DryRun, Plan, "admin", "metadata leader")
-"""Evens out replicas and leaders."""
+
+
+class Rebalance(DryRun, total=False):
+    force: bool | None
+    cancel: bool | None
+
+
+class RebalancePlan(Plan, total=False):
+    notes: list[str]
+    problems: list[str]
+
+
+REBALANCE = Operation("rebalance", Rebalance, RebalancePlan, "admin", "metadata leader")
+"""Evens out replicas and leaders and, from feature level 3, partitions. `notes` say what transactions keep
+together, which `force` ignores. `problems` say why the groups will stay uneven. After `cancel`, no further
+partition move starts."""
 
 ChangeNode = TypedDict("ChangeNode", {"name": NodeName, "dry_run": NotRequired[bool | None]})
 
@@ -293,12 +317,14 @@ class ClusterProgress(Plan):
     rebalancing: bool
     departing: dict[str, str]
     staying: list[str]
+    problems: NotRequired[list[str]]
 
 
 CLUSTER_PROGRESS = Operation(
     "cluster_progress", Empty, ClusterProgress, "admin", "metadata leader", audit="denials"
 )
-"""The remaining steps. `departing` says what each leaving node waits for."""
+"""The remaining steps. `departing` says what each leaving node waits for, and `problems` what the last
+rebalance could not do."""
 
 
 class GroupImpact(TypedDict):

@@ -32,6 +32,9 @@ class MovedPartition(TypedDict):
 class MoveStatus(TypedDict):
     """`phase` is "copying", "switched" or "cancelled". A move is `finished` once its groups have followed
     that decision. `note` is the reason for a cancellation, or the other cluster.
+
+    Only `partition_moves` has the last four. The bytes are estimates, and `blocked` names a dead group
+    that has yet to follow.
     """
 
     move: int
@@ -39,6 +42,10 @@ class MoveStatus(TypedDict):
     phase: str
     finished: bool
     note: str
+    copied_bytes: NotRequired[int]
+    total_bytes: NotRequired[int]
+    fenced: NotRequired[bool]
+    blocked: NotRequired[str]
 
 
 StartedMove = TypedDict("StartedMove", {"move": MoveStatus | None})
@@ -50,10 +57,12 @@ class MovePartition(TypedDict):
     name: QueueName
     partition: PartitionNumber
     group: GroupNumber
+    force: NotRequired[bool | None]
 
 
 MOVE_PARTITION = Operation("move_partition", MovePartition, StartedMove, "admin", "metadata leader")
-"""Starts to move a partition, and those colocated with it, to `group`. `move` is null if it is there already."""
+"""Starts to move a partition, and those colocated with it, to `group`. `move` is null if it is there already.
+Without `force` it is refused if transactions use the partition together with others."""
 
 PARTITION_MOVES = Operation(
     "partition_moves", Empty, AllMoves, "admin", "metadata leader", audit="denials"
@@ -175,6 +184,29 @@ VERIFY_IMPORT = Operation(
 )
 """Decodes a part of the complete state. Repeat it until `verified`. Fails with Corrupted if the state is
 damaged or a needed message is missing."""
+
+GetLoads = TypedDict("GetLoads", {"start": int, "stop": int | None})
+
+
+class LoadPage(TypedDict):
+    partitions: list[Annotated[tuple[int, int, int, int], "queue, partition, bytes, traffic"]]
+    free_bytes: int
+    next: int | None
+
+
+PARTITION_LOADS = Operation("partition_loads", GetLoads, LoadPage, "node")
+"""What this node stores and has served of the queues with ids in [`start`, `stop`), in pages."""
+
+CopyRow = Annotated[tuple[int, int, int, bool], "move, copied, total, fenced"]
+Copies = TypedDict("Copies", {"copies": list[CopyRow]})
+MOVE_COPIES = Operation("move_copies", Empty, Copies, "node")
+"""The progress, in bytes, of the moves that this node drives."""
+
+GetHoldings = TypedDict("GetHoldings", {"group": GroupId, "version": int})
+HoldingRow = Annotated[tuple[int, int, str, int], "queue, partition, phase, move"]
+Holdings = TypedDict("Holdings", {"partitions": list[HoldingRow]})
+GROUP_HOLDINGS = Operation("group_holdings", GetHoldings, Holdings, "node", "group leader")
+"""The partitions in which the group differs from the metadata, whose version must be at least `version`."""
 
 OfMove = TypedDict("OfMove", {"group": GroupId, "move": int})
 ReadyParts = TypedDict("ReadyParts", {"ready": int})

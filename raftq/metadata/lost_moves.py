@@ -1,0 +1,78 @@
+"""What an abandonment or a forced recovery does to the moves of partitions.
+
+An abandoned group forgets everything, so its moves can be decided here. A recovered log may end at any
+step of a move. Its moves are closed as they stand, and the metadata leader then compares every group's
+partitions with the table (`server/controller/placement_repair.py`).
+"""
+
+from msgspec.structs import replace
+
+from raftq.errors import Busy, InvalidArgument
+from raftq.ids import METADATA_GROUP, GroupId
+from raftq.metadata import partition_moves
+from raftq.metadata.commands import EndMove, EndRepair, RepairPartition
+from raftq.metadata.records import OUTSIDE, PartitionMove, Repair
+from raftq.metadata.tables import Tables
+
+
+def _unfinished(tables: Tables, group: GroupId) -> list[PartitionMove]:
+    """Those in which the group takes part; all for group 0."""
+    rows = (row for _, row in sorted(tables.partition_moves.items()) if not row.is_finished)
+    return [r for r in rows if not group or any(group in part[2:] for part in r.parts)]
+
+
+def returns_to_source(row: PartitionMove, group: GroupId) -> bool:
+    """Whether abandoning the group undoes this switch: the source keeps its copy until the target serves."""
+    _, _, source, target = row.parts[0]
+    is_waiting = source in row.pending and target in row.pending
+    return row.phase == "switched" and target == group and is_waiting
+
+
+def abandoned(tables: Tables, group: GroupId) -> None:
+    reason = f"group {group} was abandoned"
+    for found in _unfinished(tables, group):
+        partition_moves.end(tables, EndMove(found.move, switch=False, reason=reason))
+        row = tables.partition_moves[found.move]
+        if returns_to_source(row, group):
+            row = replace(row, phase="cancelled", note=reason)
+            for queue, number, source, _ in row.parts:
+                if queue in tables.queues:
+                    partition_moves.place(tables, queue, number, source)
+        pending = tuple(each for each in row.pending if each != group)
+        tables.put_partition_move(replace(row, pending=pending))
+
+
+def recovered(tables: Tables, group: GroupId) -> None:
+    if group != METADATA_GROUP and not tables.partition_moves:
+        return
+    for row in _unfinished(tables, group):
+        if not row.is_external:
+            note = f"group {group} was recovered by force" if row.phase == "copying" else row.note
+            phase = "cancelled" if row.phase == "copying" else row.phase
+            tables.put_partition_move(replace(row, phase=phase, pending=(), note=note))
+        elif row.phase == "switched" and row.parts[0].source == OUTSIDE:
+            pending = tuple(each for each in row.pending if each != group)
+            tables.put_partition_move(replace(row, pending=pending))
+    is_stale = group == METADATA_GROUP or any(each.is_stale for each in tables.repairs.values())
+    tables.version += 1
+    tables.repairs[0] = Repair(0, tables.version, is_stale)
+
+
+def repair(tables: Tables, command: RepairPartition) -> None:
+    """Raises: InvalidArgument, Busy."""
+    queue, number = tables.queues.get(command.queue), command.partition
+    if queue is None or number >= len(queue.groups) or command.group not in tables.groups:
+        raise InvalidArgument(f"partition {number} of queue {command.queue} cannot be placed")
+    if 0 not in tables.repairs or tables.repairs[0].number != command.repair:
+        raise Busy("that repair has ended")
+    if queue.groups[number] != command.group:
+        partition_moves.check_idle(tables, queue, number)
+        partition_moves.keep_name(tables, queue.queue, (queue.groups[number], command.group))
+        partition_moves.place(tables, queue.queue, number, command.group)
+    partition_moves.inherit(tables, command.group, command.generation)
+
+
+def end_repair(tables: Tables, command: EndRepair) -> None:
+    if 0 in tables.repairs and tables.repairs[0].number == command.repair:
+        del tables.repairs[0]
+        tables.version += 1

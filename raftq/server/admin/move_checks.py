@@ -1,0 +1,52 @@
+"""Refuses a requested partition move that would fail, or that would break transactions."""
+
+from raftq.errors import CrossGroupTransaction, InvalidArgument, StorageFull
+from raftq.limits import MIB
+from raftq.metadata import MetadataMachine
+from raftq.metadata.records import PartitionMove
+from raftq.server.controller.bundles import Ties, listed
+from raftq.server.controller.disk_pressure import FREE_BYTES_MIN
+from raftq.server.controller.move_watch import MoveWatch
+from raftq.server.stats.partition_loads import Loads
+
+
+def check_groups(watch: MoveWatch, row: PartitionMove) -> None:
+    """Raises: InvalidArgument."""
+    for group in row.parts[0][2:]:
+        if watch.is_dead(group):
+            raise InvalidArgument(
+                f"group {group} has no quorum; restore it first (see `raftq cluster status`)"
+            )
+
+
+def check_transactions(metadata: MetadataMachine, row: PartitionMove) -> None:
+    """Raises: CrossGroupTransaction."""
+    moving = [(part.queue, part.partition) for part in row.parts]
+    left = [
+        queue
+        for queue, number in Ties(metadata).bundle_of(moving[0])
+        if (queue, number) not in moving
+    ]
+    if left:
+        names = listed(each.name for each in metadata.queues() if each.queue in left)
+        raise CrossGroupTransaction(
+            f"transactions use this partition together with {len(left)} other partition(s) of "
+            f"{names}, and would fail after the move; use --force (force=True) to move it anyway"
+        )
+
+
+def check_space(metadata: MetadataMachine, row: PartitionMove, loads: Loads) -> None:
+    """The copies that are running count in full. Raises: StorageFull."""
+    running = [each for each in metadata.partition_moves() if each.phase == "copying"]
+    for node in metadata.nodes_of(row.parts[0].target):
+        needed = FREE_BYTES_MIN + sum(
+            loads.stored_bytes[part.queue, part.partition]
+            for each in (row, *running)
+            for part in each.parts
+            if part.source and part.target and node in metadata.nodes_of(part.target)
+        )
+        if (free := loads.free_bytes.get(node, needed)) < needed:
+            raise StorageFull(
+                f"node {node!r} of group {row.parts[0].target} has {free // MIB} MiB free, and needs "
+                f"{-(-needed // MIB)} MiB for the move and its reserve; free some, or choose another group"
+            )

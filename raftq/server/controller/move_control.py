@@ -1,0 +1,63 @@
+"""Builds the parts of the controller that measure, plan, watch and repair partition moves."""
+
+from collections.abc import Coroutine
+from typing import Any
+
+from raftq.errors import RaftqError
+from raftq.ids import Micros
+from raftq.server.context import NodeContext
+from raftq.server.controller.cluster import ClusterController
+from raftq.server.controller.move_watch import MoveWatch
+from raftq.server.controller.placement_repair import PlacementRepair
+from raftq.server.controller.spreading import PartitionSpreader
+from raftq.server.controller.survey import ReplicaSurvey
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.operations import Operations
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.server.stats.group_health import GroupHealth
+from raftq.server.stats.partition_loads import PartitionLoads
+from raftq.server.stats.presence import NodeStats
+
+
+class MoveControl:
+    """Owns their tasks."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        controller: ClusterController,
+        stats: NodeStats,
+        health: GroupHealth,
+        survey: ReplicaSurvey,
+    ) -> None:
+        calls = self.calls = Calls(context, router)
+        self.loads = PartitionLoads(context, operations, calls, stats.counts)
+        self.watch = MoveWatch(context, router, calls, health)
+        self._repair = PlacementRepair(context, router, operations, calls, survey)
+        self.spreader = PartitionSpreader(
+            context, router, calls, self.loads, self.watch, controller.are_replicas_placed
+        )
+
+    def tick(self, now: Micros) -> None:
+        """Called a few times a second."""
+        self.loads.tick(now)
+        self.watch.tick(now)
+        self._repair.tick(now)
+        self.spreader.tick(now)
+
+    def stop(self) -> None:
+        self.calls.stop()
+
+    def serve(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which responds to the request or raises the error to respond with."""
+
+        async def run() -> None:
+            try:
+                await work
+            except RaftqError as error:
+                request.fail(error)
+
+        self.calls.spawn(run()).add_done_callback(lambda _: work.close())

@@ -1,0 +1,82 @@
+"""Plans the partition moves of a rebalance from the metadata and fresh measurements."""
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from raftq.ids import GroupId
+from raftq.metadata import MetadataMachine
+from raftq.placement.partitions import Bundle, Part, PartitionPlanner, Relocation
+from raftq.server.controller.bundles import Ties
+from raftq.server.controller.disk_pressure import FREE_BYTES_MIN
+from raftq.server.stats.partition_loads import Loads
+
+MOVES_MAX: Final = 2_000
+"""In one plan. A rebalance that needs more plans again when these are done."""
+_NOTES_MAX: Final = 20
+_STEPS_AT_ONCE: Final = 20
+_UNLIMITED: Final = 1 << 62
+
+
+class PartitionPlan(NamedTuple):
+    """`notes` explain the plan. `problems` say why it leaves the groups uneven."""
+
+    moves: list[Relocation]
+    notes: list[str]
+    problems: list[str]
+    is_complete: bool
+
+
+async def plan_moves(
+    metadata: MetadataMachine,
+    loads: Loads,
+    groups: Mapping[GroupId, Sequence[str]],
+    *,
+    force: bool,
+    pinned: Collection[Part] = (),
+) -> PartitionPlan:
+    """`groups` has the nodes of the groups that may give and take. Running moves count as done."""
+    ties = Ties(metadata, of_transactions=not force)
+    arriving = {
+        (part.queue, part.partition): part.target
+        for row in metadata.partition_moves()
+        if row.phase == "copying"
+        for part in row.parts
+    }
+    leaving = {each.queue for each in metadata.queues() if each.state in {"sealing", "deleting"}}
+    bundles: list[Bundle] = []
+    for group, parts in ties.bundles():
+        size, traffic = (sum(each[part] for part in parts) for each in loads[:2])
+        is_pinned = any(p in pinned or p in arriving or p[0] in leaving for p in parts)
+        bundles.append(Bundle(parts, arriving.get(parts[0], group), size, traffic, is_pinned))
+        if not len(bundles) % (20 * _STEPS_AT_ONCE):
+            await asyncio.sleep(0)
+    # A node that is down catches up later, or is replaced.
+    nodes = {group: [n for n in names if n in loads.free_bytes] for group, names in groups.items()}
+    room = {name: free - FREE_BYTES_MIN for name, free in loads.free_bytes.items()}
+    moves, is_complete = await _run(PartitionPlanner(bundles, nodes, room))
+    problems = []
+    if min(room.values()) <= sum(each.stored_bytes for each in bundles) * len(groups):
+        wanted, _ = await _run(PartitionPlanner(bundles, nodes, dict.fromkeys(room, _UNLIMITED)))
+        if wanted != moves and (short := _short_of_space(wanted, nodes, room)):
+            problems.append(f"too little disk space on {', '.join(short[:10])} for an even share")
+    return PartitionPlan(moves, list(ties.notes())[:_NOTES_MAX], problems, is_complete)
+
+
+async def _run(planner: PartitionPlanner) -> tuple[list[Relocation], bool]:
+    for step, _ in enumerate(planner.steps()):
+        if planner.moved >= MOVES_MAX:
+            return planner.moves(), False
+        if not step % _STEPS_AT_ONCE:
+            await asyncio.sleep(0)
+    return planner.moves(), True
+
+
+def _short_of_space(
+    moves: Sequence[Relocation], nodes: Mapping[GroupId, Sequence[str]], room: Mapping[str, int]
+) -> list[str]:
+    left: dict[str, int] = {}
+    for bundle, target in moves:
+        for name in nodes[target]:
+            left[name] = left.get(name, room[name]) - max(bundle.stored_bytes, 1)
+    return sorted(name for name, free in left.items() if free < 0)

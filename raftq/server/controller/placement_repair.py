@@ -1,0 +1,236 @@
+"""After a forced recovery, makes exactly one group serve each partition. Runs on the metadata leader.
+
+A recovered log, of group 0 or of a queue group, may lack the last steps of a move. So every group reports
+where it differs from the metadata, and each round takes one step for each such partition:
+
+    its group serves it              all other copies are dropped
+    a complete copy exists           the newest one is placed in the metadata, and then opened
+    none does                        it restarts empty, above all its earlier offsets
+
+A partition waits for a group without a leader, if that may have a better copy.
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftq.errors import Busy, InvalidArgument, RaftqError
+from raftq.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId
+from raftq.metadata import MetadataMachine, Queue
+from raftq.metadata.commands import EndRepair, RepairPartition
+from raftq.metadata.records import OUTSIDE, Repair
+from raftq.observability.logs import logger
+from raftq.placement.partitions import Part
+from raftq.queue.commands import move
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state.transit import COPYING, FENCED, GONE, OPEN, VERIFIED
+from raftq.server.context import NodeContext
+from raftq.server.controller.restart import restart_command
+from raftq.server.controller.survey import Findings, ReplicaSurvey
+from raftq.server.routing.answering import answer_map
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.operations import Operations
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.wire import operations as ops
+
+_log = logger("raftq.server")
+
+_PAUSE_SECONDS: Final = 0.5
+_CLEAN_ROUNDS: Final = 2
+"""A step of a closed move may still have been in flight during the first."""
+_DROP: Final = {OPEN: move.FENCE, FENCED: move.DEPART, COPYING: move.ABORT, VERIFIED: move.ABORT}
+
+
+class Holding(NamedTuple):
+    """What one group has of a partition, and from which move."""
+
+    phase: str
+    move: int
+
+
+def best_copy(
+    held: Mapping[GroupId, Holding], host: GroupId, opened: set[tuple[GroupId, int]]
+) -> GroupId | None:
+    """`opened` has the moves that each group has activated, so that colocated partitions agree."""
+    complete = [group for group, each in held.items() if each.phase in {OPEN, FENCED, VERIFIED}]
+    return max(
+        complete,
+        key=lambda group: (held[group].move, (group, held[group].move) in opened, group == host),
+        default=None,
+    )
+
+
+def differences(
+    metadata: MetadataMachine, group: GroupId, machine: QueueMachine
+) -> Iterator[ops.HoldingRow]:
+    """The partitions that the group should serve and does not, and its copies of others."""
+    for queue in metadata.queues():
+        live = {each.number: each for each in machine.partitions_of(queue.queue)}
+        for number, host in enumerate(queue.groups):
+            key = (queue.queue, Partition(number))
+            if (transit := machine.transit(*key)) is not None:
+                if not transit.destination and (host == group or transit.phase != GONE):
+                    yield *key, transit.phase, transit.move
+            elif key[1] in live and host != group:
+                yield *key, OPEN, live[key[1]].last_move
+            elif key[1] not in live and host == group and may_have_arrived(queue):
+                yield *key, GONE, 0
+
+
+def may_have_arrived(queue: Queue) -> bool:
+    """Whether a group that lacks one of the queue's partitions must leave that to the repair."""
+    return bool(queue.placement) and queue.state != "deleting"
+
+
+class PlacementRepair:
+    """Both ends of the internal operation `group_holdings`."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        calls: Calls,
+        survey: ReplicaSurvey,
+    ) -> None:
+        self._context = context
+        self._router = router
+        self._calls = calls
+        self._survey = survey
+        self._running: tuple[tuple[int, Repair], asyncio.Task[None]] | None = None
+        operations.register(ops.GROUP_HOLDINGS, self._serve)
+
+    def _serve(self, request: Request[ops.Holdings], fields: ops.GetHoldings) -> None:
+        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
+            return
+
+        def holdings(_: object) -> ops.Holdings:
+            metadata = self._router.metadata()
+            if metadata.version < fields["version"]:
+                raise Busy("this node's metadata is behind")
+            assert isinstance(group.machine, QueueMachine)
+            return {"partitions": list(differences(metadata, group.group, group.machine))}
+
+        group.read(answer_map(request, holdings))
+
+    def tick(self, _now: Micros) -> None:
+        """Called a few times a second."""
+        metadata, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
+        repair = metadata.repair if metadata is not None else None
+        key = (leader.raft.term, repair) if leader is not None and repair is not None else None
+        if self._running is not None and self._running[0] != key:
+            self._running[1].cancel()
+            self._running = None
+        if key is not None and (self._running is None or self._running[1].done()):
+            self._running = key, self._calls.spawn(self._run(key[1]))
+
+    async def _run(self, repair: Repair) -> None:
+        clean, dropped = 0, set[Part]()
+        while clean < _CLEAN_ROUNDS:
+            clean = clean + 1 if await self._round(repair, dropped) else 0
+            await asyncio.sleep(_PAUSE_SECONDS)
+        with suppress(RaftqError):  # The next tick starts again.
+            await self._calls.propose(EndRepair(repair.number))
+
+    async def _round(self, repair: Repair, dropped: set[Part]) -> bool:
+        """Returns whether every group has responded, and nothing was left to do."""
+        metadata = self._router.metadata()
+        finished = {row.move for row in metadata.partition_moves() if row.is_finished}
+        found, silent = await self._holdings(metadata)
+        opened = {
+            (g, h.move) for held in found.values() for g, h in held.items() if h.phase == OPEN
+        }
+        is_clean = not silent
+        for part, held in found.items():
+            rows = [row for row in metadata.partition_moves() if row.move not in finished]
+            moving = [row for row in rows if any(each[:2] == part for each in row.parts)]
+            host = metadata.group_of(*part)
+            if host is None or part in dropped or any(row.is_external for row in moving):
+                continue
+            is_clean = False
+            best = best_copy(held, host, opened) if host in held else host
+            is_certain = host not in held or not silent or (best == host and not repair.is_stale)
+            if moving or host in silent or not is_certain:
+                continue
+            with suppress(RaftqError):  # The next round tries again.
+                if best is None and held[host].phase == GONE:
+                    await self._restart(repair, part, host, dropped)
+                else:
+                    await self._step(repair, part, held, host=host, best=best)
+        return is_clean
+
+    async def _holdings(
+        self, metadata: MetadataMachine
+    ) -> tuple[dict[Part, dict[GroupId, Holding]], set[GroupId]]:
+        """The differences by partition and group, and the groups that did not respond."""
+        found: dict[Part, dict[GroupId, Holding]] = {}
+        groups = [each.group for each in metadata.groups() if each.group and each.state == "active"]
+        silent, version = set(groups), metadata.version
+        for group in groups:
+            if self._router.leaders.of(group) is None:
+                continue
+            with suppress(RaftqError):
+                reply = await self._calls.call(ops.GROUP_HOLDINGS(group=group, version=version))
+                silent.remove(group)
+                for queue, number, phase, of_move in reply["partitions"]:
+                    part = (QueueId(queue), Partition(number))
+                    found.setdefault(part, {})[group] = Holding(phase, of_move)
+        return found, silent
+
+    async def _step(
+        self,
+        repair: Repair,
+        part: Part,
+        held: Mapping[GroupId, Holding],
+        *,
+        host: GroupId,
+        best: GroupId | None,
+    ) -> None:
+        if host not in held:
+            for group, (phase, number) in held.items():
+                _log.warning("dropping a stale copy of a partition", partition=part, group=group)
+                await self._apply(group, move.Move(_DROP[phase], *part, number + (phase == OPEN)))
+        elif best is None:
+            await self._apply(host, move.Move(move.ABORT, *part, held[host].move))
+        elif best != host:
+            _log.warning("partition found in another group", partition=part, group=best)
+            generation = _highest_generation(self._router.metadata())
+            await self._calls.propose(RepairPartition(repair.number, *part, best, generation))
+        else:
+            phase, number = held[host]
+            command = move.Move(move.UNFENCE if phase == FENCED else move.ACTIVATE, *part, number)
+            row = self._router.metadata().partition_move(number)
+            if row is not None and row.phase == "switched" and row.parts[0].target == OUTSIDE:
+                destination = row.note or "another cluster"
+                command = command._replace(action=move.DEPART, destination=destination)
+            await self._apply(host, command)
+
+    async def _restart(self, repair: Repair, part: Part, host: GroupId, dropped: set[Part]) -> None:
+        metadata = self._router.metadata()
+        if (queue := metadata.queue_by_id(part[0])) is None:
+            return
+        surveyed: asyncio.Future[Findings] = self._context.loop.create_future()
+
+        def done(findings: Findings) -> None:
+            if not surveyed.done():
+                surveyed.set_result(findings)
+
+        self._survey.run(sorted(set(queue.groups)), done, queues=[queue.queue])
+        subscriptions = (await surveyed).subscriptions.get(queue.queue)
+        generation = _highest_generation(metadata) + 1
+        _log.error("partition lost in a recovery restarts empty", partition=part, group=host)
+        await self._calls.propose(RepairPartition(repair.number, *part, host, generation))
+        header = restart_command(queue, part[1], generation, subscriptions)
+        try:
+            await self._calls.call(ops.GROUP_PROPOSE(group=host, header=header))
+        except InvalidArgument:
+            dropped.add(part)  # By a deletion that the recovery of group 0 has lost.
+
+    async def _apply(self, group: GroupId, command: move.Move) -> None:
+        await self._calls.call(ops.GROUP_PROPOSE(group=group, header=move.encode_move(command)))
+
+
+def _highest_generation(metadata: MetadataMachine) -> int:
+    return max(group.highest_generation for group in metadata.groups())

@@ -1,0 +1,177 @@
+"""Carries out the partition moves of a requested rebalance, on the metadata leader.
+
+It starts once replicas are in place. The plan is kept in memory, and a new leader plans again. A
+partition whose move was cancelled or refused stays where it is until the next rebalance, and the
+reason is recorded for whoever waits.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from raftq.errors import Busy, QueueNotFound, RaftqError
+from raftq.ids import METADATA_GROUP, GroupId, Micros
+from raftq.limits import MAX_REASON_BYTES, SECOND
+from raftq.metadata import MetadataMachine
+from raftq.metadata.commands import MovePartition, ReportRebalance
+from raftq.metadata.rebalance import PROBLEMS_MAX
+from raftq.observability.logs import logger
+from raftq.placement.partitions import Part, Relocation
+from raftq.server.context import NodeContext
+from raftq.server.controller.move_watch import MoveWatch
+from raftq.server.controller.partition_plan import PartitionPlan, plan_moves
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.router import Router
+from raftq.server.stats.partition_loads import PartitionLoads
+
+_log = logger("raftq.server")
+
+_POLL_SECONDS: Final = 0.05
+_BUSY_MICROS: Final = 10 * SECOND
+"""How long a move may be refused as busy, while its queue is being created for example."""
+
+
+class PartitionSpreader:
+    """Runs on every node, and acts while that node leads group 0."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        calls: Calls,
+        loads: PartitionLoads,
+        watch: MoveWatch,
+        are_replicas_placed: Callable[[], bool],
+    ) -> None:
+        self._context = context
+        self._router = router
+        self._calls = calls
+        self._loads = loads
+        self._watch = watch
+        self._are_replicas_placed = are_replicas_placed
+        self._running: tuple[tuple[int, int], asyncio.Task[None]] | None = None
+        self._pinned: set[Part] = set()
+        self._problems: dict[str, None] = {}
+        self.waiting: deque[Relocation] = deque()
+        """The planned moves that have not started."""
+
+    def tick(self, _now: Micros) -> None:
+        """Called a few times a second."""
+        metadata, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
+        key = None
+        if metadata is not None and leader is not None and metadata.rebalance.is_running:
+            key = (leader.raft.term, metadata.rebalance.number)
+        if self._running is not None and self._running[0] != key:
+            self._running[1].cancel()
+            self._running, self._pinned, self._problems, self.waiting = None, set(), {}, deque()
+        if key is not None and (self._running is None or self._running[1].done()):
+            self._running = key, self._calls.spawn(self._run(key[1]))
+
+    async def plan(
+        self, groups: dict[GroupId, tuple[str, ...]], *, force: bool, pinned: Iterable[Part] = ()
+    ) -> PartitionPlan:
+        """The moves between these groups, of which dead ones are left out. Raises: RaftqError."""
+        loads = await self._loads.measure()
+        usable = {group: nodes for group, nodes in groups.items() if not self._watch.is_dead(group)}
+        metadata = self._router.metadata()
+        plan = await plan_moves(metadata, loads, usable, force=force, pinned=set(pinned))
+        dead = [group for group in groups if group not in usable]
+        plan.problems.extend(f"group {group} has no quorum and was left out" for group in dead)
+        return plan
+
+    async def _run(self, number: int) -> None:
+        """After an error the next tick starts it again."""
+        try:
+            while not await self._round(number):
+                pass
+            await self._report(number, is_finished=True)
+            _log.info("partitions rebalanced", problems=len(self._problems))
+        except RaftqError as error:
+            _log.info("rebalance will continue later", reason=str(error))
+
+    async def _round(self, number: int) -> bool:
+        """Plan and move; returns whether no further plan is needed."""
+        await self._until(number, lambda: not self._watch.running() and self._is_settled())
+        metadata = self._router.metadata()
+        basis = _basis(metadata)
+        groups = {g.group: g.planned_nodes for g in metadata.groups() if g.is_on_ring}
+        plan = await self.plan(groups, force=metadata.rebalance.force, pinned=self._pinned)
+        self._problems |= dict.fromkeys(plan.problems)
+        _log.info("partition moves planned", moves=len(plan.moves), notes=plan.notes)
+        self.waiting = deque(plan.moves)
+        while self.waiting:
+            await self._until(number, self._has_slot)
+            if _basis(self._router.metadata()) != basis:
+                return False
+            await self._start(self.waiting.popleft())
+        await self._until(number, lambda: not self._watch.running())
+        return plan.is_complete and _basis(self._router.metadata()) == basis
+
+    async def _until(self, number: int, is_ready: Callable[[], bool]) -> None:
+        while True:
+            await self._report(number, is_finished=False)
+            if is_ready():
+                return
+            await asyncio.sleep(_POLL_SECONDS)
+
+    def _is_settled(self) -> bool:
+        groups = [each.group for each in self._router.metadata().groups() if each.is_on_ring]
+        is_known = all(self._router.leaders.of(g) or self._watch.is_dead(g) for g in groups)
+        return is_known and self._are_replicas_placed()
+
+    def _has_slot(self) -> bool:
+        metadata = self._router.metadata()
+        is_free = len(self._watch.running()) < metadata.settings.max_moves
+        return is_free and metadata.rebalance.is_running and self._are_replicas_placed()
+
+    async def _start(self, move: Relocation) -> None:
+        (bundle, target), deadline = move, self._context.now() + _BUSY_MICROS
+        if any(self._router.metadata().group_of(*part) != bundle.group for part in bundle.parts):
+            return  # It was deleted, or an operator has moved it.
+        if dead := [group for group in (bundle.group, target) if self._watch.is_dead(group)]:
+            self._give_up(bundle.parts, f"group {dead[0]} has no quorum")
+            return
+        now = max(self._context.environment.clock.wall(), 1)
+        command = MovePartition(*bundle.parts[0], target, now, others=bundle.parts[1:])
+        while True:
+            try:
+                await self._calls.propose(command)
+            except QueueNotFound:
+                pass
+            except RaftqError as error:
+                if error.retriable and self._context.now() < deadline:
+                    await asyncio.sleep(error.retry_after or _POLL_SECONDS)
+                    continue
+                if error.outcome != "not_applied" or (error.retriable and type(error) is not Busy):
+                    raise
+                self._give_up(bundle.parts, str(error))
+            return
+
+    def _give_up(self, parts: tuple[Part, ...], reason: str) -> None:
+        self._pinned.update(parts)
+        queue = self._router.metadata().queue_by_id(parts[0][0])
+        if queue is not None and queue.state != "deleting":
+            text = f"partition {parts[0][1]} of {queue.name!r} was not moved: {reason}"
+            self._problems[text[: MAX_REASON_BYTES // 4]] = None
+
+    async def _report(self, number: int, *, is_finished: bool) -> None:
+        metadata = self._router.metadata()
+        state = metadata.rebalance
+        for row in metadata.partition_moves():
+            if row.move < state.first_move or row.is_external:
+                continue
+            if row.phase == "cancelled":
+                self._give_up(tuple((p.queue, p.partition) for p in row.parts), row.note)
+            elif obstacle := self._watch.obstacle(row):
+                self._problems[f"move {row.move} cannot finish: {obstacle}"] = None
+        new = [text for text in self._problems if text not in state.problems]
+        new = new[: PROBLEMS_MAX - len(state.problems)]
+        if new or is_finished:
+            await self._calls.propose(ReportRebalance(number, tuple(new), is_finished))
+
+
+def _basis(metadata: MetadataMachine) -> object:
+    """What a plan depends on, besides loads."""
+    groups = [each.group for each in metadata.groups() if each.is_on_ring]
+    return groups, dict(metadata.transaction_use), metadata.rebalance.force

@@ -1,0 +1,114 @@
+"""Measures the bytes and traffic of partitions, and the free space of nodes, for planning moves.
+
+Every node reports the traffic that it has served, also of partitions that have since moved or got
+another leader. So a move does not change what the next plan sees.
+"""
+
+from collections import Counter
+from typing import Final, NamedTuple
+
+from raftq.ids import GENERATION_OFFSETS, Micros, Partition, QueueId
+from raftq.limits import SECOND
+from raftq.placement.partitions import Part
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state.partition import Partition as PartitionState
+from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.operations import Operations
+from raftq.server.routing.request import Request
+from raftq.server.stats.rates import WINDOW_SECONDS, RateCounters
+from raftq.wire import operations as ops
+
+_WINDOW_MICROS: Final = WINDOW_SECONDS * SECOND
+_WINDOWS: Final = 12
+"""Traffic is a moving average over about this many windows."""
+_TRAFFIC_MIN: Final = 0.05
+_PAGE_PARTITIONS: Final = 2_000
+
+
+class Loads(NamedTuple):
+    """Traffic is published plus delivered messages per second. Nodes that are down are missing."""
+
+    stored_bytes: Counter[Part]
+    traffic: Counter[Part]
+    free_bytes: dict[str, int]
+
+
+def stored_bytes(partition: PartitionState) -> int:
+    """About what a move copies. Settled messages that are still retained count at the average size."""
+    sizes, end = partition.sizes, partition.next_offset
+    count = end % GENERATION_OFFSETS or 1
+    settled = min(partition.needed_from - partition.released, count)
+    needed = sizes.between(partition.needed_from, end) if partition.needed_from < end else 0
+    return needed + sizes.end_position * settled // count
+
+
+class PartitionLoads:
+    """Both ends of the internal operation `partition_loads`."""
+
+    def __init__(
+        self, context: NodeContext, operations: Operations, calls: Calls, rates: RateCounters
+    ) -> None:
+        self._context = context
+        self._calls = calls
+        self._rates = rates
+        self._averages: dict[Part, float] = {}
+        self._averaged_at = context.now()
+        operations.register(ops.PARTITION_LOADS, self._serve)
+
+    def tick(self, now: Micros) -> None:
+        """Called a few times a second."""
+        if now - self._averaged_at >= _WINDOW_MICROS:
+            self._averages, self._averaged_at = self._traffic(), now
+
+    def _traffic(self) -> dict[Part, float]:
+        share = min((self._context.now() - self._averaged_at) / _WINDOW_MICROS, 1) / _WINDOWS
+        found = {
+            key: rate * (1 - share) for key, rate in self._averages.items() if rate >= _TRAFFIC_MIN
+        }
+        for key, rates in self._rates.by_partition().items():
+            found[key] = found.get(key, 0) + (rates.published + rates.delivered) * share
+        return found
+
+    async def measure(self, queues: range | None = None) -> Loads:
+        """Of all queues, or of those with these ids. Raises: RaftqError if a linked node is silent."""
+        loads, own = Loads(Counter(), Counter(), {}), self._context.config.name
+        for node in (own, *self._context.host.links.up()):
+            start: int | None = queues.start if queues else 0
+            while start is not None:
+                request = ops.PARTITION_LOADS(start=start, stop=queues.stop if queues else None)
+                page = await (
+                    self._calls.call(request) if node == own else self._calls.peer(node, request)
+                )
+                for queue, number, size, traffic in page["partitions"]:
+                    key = (QueueId(queue), Partition(number))
+                    loads.stored_bytes[key] = max(loads.stored_bytes[key], size)
+                    loads.traffic[key] += traffic
+                loads.free_bytes[node], start = page["free_bytes"], page["next"]
+        return loads
+
+    def _serve(self, request: Request[ops.LoadPage], fields: ops.GetLoads) -> None:
+        metadata, groups = self._context.metadata.machine, self._context.host.groups
+        traffic, seen = self._traffic(), 0
+        is_full = any(group.log.is_full for group in groups.values())
+        free = 0 if is_full else self._context.environment.disk.free_bytes()
+        page: ops.LoadPage = {"partitions": [], "free_bytes": free, "next": None}
+        for queue in metadata.queues() if metadata else ():
+            if not fields["start"] <= queue.queue < (fields["stop"] or queue.queue + 1):
+                continue
+            if seen >= _PAGE_PARTITIONS:
+                page["next"] = queue.queue
+                break
+            seen += len(queue.groups)
+            machines = [groups[g].machine for g in dict.fromkeys(queue.groups) if g in groups]
+            sizes = {
+                partition.number: stored_bytes(partition)
+                for machine in machines
+                if isinstance(machine, QueueMachine)
+                for partition in machine.partitions_of(queue.queue)
+            }
+            for number in map(Partition, range(len(queue.groups))):
+                row = (sizes.get(number, 0), round(traffic.get((queue.queue, number), 0)))
+                if any(row):
+                    page["partitions"].append((queue.queue, number, *row))
+        request.answer_map(page)
