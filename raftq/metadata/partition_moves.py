@@ -197,7 +197,9 @@ def end(tables: Tables, command: EndMove) -> MoveReply:
 def place(tables: Tables, key: QueueId, number: Partition, group: GroupId) -> None:
     queue = tables.queues[key]
     groups = (*queue.groups[:number], group, *queue.groups[number + 1 :])
-    tables.put_queue(replace(queue, groups=groups, placement=queue.placement + 1))
+    tables.put_queue(
+        replace(queue, groups=groups, placement=queue.placement + 1, first_groups=queue.homes)
+    )
 
 
 def inherit(tables: Tables, number: GroupId, generation: int) -> None:

@@ -79,6 +79,10 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
         forwarder=_forwarder(command, "manage"),
         creator=command.creator,
     )
+    base = tables.queue_named(command.config.get("colocate_with") or "")
+    if base is not None and base.placement:
+        # Clients that know only the homes must find the two queues colocated.
+        queue = replace(queue, placement=1, first_groups=base.homes)
     tables.next_queue = QueueId(tables.next_queue + 1)
     tables.put_queue(queue)
     return _reply(tables, queue)

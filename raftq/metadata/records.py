@@ -217,6 +217,23 @@ class Queue(Struct, frozen=True, array_like=True):
     """The user whom it counts against; empty if none was recorded or that user was deleted."""
     placement: int = 0
     """How often one of its partitions has changed groups."""
+    first_groups: tuple[GroupId, ...] = ()
+    """`homes`, as of the last move."""
+
+    @property
+    def homes(self) -> tuple[GroupId, ...]:
+        """The group in which clients that do not follow moves expect each partition. It never changes.
+
+        A partition that was added next to a moved one shares its home, which such clients already poll.
+        """
+        first = self.first_groups
+        if not first:
+            return self.groups
+        shared = dict(zip(self.groups, first, strict=False))
+        added = (
+            each if each in first else shared.get(each, each) for each in self.groups[len(first) :]
+        )
+        return (*first, *added)
 
 
 OUTSIDE: Final = GroupId(0)

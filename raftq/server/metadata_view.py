@@ -78,7 +78,7 @@ class MetadataView:
         )
         self.sized_queues = [each for each in machine.queues() if "partition_size" in each.config]
         moved = [each for each in machine.queues() if each.placement]
-        self.homes = {each.queue: each.groups for each in moved}
+        self.homes = {each.queue: each.homes for each in moved}
         self.placements = {each.queue: each.placement for each in moved}
         self._limited = frozenset(
             queue.queue

@@ -14,12 +14,15 @@ from typing import (
 )
 
 import pytest
+from relay_world import move
 from secured_world import PASSWORD, SecuredWorld
 from server_world import PEER_PORT
 
+from raftq import batch
+from raftq.errors import TransactionAborted
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
-from raftq.wire import cbor
+from raftq.wire import cbor, transactions
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
 
@@ -218,6 +221,21 @@ def use_moves(world, wire):
     world.run(1)
 
 
+def use_guests(wire):
+    queue = wire.create("c", partitions=4)
+    groups = [each["group"] for each in queue["partitions"]]
+    session = wire.open_session(groups[0])
+    move(wire, queue, 3 - groups[0])
+    wire.publish(queue, [b"x"])
+    assert wire.receive(session, queue).deliveries
+    separated = (0, groups.index(groups[0], 1))
+    batches = tuple(batch.encode([b"x"], queue=queue["id"], partition=at) for at in separated)
+    commit = transactions.Commit(session.group, session.id, 0, session.number, 0, (), batches)
+    with pytest.raises(TransactionAborted):
+        wire.answer(FrameKind.COMMIT, *transactions.encode_commit(commit))
+    wire.control(do="close_session", group=session.group, session=session.id, attachment=0)
+
+
 def use_cluster(world, wire):
     control = wire.control
     control(do="status", after=-1)
@@ -265,6 +283,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         wire.control(do="status")
         use_groups(world, wire, queue)
         use_moves(world, wire)
+        use_guests(wire)
         use_cluster(world, wire)
     assert found == set()
     assert answered == DECLARED.keys()

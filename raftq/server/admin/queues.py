@@ -273,4 +273,7 @@ def queue_map(queue: Queue) -> ops.QueueDefinition:
         del found["creator"]
     if queue.placement:
         found["placement"] = queue.placement
+        for route, home in zip(found["partitions"], queue.homes, strict=True):
+            if home != route["group"]:
+                route["home"] = home
     return found
