@@ -109,7 +109,7 @@ def test_a_deleted_queue_is_remembered_for_every_log_that_had_it(single):
     assert [group for group, _ in single.metadata.queue_history[queue.queue].ends] == [1, 2, 3]
 
 
-def recover_from_stale_replicas(stale, last):
+def recover_from_stale_replicas(stale, last, *, without_source=False):
     """n3 survives. Its replicas stopped at the steps in `stale`, and the move ran until `last`."""
     with Moving(3) as world:
         groups = {"metadata": 0, "source": world.source, "target": world.target}
@@ -125,6 +125,9 @@ def recover_from_stale_replicas(stale, last):
             if step == last:
                 break
         world.lose("n1", "n2")
+        if without_source:
+            world.kill("n3")
+            world.wipe("n3", below=f"group-{world.source}/")
         world.held = set()
         world.follow_runbook(["n1", "n2"])
         world.until(lambda: world.metadata.repair is None, 30)
@@ -142,16 +145,19 @@ def recover_from_stale_replicas(stale, last):
 @pytest.mark.parametrize(
     ("stale", "last", "survives"),
     [
-        ({"metadata": "before"}, None, True),
         ({"metadata": "before"}, "fenced", True),
-        ({"source": "before"}, None, True),
+        ({"source": "before", "target": "switched"}, None, True),
         ({"target": "before"}, "activated", True),
-        ({"target": "switched", "source": "fenced"}, None, True),
         ({"target": "copying"}, None, False),
     ],
 )
 def test_one_group_serves_after_a_recovery_that_lost_steps(stale, last, survives):
     assert recover_from_stale_replicas(stale, last) == survives
+
+
+@pytest.mark.slow
+def test_a_partition_is_found_after_the_loss_of_its_move_and_of_its_former_group():
+    assert recover_from_stale_replicas({"metadata": "before"}, None, without_source=True)
 
 
 @pytest.mark.soak

@@ -1,5 +1,6 @@
 """Rebalancing partitions and moving them on request, on simulated machines."""
 
+import asyncio
 from collections import Counter
 from unittest.mock import patch
 
@@ -118,6 +119,46 @@ def test_large_partitions_are_separated_and_dedicated_ones_stay(grown):
     grown.rebalance()
     assert grown.groups_of("a") != grown.groups_of("b")
     assert grown.groups_of("own") == own
+
+
+def test_busy_partitions_are_separated_and_then_stay_while_the_traffic_lasts(grown):
+    grown.add_groups(2)
+    grown.call(grown.client.delete_queue("q", force=True))
+    for name in "abcd":
+        grown.call(grown.client.create_queue(name))
+        grown.call(grown.admin.move_partition(name, 0, 1 if name in "ab" else 2))
+
+    async def publish():
+        while True:
+            for name in "ab":
+                await grown.client.send_many(name, [b""] * 500)
+            await asyncio.sleep(0.5)
+
+    load = grown.client_process.spawn(publish())
+    grown.run(6)
+    assert grown.rebalance()["steps"]
+    assert grown.groups_of("a") != grown.groups_of("b")
+    for seconds in (0, 3):
+        grown.run(seconds)
+        assert grown.rebalance()["steps"] == []
+    assert not load.done()
+
+
+def test_a_transaction_during_the_copy_cancels_the_move(moving):
+    async def transact():
+        async with moving.client.transaction() as transaction:
+            for partition in range(3):
+                await transaction.send("q", b"x", key=moving.key(partition))
+
+    crowd(moving)
+    moving.held = {"copying"}
+    moving.call(moving.admin.rebalance())
+    moving.until(lambda: moving.reached)
+    moving.new_client()
+    moving.call(transact())
+    with pytest.raises(MoveFailed, match="transactions have begun to use it"):
+        moving.call(moving.admin.wait())
+    moving.call(transact())
 
 
 def test_queues_that_transactions_use_stay_together(grown):
@@ -274,7 +315,10 @@ def test_moves_need_feature_level_3():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", ["fenced", "copying", "switched"])
+@pytest.mark.parametrize(
+    "step",
+    ["fenced", *(pytest.param(each, marks=pytest.mark.soak) for each in ("copying", "switched"))],
+)
 def test_replicas_move_and_are_replaced_during_a_partition_move(step):
     with Moving(4) as world:
         world.move_until(step)

@@ -109,7 +109,7 @@ class PartitionMoveOperations:
     def _copies(self, request: Request[ops.Copies], _: ops.Empty) -> None:
         request.answer_map({"copies": self._own_copies()})
 
-    def _own_copies(self) -> list[ops.CopyRow]:
+    def _own_copies(self) -> list[ops.MoveCopyRow]:
         found = []
         for number, copies in self._mover.copies.items():
             row = self._router.metadata().partition_move(number)

@@ -53,9 +53,10 @@ class MoveWatch:
         return [r for r in rows if not (r.is_finished or r.is_external or self.obstacle(r))]
 
     def obstacle(self, row: PartitionMove) -> str | None:
-        """Why a decided move will not finish by waiting."""
+        """Why a decided move will not finish by waiting. It names the target if that is dead."""
         dead = [group for group in row.pending if self._is_dead_for(group, TARGET_DEAD_MICROS)]
-        return f"group {dead[0]} has no quorum" if dead else None
+        target = row.parts[0].target
+        return f"group {target if target in dead else dead[0]} has no quorum" if dead else None
 
     def fenced_micros(self) -> list[int]:
         """How long each fenced partition has been so, in the groups that this node leads."""

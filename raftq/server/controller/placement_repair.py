@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.errors import Busy, InvalidArgument, RaftqError
-from raftq.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId
+from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Micros, Partition, QueueId
 from raftq.metadata import MetadataMachine, Queue
 from raftq.metadata.commands import EndRepair, RepairPartition
 from raftq.metadata.records import OUTSIDE, Repair
@@ -24,6 +24,7 @@ from raftq.observability.logs import logger
 from raftq.placement.partitions import Part
 from raftq.queue.commands import move
 from raftq.queue.machine import QueueMachine
+from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import COPYING, FENCED, GONE, OPEN, VERIFIED
 from raftq.server.context import NodeContext
 from raftq.server.controller.restart import restart_command
@@ -40,6 +41,8 @@ _log = logger("raftq.server")
 _PAUSE_SECONDS: Final = 0.5
 _CLEAN_ROUNDS: Final = 2
 """A step of a closed move may still have been in flight during the first."""
+_UNUSED: Final = "unused"
+"""The group that the metadata names has never had a message of the partition."""
 _DROP: Final = {OPEN: move.FENCE, FENCED: move.DEPART, COPYING: move.ABORT, VERIFIED: move.ABORT}
 
 
@@ -66,6 +69,7 @@ def differences(
     metadata: MetadataMachine, group: GroupId, machine: QueueMachine
 ) -> Iterator[ops.HoldingRow]:
     """The partitions that the group should serve and does not, and its copies of others."""
+    is_stale = metadata.repair is not None and metadata.repair.is_stale
     for queue in metadata.queues():
         live = {each.number: each for each in machine.partitions_of(queue.queue)}
         for number, host in enumerate(queue.groups):
@@ -77,6 +81,21 @@ def differences(
                 yield *key, OPEN, live[key[1]].last_move
             elif key[1] not in live and host == group and may_have_arrived(queue):
                 yield *key, GONE, 0
+            elif host == group and is_stale and _is_unused(live.get(key[1])):
+                yield *key, _UNUSED, 0
+
+
+def _is_unused(partition: PartitionState | None) -> bool:
+    if partition is None:
+        return True
+    return not partition.last_move and not partition.next_offset % GENERATION_OFFSETS
+
+
+def _without_unused(held: Mapping[GroupId, Holding]) -> Mapping[GroupId, Holding]:
+    """An unused partition counts as served, unless a move that group 0 has lost put it elsewhere."""
+    if any(each.phase == OPEN for each in held.values()):
+        return held
+    return {group: each for group, each in held.items() if each.phase != _UNUSED}
 
 
 def may_have_arrived(queue: Queue) -> bool:
@@ -163,7 +182,7 @@ class PlacementRepair:
 
     async def _holdings(
         self, metadata: MetadataMachine
-    ) -> tuple[dict[Part, dict[GroupId, Holding]], set[GroupId]]:
+    ) -> tuple[dict[Part, Mapping[GroupId, Holding]], set[GroupId]]:
         """The differences by partition and group, and the groups that did not respond."""
         found: dict[Part, dict[GroupId, Holding]] = {}
         groups = [each.group for each in metadata.groups() if each.group and each.state == "active"]
@@ -177,7 +196,7 @@ class PlacementRepair:
                 for queue, number, phase, of_move in reply["partitions"]:
                     part = (QueueId(queue), Partition(number))
                     found.setdefault(part, {})[group] = Holding(phase, of_move)
-        return found, silent
+        return {part: rest for part in found if (rest := _without_unused(found[part]))}, silent
 
     async def _step(
         self,

@@ -14,11 +14,12 @@ from raftq.errors import Busy, QueueNotFound, RaftqError
 from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import MAX_REASON_BYTES, SECOND
 from raftq.metadata import MetadataMachine
-from raftq.metadata.commands import MovePartition, ReportRebalance
+from raftq.metadata.commands import EndMove, MovePartition, ReportRebalance
 from raftq.metadata.rebalance import PROBLEMS_MAX
 from raftq.observability.logs import logger
 from raftq.placement.partitions import Part, Relocation
 from raftq.server.context import NodeContext
+from raftq.server.controller.bundles import Ties
 from raftq.server.controller.move_watch import MoveWatch
 from raftq.server.controller.partition_plan import PartitionPlan, plan_moves
 from raftq.server.routing.calls import Calls
@@ -52,6 +53,7 @@ class PartitionSpreader:
         self._are_replicas_placed = are_replicas_placed
         self._running: tuple[tuple[int, int], asyncio.Task[None]] | None = None
         self._pinned: set[Part] = set()
+        self._checked_use: object = None
         self._problems: dict[str, None] = {}
         self.waiting: deque[Relocation] = deque()
         """The planned moves that have not started."""
@@ -110,10 +112,25 @@ class PartitionSpreader:
 
     async def _until(self, number: int, is_ready: Callable[[], bool]) -> None:
         while True:
+            await self._keep_transactions()
             await self._report(number, is_finished=False)
             if is_ready():
                 return
             await asyncio.sleep(_POLL_SECONDS)
+
+    async def _keep_transactions(self) -> None:
+        """Cancel its copies that would break a kind of transaction first seen after they started."""
+        metadata = self._router.metadata()
+        use = dict(metadata.transaction_use)
+        if use == self._checked_use or metadata.rebalance.force:
+            return
+        for row in self._watch.running():
+            parts = {(part.queue, part.partition) for part in row.parts}
+            is_ours = row.phase == "copying" and row.move >= metadata.rebalance.first_move
+            if is_ours and not parts.issuperset(Ties(metadata).bundle_of(min(parts))):
+                reason = "transactions have begun to use it together with other partitions"
+                await self._calls.propose(EndMove(row.move, switch=False, reason=reason))
+        self._checked_use = use
 
     def _is_settled(self) -> bool:
         groups = [each.group for each in self._router.metadata().groups() if each.is_on_ring]

@@ -197,8 +197,8 @@ class LoadPage(TypedDict):
 PARTITION_LOADS = Operation("partition_loads", GetLoads, LoadPage, "node")
 """What this node stores and has served of the queues with ids in [`start`, `stop`), in pages."""
 
-CopyRow = Annotated[tuple[int, int, int, bool], "move, copied, total, fenced"]
-Copies = TypedDict("Copies", {"copies": list[CopyRow]})
+MoveCopyRow = Annotated[tuple[int, int, int, bool], "move, copied, total, fenced"]
+Copies = TypedDict("Copies", {"copies": list[MoveCopyRow]})
 MOVE_COPIES = Operation("move_copies", Empty, Copies, "node")
 """The progress, in bytes, of the moves that this node drives."""
 
