@@ -147,6 +147,9 @@ class QueueMachine:
                     replies += published
                     effects += available
                     continue
+                if int.from_bytes(header[2:4], "little") & IMPORTED:
+                    replies += [None] * target.add_batches(self._state, commands, position)
+                    continue
             applied = self.apply(meta._replace(position=position), header, body)
             replies.append(applied.reply)
             effects += applied.effects

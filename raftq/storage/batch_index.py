@@ -437,13 +437,20 @@ def _run_of(head: Buffer, position: int) -> BatchRun | None:
 
     Many producers that send small batches yield such entries. Read with the right stride, the
     command table and the stamps are numeric columns, so no Python code runs per batch.
+    One command without a body may come first, as in an import.
     """
     fields = HEADER.unpack_from(head)
     count, headers_bytes = fields[8], fields[9]
-    if count < _MANY or headers_bytes != count * STAMP_BYTES:
+    if count < _MANY:
         return None
-    headers_at = ENTRY_HEADER_BYTES + 8 * count
-    table = array("I", bytes(head[ENTRY_HEADER_BYTES:headers_at]))
+    table_at, headers_at = ENTRY_HEADER_BYTES, ENTRY_HEADER_BYTES + 8 * count
+    first_bytes, first_body_bytes = _PAIR.unpack_from(head, table_at)
+    if not first_body_bytes:
+        count, headers_bytes = count - 1, headers_bytes - first_bytes
+        table_at, headers_at = table_at + _PAIR.size, headers_at + first_bytes
+    if not count or headers_bytes != count * STAMP_BYTES:
+        return None
+    table = array("I", bytes(head[table_at : table_at + 8 * count]))
     stamps = bytes(head[headers_at : headers_at + headers_bytes])
     lengths, words = table[1::2], array("I", stamps)
     first, queue, partition = words[:3]

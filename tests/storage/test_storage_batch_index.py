@@ -103,6 +103,6 @@ def test_many_batches_are_found_as_one_by_one(monkeypatch):
         Command(b"\x02", b""),
     ]
     for odd in ([], *([each] for each in others)):
-        at = chance.randrange(len(plain))
-        commands = plain[:at] + odd + plain[at:]
-        assert found(commands, 1) == found(commands, 1_000)
+        for at in 0, chance.randrange(len(plain)):
+            commands = plain[:at] + odd + plain[at:]
+            assert found(commands, 1) == found(commands, 1_000)

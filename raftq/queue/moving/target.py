@@ -1,9 +1,13 @@
 """The steps of a move in the group at which the partition arrives."""
 
+from itertools import islice
+from struct import Struct
+from typing import Final
+
 from raftq.batch import MAX_ARRIVAL, Buffer, read_stamp
 from raftq.errors import InvalidArgument, QueueFull, QueueNotEmpty, RaftqError
 from raftq.limits import MAX_PRODUCERS, MAX_SESSIONS
-from raftq.machine import Applied, Meta
+from raftq.machine import Applied, Commands, Meta
 from raftq.queue.administration.operations import configure
 from raftq.queue.commands.core import Configure
 from raftq.queue.commands.move import Move
@@ -13,6 +17,10 @@ from raftq.queue.moving.source import has_ended
 from raftq.queue.replies import MoveStep, no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.transit import COPYING, GONE, OPEN, VERIFIED, Export, Transit
+
+_RANGE: Final = Struct("<IQ")
+_RANGE_AT: Final = 12
+"""Where a stamp has its count and base offset, after its flags, queue and partition."""
 
 
 def progress(transit: Transit) -> MoveStep:
@@ -72,6 +80,28 @@ def add_batch(state: State, header: bytes) -> Result[None]:
     transit.copied = stamp.base_offset + stamp.count
     transit.offsets.add(stamp.base_offset, transit.copied)
     return Applied(None)
+
+
+def add_batches(state: State, commands: Commands, start: int) -> int:
+    """Like `add_batch` for the run of one partition's batches from `start`; returns their number."""
+    first = commands[start][0]
+    add_batch(state, first)
+    transit = state.transits[read_stamp(first)[:2]]
+    prefix, taken = first[:_RANGE_AT], 1
+    low = high = transit.copied
+    for header, _ in islice(commands, start + 1, None):
+        if not header.startswith(prefix):
+            break
+        count, base_offset = _RANGE.unpack_from(header, _RANGE_AT)
+        if base_offset != high:
+            if low < high:
+                transit.offsets.add(low, high)
+            low = base_offset
+        high, taken = base_offset + count, taken + 1
+    if low < high:
+        transit.offsets.add(low, high)
+    transit.copied = high
+    return taken
 
 
 def add_state(state: State, command: Move, data: Buffer) -> Result[MoveStep]:
