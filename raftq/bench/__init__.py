@@ -4,6 +4,7 @@ workloads, results         the workloads of `raftq bench`, and their result rows
 brokers/                   a driver for each broker in a comparison
 cases, latency, failover   the workloads of a comparison, the same for every broker
 jobs, backlogs, neighbours more of those: waiting workers, large and failed backlogs, a flooded neighbour
+moves                      a large partition that moves to another group under load
 child                      runs a client in another process
 features, recorded         those workloads on raftq alone; a recorded log as a workload
 warm_up                    waits for a JVM broker's JIT compiler

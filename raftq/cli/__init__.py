@@ -6,7 +6,7 @@
     clusters     cluster, scaling, recover, relocate, abandon, federation, mirror
     security     users, usage, tls, passwords, token_file
     logs         log, audit, export, replay, spark_jobs
-    measuring    bench, bench_features, compare, compare_table, simulate
+    measuring    bench, bench_features, bench_move, compare, compare_table, simulate
     shared       options, output, progress, connect, parent, ignored
 
 Rules

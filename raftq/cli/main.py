@@ -13,6 +13,7 @@ from raftq.cli import (
     audit,
     bench,
     bench_features,
+    bench_move,
     cluster,
     compare,
     dead,
@@ -167,6 +168,7 @@ app.command("audit")(audit.audit)
 app.command("export")(export.export)
 app.command("replay")(replay.replay)
 bench.app.command()(bench_features.features)
+bench.app.command()(bench_move.move)
 bench.app.command()(compare.compare)
 app.add_typer(bench.app, name="bench")
 app.command("simulate")(simulate.simulate)
