@@ -47,6 +47,10 @@ class MoveWatch:
     def is_dead(self, group: GroupId) -> bool:
         return self._health.dead(group) is not None
 
+    def stays_dead(self, group: GroupId) -> bool:
+        """Whether it has been dead for longer than a restart takes."""
+        return self._is_dead_for(group, TARGET_DEAD_MICROS)
+
     def running(self) -> list[PartitionMove]:
         """The moves between groups that will end by waiting."""
         rows = self._router.metadata().partition_moves()
@@ -54,7 +58,7 @@ class MoveWatch:
 
     def obstacle(self, row: PartitionMove) -> str | None:
         """Why a decided move will not finish by waiting. It names the target if that is dead."""
-        dead = [group for group in row.pending if self._is_dead_for(group, TARGET_DEAD_MICROS)]
+        dead = [group for group in row.pending if self.stays_dead(group)]
         target = row.parts[0].target
         return f"group {target if target in dead else dead[0]} has no quorum" if dead else None
 

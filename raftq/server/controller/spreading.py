@@ -134,13 +134,13 @@ class PartitionSpreader:
 
     def _is_settled(self) -> bool:
         groups = [each.group for each in self._router.metadata().groups() if each.is_on_ring]
-        is_known = all(self._router.leaders.of(g) or self._watch.is_dead(g) for g in groups)
+        is_known = all(self._router.leaders.of(g) or self._watch.stays_dead(g) for g in groups)
         return is_known and self._are_replicas_placed()
 
     def _has_slot(self) -> bool:
         metadata = self._router.metadata()
         is_free = len(self._watch.running()) < metadata.settings.max_moves
-        return is_free and metadata.rebalance.is_running and self._are_replicas_placed()
+        return is_free and metadata.rebalance.is_running and self._is_settled()
 
     async def _start(self, move: Relocation) -> None:
         (bundle, target), deadline = move, self._context.now() + _BUSY_MICROS

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from raftq.client.client import AsyncClient
-from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.errors import InvalidArgument, MoveFailed, RaftqError, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, Micros
 from raftq.server import Node
 from raftq.server.routing.leaders import voter_nodes
@@ -58,8 +58,12 @@ class Scaler:
             self._crashes_left = CRASHES_PER_CHANGE
             await (self._join() if kind == "join" else self._vacate(client, kind))
             await _retry(client.cluster.rebalance)
-            if not self._pending:
-                await _retry(client.cluster.wait)
+            while not self._pending:
+                try:
+                    await _retry(client.cluster.wait)
+                    break
+                except MoveFailed:  # A fault has cancelled a move, or left a group out.
+                    await _retry(client.cluster.rebalance)
         self._is_busy = False
         await client.close()
 
