@@ -141,12 +141,16 @@ groups:
 
       # The counter moves with the group's leadership and first appears above 0, so increase() would
       # miscount. This compares it with its value 15 minutes ago, on whichever node reported it then.
+      # A partition that moves takes its count to another group, which leaves the sum over groups as it is.
       - alert: RaftqMessagesDiscarded
         expr: |
           max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total{queue!~"__audit|__usage", reason!~"cancelled|repeated"})
           unless
           max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total)
             == max by (job, queue, subscription, group, reason) (max_over_time(raftq_queue_discarded_total[1h] offset 15m))
+          unless ignoring (group)
+          sum without (group) (max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total))
+            == sum without (group) (max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total offset 15m))
         labels:
           severity: warning
         annotations:

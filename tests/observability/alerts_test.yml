@@ -101,3 +101,15 @@ tests:
       - {eval_time: 66m, alertname: RaftqMessagesDiscarded}
       - {eval_time: 71m, alertname: RaftqMessagesDiscarded, exp_alerts: *expired}
       - {eval_time: 90m, alertname: RaftqMessagesDiscarded}
+
+  # A partition that has dropped messages before moves to another group, and drops more there.
+  - interval: 1m
+    input_series:
+      - series: 'raftq_queue_discarded_total{job="raftq",instance="n1",queue="jobs",subscription="default",group="2",reason="expired"}'
+        values: 7x30 stale
+      - series: 'raftq_queue_discarded_total{job="raftq",instance="n2",queue="jobs",subscription="default",group="1",reason="expired"}'
+        values: _x31 7x29 9x10
+    alert_rule_test:
+      - {eval_time: 35m, alertname: RaftqMessagesDiscarded}
+      - {eval_time: 50m, alertname: RaftqMessagesDiscarded}
+      - {eval_time: 65m, alertname: RaftqMessagesDiscarded, exp_alerts: *expired}

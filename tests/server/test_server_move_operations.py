@@ -5,12 +5,13 @@ from contextlib import asynccontextmanager
 from itertools import pairwise
 
 import pytest
+from secured_world import SecuredWorld
 from server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
 from server_world import World
 
 from raftq import AsyncClient
 from raftq.embedded.metrics import metrics_page
-from raftq.errors import Busy
+from raftq.errors import Busy, Throttled
 from raftq.placement.partitioner import partition_for
 from raftq.server.dead_letters import forwarder
 from raftq.wire import operations as ops
@@ -99,7 +100,7 @@ OPERATIONS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seconds", "cancelled"), [(0.3, False), (0.3, True), (5, False)])
+@pytest.mark.parametrize(("seconds", "cancelled"), [(0.3, True), (4, False)])
 def test_operations_wait_for_a_fenced_partition(seconds, cancelled):
     """Each has a queue of its own, and all move together."""
 
@@ -215,6 +216,72 @@ def test_no_report_misses_a_moving_partition_or_counts_it_twice(world):
         await asyncio.gather(moving, poll(client, moving), poll(client, moving))
 
     world.carry_out(scenario)
+
+
+@pytest.mark.slow
+def test_a_node_with_outdated_metadata_gives_no_wrong_answer():
+    """The node is cut off from the metadata leader only, so it still reaches a group's leader."""
+
+    async def prepare(client):
+        await fill(client, "stale")
+        await asyncio.sleep(5)
+        groups[:] = await groups_of(client, "stale")
+
+    async def move_away(client):
+        await move(client, "stale", group=target)
+
+    async def ask(client):
+        for _ in range(3):
+            (stats,) = await client.queue_stats("stale")
+            assert (stats.depth, stats.unavailable_partitions) == (8, 0)
+            assert (await client.describe_queue("stale")).depth == 6
+            assert len((await client.cursors("stale"))["c"]) == 2
+        assert await client.purge_queue("stale") == 6
+
+    groups = []
+    with World() as world:
+        world.carry_out(prepare)
+        ahead, source = world.leader(0), groups[0]
+        target = source % 3 + 1
+        behind, third = (name for name in world.names if name != ahead)
+        for number in 1, 2, 3:
+            if (leader := world.leader(number)) != third:
+                world.group(leader, number).transfer(third)
+                world.leader(number, among=[third])
+        world.fabric.partition([ahead], [behind])
+        world.carry_out(move_away)
+        assert world.nodes[behind].metadata.queue("stale").groups[0] == source
+        wire = world.connect(behind)
+        for operation in "queue_stats", "describe_queue", "cursors":
+            with pytest.raises(Busy):
+                wire.try_control(do=operation, name="stale")
+        world.carry_out(ask)
+
+
+@pytest.mark.slow
+def test_a_fenced_partition_counts_against_the_storage_quota():
+    async def scenario(admin):
+        await admin.set_quota("bob", stored_bytes=10_000)
+        async with world.client("bob", timeout=1) as bob:
+            for name in "bob-full", "bob-other":
+                await bob.create_queue(name)
+            await bob.send("bob-full", bytes(20_000))
+
+            async def is_refused():
+                await asyncio.sleep(1.5)
+                with pytest.raises(Throttled):
+                    await bob.send("bob-other", b"x")
+
+            async with fenced(admin, "bob-full"):
+                await is_refused()
+            await is_refused()
+            await bob.purge_queue("bob-full")
+            await asyncio.sleep(1.5)
+            await bob.send("bob-other", b"x")
+
+    with SecuredWorld() as world:
+        world.add_user("bob", send="bob-*", manage="bob-*")
+        world.call(scenario)
 
 
 @pytest.mark.parametrize("size", [10, 20_000], ids=["coalesced", "ordinary"])

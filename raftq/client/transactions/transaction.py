@@ -59,7 +59,7 @@ from raftq.errors import (
     SessionExpired,
     TransactionAborted,
 )
-from raftq.ids import GroupId
+from raftq.ids import GroupId, QueueId
 from raftq.parsing import Duration
 from raftq.wire import requests, transactions
 from raftq.wire.errors import WireError
@@ -455,7 +455,7 @@ def _aborted(
     failed: list[DeliveryReceipt] = []
     for queue, *fields in cast("Sequence[Sequence[int]]", stale):
         item = requests.Item._make(fields)
-        failed += receipts_of(targets[queue, item.partition, item.delivery], [item])
+        failed += receipts_of(targets[QueueId(queue), item.partition, item.delivery], [item])
     return TransactionAborted(
         f"{stale_error(failed)}. Nothing of the transaction was applied: receive again and retry",
         failed=tuple(failed),

@@ -6,7 +6,7 @@ from typing import Final, cast
 import msgspec
 
 from raftq.errors import Busy, RaftqError
-from raftq.ids import GroupId, Partition, QueueId
+from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.metadata import Queue
 from raftq.queue.machine import QueueMachine
 from raftq.server.admin.fan_out import send_each
@@ -102,6 +102,8 @@ class QueueStatsOperation:
             if not pending and is_outdated and tries:
                 again = partial(self._collect_again, request, fields, tries - 1)
                 self._context.loop.call_later(_OUTDATED_PAUSE_SECONDS, again)
+            elif not pending and is_outdated and self._router.leading(METADATA_GROUP) is None:
+                request.fail(Busy("a partition has moved, and this node does not know where yet"))
             elif not pending:
                 kept = take_page(
                     page, lambda each: len(samples[each.queue].subscriptions), PAGE_SUBSCRIPTIONS
