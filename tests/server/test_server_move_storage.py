@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
@@ -66,6 +67,24 @@ class Site:
 
     def move(self, group):
         self.run(move, "q", group=group)
+
+    @contextmanager
+    def move_paused_before(self, step):
+        """Start a move, which waits before that method of its copy until the block ends."""
+        method, has_arrived, is_paused = getattr(PartitionCopy, step), False, True
+
+        async def later(copy):
+            nonlocal has_arrived
+            has_arrived = True
+            while is_paused:  # noqa: ASYNC110 - an event would not cross simulated processes.
+                await asyncio.sleep(0.05)
+            await method(copy)
+
+        with patch.object(PartitionCopy, step, later):
+            number = self.run(start_move, "q", group=self.other)
+            self.world.until(lambda: has_arrived)
+            yield number
+            is_paused = False
 
     def cancel_at_fence(self, group):
         async def scenario(client):
@@ -199,22 +218,10 @@ def test_gaps_move_and_the_target_releases_what_is_consumed(site_with):
 def test_the_target_releases_although_it_holds_batches_that_the_source_had_released(site_with):
     site = site_with(audit_retention=0)
     site.send(COUNT)
-    fence = PartitionCopy.fence
-
-    async def later(self):
-        copied.append(True)
-        while len(copied) < 2:  # noqa: ASYNC110 - an event would not cross simulated processes.
-            await asyncio.sleep(0.05)
-        await fence(self)
-
-    copied = []
-    with patch.object(PartitionCopy, "fence", later):
-        number = site.run(start_move, "q", group=site.other)
-        site.world.until(lambda: copied)
+    with site.move_paused_before("fence") as number:
         site.consume(keep=[COUNT - 1])
         site.grow_log(site.home)
-        copied.append(True)
-        assert site.run(finished, number)["phase"] == "switched"
+    assert site.run(finished, number)["phase"] == "switched"
     leader = site.leader(site.other)
     assert leader.log.offsets(*site.key)[0] < leader.machine.readable_from(*site.key)
     site.grow_log(site.other)
@@ -394,14 +401,15 @@ def test_a_batch_of_the_maximum_size_moves(site_with):
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_full_target_cancels_the_move_and_frees_its_part_of_the_copy(site_with, role):
     """The leader knows its own free space exactly, and that of its followers with a delay."""
-    site = site_with(replace(IDLE, sizes=Sizes(16 * KIB, 64 * KIB, MIB, 4 * MIB)))
-    site.send(12, 256 * KIB)
+    site = site_with(replace(IDLE, sizes=Sizes(16 * KIB, 64 * KIB, MIB, 8 * MIB)))
+    site.send(28, 256 * KIB)
     leader = site.world.leader(site.other)
     name = leader if role == "leader" else min(set(site.world.names) - {leader})
     disk = site.world.machines[name].disk
-    disk.capacity_bytes = disk.used_bytes + (6 * MIB if role == "leader" else 4 * MIB)
-    site.world.run(3)
-    ended = site.run(finished, site.run(start_move, "q", group=site.other))
+    with site.move_paused_before("begin") as number:
+        disk.capacity_bytes = disk.used_bytes + (10 * MIB if role == "leader" else 8 * MIB)
+        site.world.run(3)
+    ended = site.run(finished, number)
     assert ended["phase"] == "cancelled"
     assert f"disk of node {name!r}" in ended["note"]
     site.send(1)

@@ -1,11 +1,10 @@
 """Refuses a requested partition move that would fail, or that would break transactions."""
 
 from raftq.errors import CrossGroupTransaction, InvalidArgument, StorageFull
-from raftq.limits import MIB
+from raftq.limits import DISK_PRESSED_BYTES, MIB
 from raftq.metadata import MetadataMachine
 from raftq.metadata.records import PartitionMove
 from raftq.server.controller.bundles import Ties, listed
-from raftq.server.controller.disk_pressure import FREE_BYTES_MIN
 from raftq.server.controller.move_watch import MoveWatch
 from raftq.server.stats.partition_loads import Loads
 
@@ -39,7 +38,7 @@ def check_space(metadata: MetadataMachine, row: PartitionMove, loads: Loads) -> 
     """The copies that are running count in full. Raises: StorageFull."""
     running = [each for each in metadata.partition_moves() if each.phase == "copying"]
     for node in metadata.nodes_of(row.parts[0].target):
-        needed = FREE_BYTES_MIN + sum(
+        needed = DISK_PRESSED_BYTES + sum(
             loads.stored_bytes[part.queue, part.partition]
             for each in (row, *running)
             for part in each.parts

@@ -5,10 +5,10 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftq.ids import GroupId
+from raftq.limits import DISK_PRESSED_BYTES
 from raftq.metadata import MetadataMachine
 from raftq.placement.partitions import Bundle, Part, PartitionPlanner, Relocation
 from raftq.server.controller.bundles import Ties
-from raftq.server.controller.disk_pressure import FREE_BYTES_MIN
 from raftq.server.stats.partition_loads import Loads
 
 MOVES_MAX: Final = 2_000
@@ -53,7 +53,7 @@ async def plan_moves(
             await asyncio.sleep(0)
     # A node that is down catches up later, or is replaced.
     nodes = {group: [n for n in names if n in loads.free_bytes] for group, names in groups.items()}
-    room = {name: free - FREE_BYTES_MIN for name, free in loads.free_bytes.items()}
+    room = {name: free - DISK_PRESSED_BYTES for name, free in loads.free_bytes.items()}
     moves, is_complete = await _run(PartitionPlanner(bundles, nodes, room))
     problems = []
     if min(room.values()) <= sum(each.stored_bytes for each in bundles) * len(groups):
