@@ -19,7 +19,7 @@ from raftq.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REAS
 from raftq.machine import Buffer
 from raftq.metadata import plain
 from raftq.metadata.records import Departure, QueueHistory
-from raftq.placement.federation import ClusterName, Layout, PublicUrl
+from raftq.placement.federation import ClusterName, Destination, Layout, PublicUrl
 
 KIND: Final = b"\x01"
 
@@ -567,6 +567,8 @@ class ExportQueue(_MoveCommand, frozen=True, tag="export_queue"):
     queue: AnyQueue
     note: Label
     at_least: Amount = 0
+    destination: Destination | msgspec.UnsetType = msgspec.UNSET
+    """Where clients are sent afterwards."""
 
 
 class ImportQueue(_MoveCommand, frozen=True, tag="import_queue"):
@@ -592,6 +594,14 @@ class MoveFollowed(_MoveCommand, frozen=True, tag="move_followed", omit_defaults
     group: AnyGroup
     generation: Annotated[int, Meta(ge=0, le=MAX_GENERATION)] = 0
     """The highest among the partitions that have arrived in it."""
+
+
+class CloseQueue(_MoveCommand, frozen=True, tag="close_queue"):
+    """Refuse publishes to a queue that is being copied to `destination`; None accepts them again."""
+
+    name: Label
+    queue: AnyQueue
+    destination: Destination | None = None
 
 
 Command = (
@@ -645,6 +655,7 @@ Command = (
     | ImportQueue
     | EndMove
     | MoveFollowed
+    | CloseQueue
 )
 
 

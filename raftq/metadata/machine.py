@@ -22,6 +22,7 @@ from raftq.ids import (
 from raftq.machine import Admitted, Applied, Buffer, Commands, Later, Meta, Verdict, one_by_one
 from raftq.metadata import (
     commands,
+    departures,
     feature_level,
     federation,
     groups,
@@ -44,6 +45,7 @@ from raftq.metadata.records import (
     Node,
     PartitionMove,
     Queue,
+    QueueDeparture,
     Rebalance,
     RemovedNode,
     Repair,
@@ -87,6 +89,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.CreateSystemQueue: queues.create,
     **users.HANDLERS,
     **federation.HANDLERS,
+    **departures.HANDLERS,
     **history.HANDLERS,
     **partition_moves.HANDLERS,
 }
@@ -235,6 +238,11 @@ class MetadataMachine:
     def directory(self) -> Directory:
         """Users, credentials and quotas; read only."""
         return self._tables
+
+    @property
+    def departures(self) -> dict[QueueId, QueueDeparture]:
+        """The queues that are leaving for other clusters, or have left; read only."""
+        return self._tables.departures
 
     @property
     def federation(self) -> tuple[dict[str, ClusterRecord], dict[str, QueueRecord]]:

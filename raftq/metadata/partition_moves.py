@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.ids import GroupId, Index, Partition, QueueId
+from raftq.metadata import departures
 from raftq.metadata.commands import (
     DeleteQueue,
     EndMove,
@@ -93,7 +94,16 @@ def _base(queue: Queue) -> str:
 def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
     """Start a whole queue's move to or from another cluster. Raises: QueueNotFound, Busy."""
     is_export = isinstance(command, ExportQueue)
-    for row in unfinished(tables, command.queue):
+    departures.check_not_exported(tables, command.queue)
+    destination = getattr(command, "destination", None) or None
+    if (known := tables.departures.get(command.queue)) and known.destination == destination:
+        if not known.move:  # Its import may hold the state of the cancelled export.
+            raise InvalidArgument(f"this move of queue {command.queue} was cancelled")
+        return MoveReply(tables.partition_moves[known.move], tables.version)
+    for row in tables.partition_moves.values():
+        if not is_export and is_import_of(row, command.queue) and row.phase == "switched":
+            raise InvalidArgument(f"queue {command.queue} has been imported already")
+    for row in () if destination else unfinished(tables, command.queue):
         is_same = (row.parts[0].target if is_export else row.parts[0].source) == OUTSIDE
         if is_same and row.phase == "copying" and row.note == command.note:
             return MoveReply(row, tables.version)
@@ -107,7 +117,14 @@ def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
         )
         for number, group in enumerate(queue.groups)
     ]
-    return _start(tables, command.at_least, parts, command.note)
+    started = _start(tables, command.at_least, parts, command.note).move
+    if started is not None and destination is not None:
+        departures.record(tables, queue, destination, started.move)
+    return MoveReply(started, tables.version)
+
+
+def is_import_of(row: PartitionMove, queue: QueueId) -> bool:
+    return row.parts[0].queue == queue and row.parts[0].source == OUTSIDE
 
 
 def _movable(tables: Tables, number: QueueId) -> Queue:
@@ -190,6 +207,7 @@ def end(tables: Tables, command: EndMove) -> MoveReply:
     else:
         reason = "the queue was deleted" if command.switch else command.reason
         row = replace(row, phase="cancelled", pending=pending, note=reason)
+    departures.export_ended(tables, row)
     tables.put_partition_move(row)
     return MoveReply(row, tables.version)
 

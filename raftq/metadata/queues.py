@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
-from raftq.metadata import forwarding, partition_moves, plain, shares
+from raftq.metadata import departures, forwarding, partition_moves, plain, shares
 from raftq.metadata.commands import (
     MAX_ID,
     Avoid,
@@ -54,6 +54,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
         raise InvalidQueueName
     known = tables.queue_named(command.name)
     if known is not None:
+        departures.check_not_exported(tables, known.queue)
         _check_not_deleting(known)
         if _same(known.config, command.config):
             _check_still_colocated(tables, known)
@@ -84,6 +85,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
         # Clients that know only the homes must find the two queues colocated.
         queue = replace(queue, placement=1, first_groups=base.homes)
     tables.next_queue = QueueId(tables.next_queue + 1)
+    departures.name_reused(tables, queue.name)
     tables.put_queue(queue)
     return _reply(tables, queue)
 
@@ -91,6 +93,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
 def update(tables: Tables, command: UpdateQueue | GrowQueue) -> QueueReply:
     """Raises: QueueNotFound, InvalidArgument, Busy."""
     queue = _named(tables, command.name)
+    departures.check_not_exported(tables, queue.queue)
     is_same = _same(queue.config, command.config)
     forwarder = _forwarder(command, "receive")
     if is_same and forwarder is not None:

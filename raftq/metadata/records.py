@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Struct
 
 from raftq.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.placement.federation import Destination
 
 ReplicaState = Literal["pending", "created", "lost"]
 Departure = Literal["", "drain", "remove"]
@@ -289,6 +290,19 @@ class QueueHistory(Struct, frozen=True, array_like=True):
     """Its last `Queue` row, once it is deleted. Kept encoded, so that snapshots stay cheap."""
     ends: tuple[tuple[GroupId, Index], ...] = ()
     """By group: an index of that group's log at or after the queue's drop; 0 is unknown."""
+
+
+class QueueDeparture(Struct, frozen=True, array_like=True):
+    """A queue that is leaving for another cluster, or has left."""
+
+    queue: QueueId
+    name: str
+    destination: Destination
+    has_left: bool
+    """It takes no more messages here."""
+    move: int = 0
+    """Its export; 0 if that was cancelled, or if its messages are published again."""
+    is_name_reused: bool = False
 
 
 class Backfill(Struct, frozen=True, array_like=True):

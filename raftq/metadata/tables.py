@@ -27,6 +27,7 @@ from raftq.metadata.records import (
     Node,
     PartitionMove,
     Queue,
+    QueueDeparture,
     QueueHistory,
     Rebalance,
     Relocation,
@@ -71,6 +72,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "federation_clusters": ClusterRecord,
     "federation_queues": QueueRecord,
     "federation_creators": CreatorRow,
+    "departures": QueueDeparture,
     "queue_history": QueueHistory,
     "history_backfill": Backfill,
     "partition_moves": PartitionMove,
@@ -121,6 +123,7 @@ class Tables:
         self.federation_clusters: dict[str, ClusterRecord] = {}
         self.federation_queues: dict[str, QueueRecord] = {}
         self.federation_creators: dict[str, CreatorRow] = {}
+        self.departures: dict[QueueId, QueueDeparture] = {}
         self.queue_history: dict[QueueId, QueueHistory] = {}
         self.history_backfill: dict[int, Backfill] = {}
         self.partition_moves: dict[int, PartitionMove] = {}

@@ -12,6 +12,10 @@ MAX_CLUSTERS: Final = 256
 MAX_QUEUES: Final = 100_000
 NAME_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"
 
+MOVE_LABEL: Final = "raftq:move"
+"""Marks the target queue of an exact move, which refuses publishes while it has this label. The value is
+the revision that identifies the attempt."""
+
 ClusterName = Annotated[str, Meta(pattern=NAME_PATTERN)]
 PublicUrl = Annotated[str, Meta(pattern=r"^raftqs?://[A-Za-z0-9_.:,%\[\]-]{1,1024}\Z")]
 """Has no room for credentials."""
@@ -29,7 +33,11 @@ class ClusterRecord(Struct, frozen=True, array_like=True):
 
 
 class Move(Struct, frozen=True, forbid_unknown_fields=True):
-    """A part in transit. Clients stop receiving from it when copying, and sending when switching."""
+    """A part in transit. Clients stop receiving from it when copying, and sending when switching.
+
+    Release 0.2.0 refuses new fields and phases. So an exact move is "preparing" until it is decided;
+    then see `Layout.is_switching_exactly` and `Layout.is_cancelling`.
+    """
 
     source: ClusterName
     target: ClusterName
@@ -56,6 +64,23 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
         return sorted({*self.parts, *([self.move.target] if self.move else [])})
 
     @property
+    def is_switching_exactly(self) -> bool:
+        """An exact move is decided, so its source has no part any more."""
+        return self.move is not None and self.move.source not in self.parts
+
+    @property
+    def is_cancelling(self) -> bool:
+        """An exact move is cancelled, but its source may still be fenced."""
+        return self.move is not None and self.move.source == self.move.target
+
+    def replacing(self, old: str, new: str, queue: int) -> "Layout":
+        """With the part `queue` on cluster `new` in place of that on `old`, and no move."""
+        parts = {name: part for name, part in self.parts.items() if name != old} | {new: queue}
+        return Layout(
+            parts, tuple(new if name == old else name for name in self.slots), self.prefer
+        )
+
+    @property
     def writable(self) -> list[str]:
         paused = self.move.source if self.move and self.move.phase == "switching" else None
         return [name for name in dict.fromkeys(self.slots) if name != paused]
@@ -74,6 +99,21 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
         if self.prefer == "availability" and available:
             return available[rest % len(available)]
         return None
+
+
+class Destination(Struct, frozen=True):
+    """Where a queue goes when it leaves a cluster."""
+
+    cluster: ClusterName
+    cluster_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    url: PublicUrl
+    queue: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    """Its id there after an exact move; 0 if its messages are published again."""
+    revision: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
+    """Identifies an exact move: the revision of the layout that it began with."""
+
+    def __str__(self) -> str:
+        return f"cluster {self.cluster!r} at {self.url:.400}"
 
 
 class QueueRecord(Struct, frozen=True, array_like=True):

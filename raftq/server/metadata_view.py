@@ -8,17 +8,26 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from raftq.errors import QueueNotFound
+from raftq.errors import Busy, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.metadata import MetadataMachine, Queue
+from raftq.metadata.departures import moved_error
+from raftq.metadata.records import QueueDeparture
+from raftq.placement.federation import MOVE_LABEL
 
 DELETED_NAMES_MAX: Final = 1_000
 """The number of deleted queues whose names are kept for error messages."""
 
+_ARRIVING: Final = f"label:{MOVE_LABEL}"
 _NUMBERED: Final = re.compile(r"\bqueue (\d+)\b")
 _OTHER: Final = re.compile(r"<queue (\d+)>")
 """A queue that the request did not name."""
+
+
+def is_arriving(queue: Queue) -> bool:
+    """Whether it is the target of a move between clusters, and not yet in service."""
+    return _ARRIVING in queue.config
 
 
 class MetadataView:
@@ -33,6 +42,9 @@ class MetadataView:
         self._acks: dict[QueueId, str] = {}
         self._elastic: frozenset[QueueId] = frozenset()
         self._limited: frozenset[QueueId] = frozenset()
+        self._departed: dict[QueueId, QueueDeparture] = {}
+        self.closed: frozenset[QueueId] = frozenset()
+        """Queues that have left for another cluster, or are arriving from one. They refuse publishes."""
         self.sized_queues: list[Queue] = []
         """Elastic queues with a `partition_size`."""
         self.homes: dict[QueueId, tuple[GroupId, ...]] = {}
@@ -59,6 +71,9 @@ class MetadataView:
         names = {queue.queue: queue.name for queue in machine.queues()}
         deleted = [queue for queue in self._names if queue not in names][-DELETED_NAMES_MAX:]
         self._names = {queue: self._names[queue] for queue in deleted} | names
+        self._departed = {queue: row for queue, row in machine.departures.items() if row.has_left}
+        arriving = (each.queue for each in machine.queues() if is_arriving(each))
+        self.closed = frozenset([*self._departed, *arriving])
         self._groups = {
             (queue.queue, Partition(number)): group
             for queue in machine.queues()
@@ -90,6 +105,11 @@ class MetadataView:
     def group_of(self, queue: QueueId, partition: Partition) -> GroupId | None:
         return self._groups.get((queue, partition))
 
+    def closed_error(self, queue: QueueId) -> QueueNotFound | Busy:
+        if queue in self._departed:
+            return QueueNotFound(f"queue {queue} has moved to another cluster")
+        return Busy(f"queue {queue} is arriving from another cluster; retry", retry_after=0.02)
+
     def max_message_bytes(self, queue: QueueId) -> int:
         return self._message_bytes.get(queue, DEFAULT_MESSAGE_BYTES)
 
@@ -110,11 +130,25 @@ class MetadataView:
         found = self._machine.group(group) if self._machine is not None else None
         return list(found.nodes.values()) if found is not None else []
 
-    def name_queues(self, text: str, sees: Callable[[str], bool] = bool) -> str:
+    def name_queues(
+        self, text: str, sees: Callable[[str], bool] = bool, error: object = None
+    ) -> str:
         """Replace queue ids in an error text with names; queue groups know only ids ("queue 7").
 
-        An error may quote the request, so only queues that the user may see are named.
+        An error may quote the request, so only queues that the user may see are named. If the
+        `error` comes from a queue's move to another cluster, the text says so.
         """
+        departures = self._machine.departures if self._machine else {}
+        number = _NUMBERED.search(text) if departures else None
+        row = departures.get(QueueId(int(number[1]))) if number else None
+        if row is not None and sees(row.name):
+            if row.has_left and isinstance(error, QueueNotFound):
+                return str(moved_error(row))
+            if row.move and isinstance(error, Busy) and " is moving" in text:
+                return (
+                    f"queue {row.name!r} is paused while it moves to {row.destination}; if that "
+                    f"lasts, repeat `raftq federation move {row.name}` or run it with --cancel"
+                )
 
         def named(found: re.Match[str]) -> str:
             name = self._names.get(QueueId(int(found[1])))
@@ -130,6 +164,9 @@ class MetadataView:
         """Raises: QueueNotFound."""
         found = self._machine.queue_by_name(name) if self._machine is not None else None
         if found is None:
+            for departure in self._departed.values():
+                if departure.name == name and not departure.is_name_reused:
+                    raise moved_error(departure)
             raise QueueNotFound(
                 f"queue {name!r} does not exist; create it (raftq queue create {name}), or "
                 "check the spelling (raftq queue list)"

@@ -6,6 +6,8 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 _FIELDS: Final = Struct("<IIQQ")
+_KEY_BYTES: Final = 16
+_QUEUE_BYTES: Final = 4
 _TAG_BYTES: Final = 18
 HANDLE_BYTES: Final = _FIELDS.size + _TAG_BYTES
 
@@ -37,7 +39,12 @@ def read(data: bytes) -> Handle:
 
 
 def verify(data: bytes, queue: int, subscription: str, key: bytes) -> Handle | None:
-    """The handle, if it was signed with this key for this subscription."""
+    """The handle, if it was signed with this key for this subscription.
+
+    A key from another cluster is followed by the id that the queue had there.
+    """
+    if len(key) == _KEY_BYTES + _QUEUE_BYTES:
+        key, queue = key[:_KEY_BYTES], int.from_bytes(key[_KEY_BYTES:], "little")
     handle = read(data)
     is_signed = key and compare_digest(sign(handle, subscription, key), data)
     return handle if is_signed and handle.queue == queue else None

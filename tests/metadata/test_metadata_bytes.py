@@ -37,6 +37,7 @@ from raftq.metadata import (
     plain,
 )
 from raftq.metadata.machine import _HANDLERS
+from raftq.placement.federation import Destination
 
 GOLDEN = Path(__file__).parent.parent / "golden" / "metadata"
 CONFIG = {"partitions": 3, "delivery_limit": 9, "protected": True, "label:grün": "ja"}
@@ -60,6 +61,9 @@ COMMANDS = {
     ),
     "move_partition": commands.MovePartition(queue=7, partition=3, target=2, at_least=2**50),
     "export_queue": commands.ExportQueue(queue=7, note="west", at_least=2**50),
+    "close_queue": commands.CloseQueue(
+        name="orders", queue=7, destination=Destination("west", "1" * 32, "raftq://west:7400")
+    ),
     "import_queue": commands.ImportQueue(queue=7, note="east", at_least=2**50),
     "end_move": commands.EndMove(move=2**50, switch=False, reason="the disk is full"),
     "move_followed": commands.MoveFollowed(move=2**50, group=2),

@@ -203,6 +203,12 @@ def use_moves(world, wire):
     control(do="move_partition", name="a", partition=0, group=3 - group)
     world.run(1)
     assert control(do="partition_moves")["moves"][-1]["finished"]
+    place = {"cluster": "west", "cluster_id": "1" * 32, "url": "raftq://west.invalid:1"}
+    place |= {"queue": 0, "revision": 0}
+    control(do="close_queue", name=source["name"], id=source["id"], destination=place)
+    assert control(do="queue_departure", name=source["name"], id=source["id"])["has_left"]
+    control(do="close_queue", name=source["name"], id=source["id"])
+    control(do="configure_import", id=target["id"], config={})
     sides = []
     for queue, do in (source, "begin_export"), (target, "begin_import"):
         move = control(do=do, name=queue["name"], id=queue["id"], note="elsewhere")["move"]

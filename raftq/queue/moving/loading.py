@@ -21,6 +21,7 @@ from raftq.queue.state.transit import Export, Transit
 from raftq.queue.structures.chunks import Steps, batches, run
 
 LOAD_STEPS: Final = 24
+_LEASE_KEY_BYTES: Final = 16
 _LEASE_KEYS_MAX: Final = 16
 """A lease outlives this many moves to groups with other keys."""
 
@@ -49,6 +50,8 @@ def _load(transit: Transit) -> Generator[None, None, Export | RaftqError]:
         yield from _check(transit, export.partition)
     except RaftqError as error:
         return error.with_traceback(None)
+    if transit.replaced:
+        export = _with_bound_keys(export)
     sessions = _rename(transit, export) if transit.replaced else export.holders
     partition = yield from rebase(
         export.partition,
@@ -84,6 +87,15 @@ def _check(transit: Transit, partition: Partition) -> Steps:
             if not partition.is_gone(start, stop):
                 raise Corrupted(f"the copy lacks messages between offsets {start} and {stop - 1}")
         yield
+
+
+def _with_bound_keys(export: Export) -> Export:
+    """Append the queue's old id to its cluster's lease keys, which also sign for other queues there."""
+    partition = export.partition
+    suffix = partition.queue.to_bytes(4, "little")
+    keys = filter(None, (export.lease_key, *partition.lease_keys))
+    partition.lease_keys = [key + suffix if len(key) == _LEASE_KEY_BYTES else key for key in keys]
+    return export._replace(lease_key=b"")
 
 
 def _rename(transit: Transit, export: Export) -> dict[int, int]:

@@ -8,7 +8,7 @@ from raftq.queue.moving.shift import Shift
 from raftq.queue.state import deliveries
 from raftq.queue.state.deliveries import Deliveries
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.producers import Producers, StoredBatch
+from raftq.queue.state.producers import UNKNOWN_CHECKSUM, Producers, StoredBatch
 from raftq.queue.structures.chunks import Steps, batches
 
 
@@ -22,7 +22,7 @@ def rebase(
         shift: Microseconds to add to its log times.
         sessions: The new holder of each session's deliveries. Attempt histories keep the old ids.
         index: The log index that a retry of any earlier batch waits for; 0 keeps the indexes.
-        keeps_owners: False if user ids mean something else here, as in another cluster.
+        keeps_owners: False in another cluster, where user ids and batches' checksums differ.
     """
     yield from _rebase_producers(partition.producers, index, keeps_owners=keeps_owners)
     for subscription in partition.subscriptions.values() if sessions else ():
@@ -35,13 +35,15 @@ def rebase(
 
 def _rebase_producers(producers: Producers, index: int, *, keeps_owners: bool) -> Steps:
     fields, column = len(StoredBatch._fields), StoredBatch._fields.index("index")
-    one = array("Q", [index])
+    checksums = StoredBatch._fields.index("checksum")
+    one, unknown = array("Q", [index]), array("Q", [UNKNOWN_CHECKSUM])
     for some in batches(producers.values()):
         for producer in some:
             if index:
                 producer.window[column::fields] = one * (len(producer.window) // fields)
             if not keeps_owners:
                 producer.owner = 0
+                producer.window[checksums::fields] = unknown * (len(producer.window) // fields)
         yield
 
 

@@ -44,6 +44,8 @@ from raftq.queue.structures.deferred import read_rows, row_chunks
 _FIELDS: Final = 5
 _WINDOW: Final = _FIELDS * PRODUCER_WINDOW
 SEQUENCE_MAX: Final = 1 << 62
+UNKNOWN_CHECKSUM: Final = 0
+"""Of a batch that was stored in another cluster: a checksum covers the queue's id."""
 _OWNER: Final = attrgetter("owner")
 _CHUNK_ROWS: Final = 64
 """A row has up to 2.6 KB."""
@@ -60,7 +62,9 @@ class StoredBatch(NamedTuple):
 
     def is_repeated_by(self, header: Header) -> bool:
         """Whether a batch with the same sequence is an exact duplicate of this one."""
-        return self.checksum == header.checksum and self.messages == header.count
+        return (
+            self.checksum in (header.checksum, UNKNOWN_CHECKSUM) and self.messages == header.count
+        )
 
 
 class Producer:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import takewhile
 
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
@@ -16,6 +16,7 @@ from raftq.server.admin.queues import stored_config
 from raftq.server.admin.subscription_status import joined_by_name
 from raftq.server.admin.sweep import LEVEL, Selection, SweepCall
 from raftq.server.context import NodeContext
+from raftq.server.metadata_view import is_arriving
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -47,6 +48,8 @@ class MessageOperations:
 
     def _describe_queue(self, request: Request[ops.Described], fields: ops.Describe) -> None:
         queue = self._context.metadata.queue(fields["name"])
+        if is_arriving(queue):  # Federated clients of release 0.2.0 then ask the source.
+            raise QueueNotFound(f"queue {queue.name!r} is still arriving from another cluster")
         after, subscription = fields.get("after"), fields.get("subscription")
 
         def join(replies: list[ops.GroupPart]) -> ops.Described:

@@ -2,6 +2,8 @@
 
 from contextlib import suppress
 
+from msgspec import UNSET
+
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, UnsupportedVersion
 from raftq.ids import Partition
 from raftq.metadata import Command, MetadataMachine, encode
@@ -11,6 +13,7 @@ from raftq.metadata.replies import MoveReply
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.transit import FENCED, VERIFIED
 from raftq.server.admin import move_checks
+from raftq.server.admin.departures import DepartureOperations, destination_of
 from raftq.server.admin.fan_out import FanOut
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.move_steps import machine_of
@@ -51,6 +54,7 @@ class PartitionMoveOperations:
         operations.register(ops.END_MOVE, proposer.when_current(self._end))
         operations.register(ops.GROUP_MOVE_READY, self._ready)
         operations.register(ops.MOVE_COPIES, self._copies)
+        DepartureOperations(router, operations, proposer)
 
     def _now(self) -> int:
         """A lower bound for the id, so that ids ascend even if a forced recovery loses some."""
@@ -122,9 +126,10 @@ class PartitionMoveOperations:
         if self._router.metadata().level < _LEVEL:
             raise UnsupportedVersion(f"moves need feature level {_LEVEL}; upgrade every node")
 
-    def _export(self, request: Request[ops.OneMove], fields: ops.BeginTransfer) -> None:
+    def _export(self, request: Request[ops.OneMove], fields: ops.BeginExport) -> None:
         self._check_id(fields)
-        self._propose(request, ExportQueue(fields["id"], fields["note"], self._now()))
+        destination = destination_of(fields.get("destination")) or UNSET
+        self._propose(request, ExportQueue(fields["id"], fields["note"], self._now(), destination))
 
     def _import(self, request: Request[ops.OneMove], fields: ops.BeginTransfer) -> None:
         self._check_id(fields)

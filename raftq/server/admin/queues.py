@@ -194,7 +194,9 @@ class QueueOperations:
         if only not in (None, present.queue):
             request.answer_map({})  # The name now belongs to a newer queue.
             return
-        if present.config.get("protected"):
+        departure = self._router.metadata().departures.get(present.queue)
+        is_exported = departure is not None and departure.has_left and departure.move
+        if present.config.get("protected") and not is_exported:
             raise InvalidArgument(
                 f"queue {name!r} is protected; update it with protected=False (--unprotected) first"
             )

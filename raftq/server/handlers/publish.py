@@ -156,6 +156,8 @@ def _quota_micros(context: NodeContext, header: batch.Header, user_id: int) -> i
 def group_of(context: NodeContext, header: batch.Header) -> GroupId:
     """The group that hosts the batch's partition. Raises: QueueNotFound."""
     group = context.metadata.group_of(header.queue, header.partition)
+    if header.queue in context.metadata.closed:
+        raise context.metadata.closed_error(header.queue)
     if group is None:
         raise QueueNotFound(
             f"partition {header.partition} of queue {header.queue} was not found: the queue was "

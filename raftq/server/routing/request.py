@@ -57,7 +57,7 @@ class Request(Generic[Reply]):
         """Set by a handler that waits; called when the caller cancels or disconnects."""
         self.receives: Receive | None = None
         """The decoded body of a RECEIVE, once it has been validated."""
-        self.name_queues: Callable[[str, Callable[[str], bool]], str] | None = None
+        self.name_queues: Callable[[str, Callable[[str], bool], object], str] | None = None
         """Replaces queue ids in an error text with names; see `MetadataView.name_queues`."""
         self._answer: Answer | None = answer
 
@@ -89,10 +89,12 @@ class Request(Generic[Reply]):
 
     def fail(self, error: BaseException) -> None:
         """Respond with an error. Internal errors are converted by `as_wire_error`."""
-        self.answer(FrameKind.ERROR, errors.encode_error(as_wire_error(error), self._named))
+        name_queues = self.name_queues
 
-    def _named(self, text: str) -> str:
-        return self.name_queues(text, self.principal.sees) if self.name_queues else text
+        def named(text: str) -> str:
+            return name_queues(text, self.principal.sees, error) if name_queues else text
+
+        self.answer(FrameKind.ERROR, errors.encode_error(as_wire_error(error), named))
 
     def cancel(self) -> None:
         """Cancel the request. If it is waiting for messages, it gets an empty response."""

@@ -9,6 +9,7 @@ from raftq.wire.operations.declaration import (
     Operation,
     PartitionNumber,
     QueueName,
+    QueueNumber,
     SubscriptionName,
     Word,
 )
@@ -69,6 +70,49 @@ PUT_FEDERATION_QUEUE = Operation(
     "put_federation_queue", PutQueue, Revision, "manage", "metadata leader"
 )
 """Compare and swap. Revision 0 and no layout mean absent. After a conflict `revision` is null."""
+
+
+class Destination(TypedDict):
+    """The cluster that takes a queue. After an exact move, `queue` is the queue's id there; else 0."""
+
+    cluster: str
+    cluster_id: str
+    url: str
+    queue: int
+    revision: int
+
+
+OfQueue = TypedDict("OfQueue", {"name": QueueName, "id": QueueNumber})
+
+
+class GetDeparture(OfQueue):
+    probe: NotRequired[bool | None]
+
+
+class QueueDeparture(TypedDict):
+    """`move` is the export, unless it was cancelled. `is_fenced` is false without `probe`."""
+
+    destination: Destination | None
+    has_left: bool
+    move: int
+    is_fenced: bool
+
+
+QUEUE_DEPARTURE = Operation(
+    "queue_departure", GetDeparture, QueueDeparture, "authenticated", "metadata leader"
+)
+"""Where the queue with this name and id is going, or has gone. The last 1,000 deleted queues that
+left are remembered. Until their names are reused, requests for them get a `QueueNotFound` that names
+the destination."""
+
+
+class CloseQueue(OfQueue):
+    destination: NotRequired[Annotated[Destination, Field("map")] | None]
+
+
+CLOSE_QUEUE = Operation("close_queue", CloseQueue, Empty, "manage", "metadata leader")
+"""Each node refuses publishes to the queue once it has learned of this. Without a `destination` it
+accepts them again. Needs feature level 3."""
 
 OfPartition = TypedDict("OfPartition", {"name": QueueName, "partition": PartitionNumber})
 

@@ -13,6 +13,8 @@ from raftq.wire.operations.declaration import (
     QueueName,
     QueueNumber,
 )
+from raftq.wire.operations.federation import Destination
+from raftq.wire.operations.queues import StoredConfig
 
 MoveNumber = Annotated[int, Field(low=1, high=1 << 62)]
 MoveNote = Annotated[str, Field(high=MAX_REASON_BYTES // 4)]
@@ -70,11 +72,27 @@ PARTITION_MOVES = Operation(
 """The moves in progress and the last 100 that have finished, oldest first."""
 
 BeginTransfer = TypedDict("BeginTransfer", {"name": QueueName, "id": QueueNumber, "note": MoveNote})
-BEGIN_EXPORT = Operation("begin_export", BeginTransfer, OneMove, "admin", "metadata leader")
+
+
+class BeginExport(BeginTransfer):
+    destination: NotRequired[Annotated[Destination, Field("map")] | None]
+
+
+BEGIN_EXPORT = Operation("begin_export", BeginExport, OneMove, "admin", "metadata leader")
 """Starts a queue's move to the cluster that `note` describes, or returns the one in progress. The caller
-copies the partitions and ends the move."""
+copies the partitions and ends the move. A `destination` is reported by `queue_departure`, and cannot be
+used again after a cancellation."""
 BEGIN_IMPORT = Operation("begin_import", BeginTransfer, OneMove, "admin", "metadata leader")
 """The other side of `begin_export`, for a queue that has never had a message."""
+
+
+class ConfigureImport(TypedDict):
+    id: QueueNumber
+    config: Annotated[StoredConfig, Field("map")]
+
+
+CONFIGURE_IMPORT = Operation("configure_import", ConfigureImport, Empty, "admin", "metadata leader")
+"""Replaces the stored configuration of a queue that is being imported. Otherwise it does nothing."""
 
 
 class EndMove(TypedDict):

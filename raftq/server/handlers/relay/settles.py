@@ -38,9 +38,19 @@ async def settle_away(
     if settle.action == requests.ACK:
         settle = settle._replace(time_us=0)  # A CANCEL could not end the wait for another entry.
     parts = [settle._replace(items=tuple(items)) for items in by_partition.values()]
-    stale = await results(
-        relay.retry(partial(_attempt, relay, group, request, part)) for part in parts
-    )
+    gone: dict[Partition, QueueNotFound] = {}
+
+    async def send(part: Settle) -> tuple[Item, ...]:
+        try:
+            return await relay.retry(partial(_attempt, relay, group, request, part))
+        except QueueNotFound as error:
+            gone[part.items[0].partition] = error
+            return ()
+
+    stale = await results(map(send, parts))
+    if gone:  # A federated client sends only these items to the queue's new cluster.
+        failed = tuple(at for at, item in enumerate(settle.items) if item.partition in gone)
+        raise QueueNotFound(str(gone[min(gone)]), failed=failed)
     return [item for some in stale for item in some]
 
 

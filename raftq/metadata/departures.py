@@ -1,0 +1,73 @@
+"""Queues that leave for another cluster. A row outlives its queue, so that clients learn where it went."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftq.errors import Busy, InvalidArgument, QueueNotFound
+from raftq.ids import QueueId
+from raftq.metadata import commands
+from raftq.metadata.records import PartitionMove, Queue, QueueDeparture
+from raftq.metadata.tables import Tables
+from raftq.placement.federation import Destination
+
+KEPT_MAX: Final = 1_000
+"""Rows of deleted queues. Those of the oldest queues are dropped first."""
+
+
+def moved_error(departure: QueueDeparture) -> QueueNotFound:
+    return QueueNotFound(
+        f"queue {departure.name!r} has moved to {departure.destination}; connect to that cluster, "
+        "or use a federated client"
+    )
+
+
+def record(tables: Tables, queue: Queue, destination: Destination, move: int) -> None:
+    """Without an export, the queue has left at once."""
+    rows = tables.departures
+    rows[queue.queue] = QueueDeparture(queue.queue, queue.name, destination, not move, move)
+    deleted = sorted((row.has_left, key) for key, row in rows.items() if key not in tables.queues)
+    for _, number in deleted[:-KEPT_MAX]:
+        del rows[number]
+    tables.version += 1
+
+
+def export_ended(tables: Tables, move: PartitionMove) -> None:
+    row = tables.departures.get(move.parts[0].queue)
+    if row is not None and row.move == move.move:
+        has_left = move.phase == "switched"
+        tables.departures[row.queue] = replace(row, has_left=has_left, move=row.move * has_left)
+
+
+def check_not_exported(tables: Tables, queue: QueueId) -> None:
+    """Raises: QueueNotFound."""
+    row = tables.departures.get(queue)
+    if row is not None and row.has_left and row.move:
+        raise moved_error(row)
+
+
+def name_reused(tables: Tables, name: str) -> None:
+    """A queue of this name is being created."""
+    for row in tables.departures.values():
+        if row.name == name:
+            tables.departures[row.queue] = replace(row, is_name_reused=True)
+
+
+def _close(tables: Tables, command: commands.CloseQueue) -> None:
+    queue, known = tables.queues.get(command.queue), tables.departures.get(command.queue)
+    if queue is None or queue.name != command.name:
+        raise QueueNotFound(f"queue {command.name!r} with id {command.queue} does not exist")
+    if command.destination is not None and command.destination.queue:
+        raise InvalidArgument("only an export has a queue id in its destination")
+    check_not_exported(tables, queue.queue)
+    if known is not None and known.move:
+        raise Busy(f"queue {queue.name!r} is being exported")
+    if command.destination is not None:
+        record(tables, queue, command.destination, 0)
+    elif known is not None and known.has_left:
+        del tables.departures[queue.queue]
+        tables.version += 1
+
+
+HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {commands.CloseQueue: _close}
