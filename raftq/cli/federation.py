@@ -35,7 +35,7 @@ app = App(
 
 _Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")]
 _Redrive = Annotated[
-    bool, typer.Option("--redrive", help="Move dead letters too, as ready messages.")
+    bool, typer.Option("--redrive", help="If messages are published again, include dead letters.")
 ]
 
 
@@ -182,8 +182,9 @@ def move(
 ) -> None:
     """Move a live queue to another cluster without loss.
 
-    Delivery pauses while the backlog is copied. After an interruption it stays paused until you
-    repeat the command or cancel the move.
+    Between clusters at feature level 3, an administrator's move is exact: the queue keeps all its
+    state, and clients wait only for the last step. Otherwise, and when two parts merge, the messages
+    are published again and delivery pauses meanwhile. If the command is killed, repeat or cancel it.
 
     ```
     raftq federation move orders --to west
@@ -199,8 +200,9 @@ def move(
     with Progress() as progress:
         how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
         copied = _run(servers, lambda client: client.move_queue(queue, to, source=source, **how))
-    text = f"moved {queue} to {to}, with {copied:,} messages"
-    print_result(as_json, text, queue=queue, to=to, messages=copied)
+    way = "and all its state" if copied.is_exact else "by publishing them again"
+    text = f"moved {queue} to {to}, with {copied:,} messages, {way}"
+    print_result(as_json, text, queue=queue, to=to, messages=int(copied), exact=copied.is_exact)
 
 
 @app.command()

@@ -3,28 +3,89 @@
 import re
 from contextlib import suppress
 from dataclasses import asdict
-from typing import cast
+from typing import Self, cast
 
 import msgspec
 
 from raftq.client.partitions import gather
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
 from raftq.errors import (
+    AccessDenied,
+    Busy,
     ConnectionFailed,
     InvalidArgument,
+    QueueExists,
     QueueNotEmpty,
     QueueNotFound,
     RaftqError,
 )
+from raftq.federation import move_ending
+from raftq.federation.exact_move import ExactMove, held_messages, obstacle
 from raftq.federation.health import ClusterRow, FederationStatus, least_utilized, survey
-from raftq.federation.member import ClusterClient, log
-from raftq.federation.move import PartMove, Progress, adopt_copy
+from raftq.federation.member import ClusterClient, Member, log
+from raftq.federation.move import PartMove, Progress, adopt_copy, close_part
 from raftq.federation.move_checks import check_move
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.registry import Registry
 from raftq.federation.sending import moving_error
-from raftq.placement.federation import NAME_PATTERN, ClusterRecord, QueueRecord
+from raftq.federation.stalled_moves import is_paused
+from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
 from raftq.wire import operations as ops
+
+
+class MovedMessages(int):
+    """The number of messages that a move copied.
+
+    Attributes:
+        is_exact: Every part moved with all its state. Otherwise messages were published again.
+    """
+
+    is_exact: bool
+
+    def __new__(cls, count: int, *, is_exact: bool = True) -> Self:
+        made = super().__new__(cls, count)
+        made.is_exact = is_exact
+        return made
+
+
+async def _why_not_exact(queue: QueueRecord, source: Member, target: Member) -> str | None:
+    """Raises: AccessDenied if an exact move has begun that this user cannot continue."""
+    move = queue.layout.move
+    if target.name in queue.layout.parts:
+        return f"cluster {target.name!r} has a part of it already"
+    copy = await move_ending.find_queue(target, queue.name) if move else None
+    is_marked = copy is not None and move_ending.attempt_of(copy) is not None
+    if move and (move.phase != "preparing" or (copy is not None and not is_marked)):
+        return "the move was begun that way"
+    reason = await obstacle(source, target)
+    if reason and is_marked:
+        raise AccessDenied(f"the move of queue {queue.name!r} cannot be continued: {reason}")
+    return reason
+
+
+async def _keep_copy(target: Member, copy: QueueInfo) -> bool:
+    """After the loss of its source. An exact copy is of use only if it is complete."""
+    if move_ending.attempt_of(copy) is None:
+        await adopt_copy(target, copy.name)
+        return True
+    if imported := await move_ending.import_of(target, copy.id):
+        await move_ending.copy_config(target, copy.id, copy.config, None)
+        with suppress(InvalidArgument):
+            reply = await target.call(ops.END_MOVE(move=imported["move"], switch=True))
+            if reply["move"]["phase"] == "switched":
+                return True
+    await target.call(ops.DELETE_QUEUE(name=copy.name, force=True, id=copy.id))
+    return False
+
+
+async def _reopen(queue: QueueRecord, member: Member) -> None:
+    """Release 0.2.0 ends a move in the registry without telling a source that is fenced or closed."""
+    await move_ending.clean_source(queue, member)
+    part = queue.layout.parts[member.name]
+    found = await member.departure(queue.name, part)
+    if found.has_left and not found.move:
+        await close_part(member, queue.name, part, None)
 
 
 class FederationAdministration:
@@ -85,11 +146,20 @@ class FederationAdministration:
                     "name": queue.name,
                     "clusters": sorted(queue.layout.parts),
                     "prefer": queue.layout.prefer,
-                    "move": msgspec.to_builtins(queue.layout.move),
+                    "move": await self._move_row(queue),
                 }
                 for queue in queues
             ],
         }
+
+    async def _move_row(self, queue: QueueRecord) -> dict[str, str] | None:
+        row: dict[str, str] | None = msgspec.to_builtins(queue.layout.move)
+        if row and queue.layout.is_cancelling:
+            row["phase"] = "cancelling"
+        elif row and row["phase"] == "preparing":
+            with suppress(RaftqError):
+                row["phase"] = "fenced" if await is_paused(self._registry, queue) else "preparing"
+        return row
 
     async def move_queue(
         self,
@@ -99,14 +169,18 @@ class FederationAdministration:
         source: str | None = None,
         redrive: bool = False,
         progress: Progress | None = None,
-    ) -> int:
+    ) -> MovedMessages:
         """Move a live queue, or finish an interrupted move. Returns the number of messages copied.
+
+        A part moves with all its state if both clusters are at feature level 3, the user is an
+        administrator of both, and the target has no part yet. Such a move cancels itself after an
+        error. Otherwise the messages are published again, and the result's `is_exact` is false.
 
         Args:
             name: The name of the queue.
             to: The cluster that takes it.
             source: Move only the part on this cluster. By default, all parts.
-            redrive: Move dead letters as ready messages instead of refusing.
+            redrive: If messages are published again, send dead letters too instead of refusing.
             progress: Called with a description, the messages copied so far, and None.
 
         Raises:
@@ -115,8 +189,12 @@ class FederationAdministration:
             Busy: The queue is being moved elsewhere.
         """
         registry = self._registry
-        target, queue = await registry.registered(to), await registry.fetch(name)
-        running, copied = queue.layout.move, 0
+        target, before = await registry.registered(to), await registry.fetch(name)
+        queue = await self._without_ending(before)
+        was_last_step = source and before.layout.move == Move(source, to, "switching")
+        if was_last_step and source not in queue.layout.parts:
+            return MovedMessages(await held_messages(registry.member(to), name))
+        running, copied, is_exact = queue.layout.move, 0, True
         if running and running.target != to:
             raise moving_error(name, queue.layout)
         if target.draining and not running:
@@ -128,48 +206,102 @@ class FederationAdministration:
             p for p in dict.fromkeys([running.source, *wanted] if running else wanted) if p != to
         ]
         for at, part in enumerate(parts):
-            if queue.layout.move is None:
-                await self._prepare_move(queue, parts[at:], to, redrive=redrive)
+            members = registry.member(part), registry.member(to)
+            await gather(each.reach() for each in members)
+            reason = await _why_not_exact(queue, *members)
+            try:
+                if queue.layout.move is None:
+                    await self._prepare_move(
+                        queue, parts[at:], to, is_exact=not reason, redrive=redrive
+                    )
+            except (Busy, QueueExists, QueueNotFound):
+                if (await registry.fetch(name)).revision == queue.revision:
+                    raise
+            if (
+                now := await registry.fetch(name)
+            ).revision != queue.revision:  # Another mover runs.
+                if source and source not in now.layout.parts and not now.layout.move:
+                    break
+                more = await self.move_queue(
+                    name, to, source=source, redrive=redrive, progress=progress
+                )
+                return MovedMessages(copied + more, is_exact=is_exact and more.is_exact)
+            if reason:
+                log.warning("moving %r by publishing its messages again, because %s", name, reason)
+                move = PartMove(registry, queue, part, to, progress)
+                queue = await move.run()
+                copied, is_exact = copied + move.copied, False
             else:
-                await gather(registry.member(each).reach() for each in (part, to))
-            move = PartMove(registry, queue, part, to, progress)
-            queue = await move.run()
-            copied += move.copied
-        return copied
+                queue = await registry.update(queue, move=Move(part, to, "preparing"))
+                queue = await ExactMove(registry, queue, progress).run()
+                copied += await held_messages(members[1], name)
+        return MovedMessages(copied, is_exact=is_exact)
+
+    async def _without_ending(self, queue: QueueRecord) -> QueueRecord:
+        """The record after finishing an exact move that is decided or cancelled."""
+        if queue.layout.is_switching_exactly:
+            return await move_ending.finish(self._registry, queue)
+        if queue.layout.is_cancelling:
+            return await move_ending.finish_cancelling(self._registry, queue)
+        return queue
 
     async def _prepare_move(
-        self, queue: QueueRecord, parts: list[str], to: str, *, redrive: bool
+        self, queue: QueueRecord, parts: list[str], to: str, *, is_exact: bool, redrive: bool
     ) -> None:
         """Check all remaining parts, so that none moves if a later one cannot."""
         target, *sources = members = [self._registry.member(each) for each in (to, *parts)]
         await gather(member.reach() for member in members)
+        await gather(move_ending.clean_source(queue, each) for each in sources)
+        await move_ending.remove_copy(queue, target)
         is_merge = to in queue.layout.parts
-        await check_move(queue.name, sources, target, is_merge=is_merge, redrive=redrive)
+        await check_move(
+            queue.name, sources, target, is_merge=is_merge, is_exact=is_exact, redrive=redrive
+        )
         config = (await sources[0].get_queue(queue.name)).config
         await extend_dead_letter_queue(self._registry, config, [to])
 
     async def cancel_move(self, name: str) -> None:
-        """Abandon an interrupted move of queue `name`.
+        """Abandon a move of queue `name`, whether it is interrupted or still running.
 
         Raises:
             Busy: The move is switching, so it can only be finished.
+            ConnectionFailed: The source is unreachable. Repeat the call when it is back.
+            AccessDenied: The move is exact, and the user is not an administrator of the source.
         """
-        queue = await self._registry.fetch(name)
+        registry = self._registry
+        queue = await registry.fetch(name)
         if (move := queue.layout.move) is None:
-            return
-        if move.phase == "switching":
+            for member in map(registry.member, queue.layout.parts):
+                with suppress(ConnectionFailed):
+                    await member.run(_reopen(queue, member))
+        elif move.phase == "switching":
             raise moving_error(name, queue.layout)
-        await self._registry.update(queue, move=None)
-        if move.target not in queue.layout.parts:
-            target = self._registry.member(move.target)
-            try:
-                with suppress(QueueNotFound):
-                    await target.run(
-                        target.update_queue(name, protected=False, dead_letter_queue=None)
-                    )
-                    await target.delete_queue(name, force=True)
-            except ConnectionFailed:
-                log.warning("delete the partial copy of %r on cluster %r", name, move.target)
+        elif queue.layout.is_cancelling:
+            await move_ending.finish_cancelling(registry, queue)
+        elif move.phase == "preparing" and move.target not in queue.layout.parts:
+            ended = await move_ending.give_up(registry, queue)
+            if move.source not in ended.layout.parts:
+                raise Busy(f"queue {name!r} has moved meanwhile; move it back instead")
+            await self._delete_copy(ended, move.target)
+        else:
+            await self._delete_copy(await registry.update(queue, move=None), move.target)
+
+    async def _delete_copy(self, queue: QueueRecord, cluster: str) -> None:
+        if cluster in queue.layout.involved:
+            return
+        target, name = self._registry.member(cluster), queue.name
+        try:
+            await target.run(move_ending.remove_copy(queue, target))
+            copy = await move_ending.find_queue(target, name)
+            if copy is None or move_ending.attempt_of(copy) is not None:
+                return
+            if cluster in (await self._registry.fetch(name)).layout.involved:
+                return  # A later move has made it.
+            with suppress(QueueNotFound):
+                await target.update_queue(name, protected=False, dead_letter_queue=None)
+                await target.call(ops.DELETE_QUEUE(name=name, force=True, id=copy.id))
+        except ConnectionFailed:
+            log.warning("delete the partial copy of %r on cluster %r", name, cluster)
 
     async def drain_cluster(
         self,
@@ -195,7 +327,12 @@ class FederationAdministration:
             await member.reach()
             fed = [each.config.get("dead_letter_queue") for each in await member.list_queues()]
             queue = min(queues, key=lambda each: each.name in fed)
-            move = queue.layout.move
+            if (move := queue.layout.move) and (
+                queue.layout.is_cancelling or queue.layout.is_switching_exactly
+            ):
+                await self._without_ending(queue)
+                moved |= {queue.name: move.target} if queue.layout.is_switching_exactly else {}
+                continue
             to = move.target if move else await least_utilized(registry, avoid=queue.layout.slots)
             source = move.source if move else name
             await self.move_queue(queue.name, to, source=source, redrive=redrive, progress=progress)
@@ -203,7 +340,12 @@ class FederationAdministration:
         return moved
 
     async def _queues_on(self, cluster: str) -> list[QueueRecord]:
-        return [q for q in await self._registry.list_queues() if cluster in q.layout.involved]
+        return [
+            queue
+            for queue in await self._registry.list_queues()
+            if cluster in queue.layout.involved
+            or (queue.layout.move and queue.layout.move.source == cluster)
+        ]
 
     async def remove_cluster(self, name: str, *, force: bool = False) -> None:
         """Unregister a cluster. Its empty queues move to other clusters.
@@ -239,21 +381,28 @@ class FederationAdministration:
         await self._registry.home.call(ops.REMOVE_FEDERATION_CLUSTER(name=name))
 
     async def _abandon(self, queue: QueueRecord, cluster: str) -> None:
+        registry, move = self._registry, queue.layout.move
+        if move and queue.layout.is_switching_exactly and cluster == move.source:
+            await move_ending.finish(registry, queue, is_source_lost=True)
+            return
+        if move and queue.layout.is_switching_exactly and cluster == move.target:
+            queue = await move_ending.without_target(registry, queue)
         layout, move = queue.layout, queue.layout.move
         parts = {name: part for name, part in layout.parts.items() if name != cluster}
         others = sorted(parts)
-        if move and move.source == cluster:  # Keep what was copied.
-            with suppress(QueueNotFound):
-                parts[move.target] = await adopt_copy(
-                    self._registry.member(move.target), queue.name
-                )
-                others = [move.target]
+        if move and move.source == cluster != move.target:
+            target = registry.member(move.target)
+            copy = await move_ending.find_queue(target, queue.name)
+            if copy is not None and await _keep_copy(target, copy):
+                parts[move.target], others = copy.id, [move.target]
         if not parts:
-            await self._registry.write(queue.name, queue.revision, None)
+            await registry.write(queue.name, queue.revision, None)
             return
         slots = tuple(
             others[at % len(others)] if name == cluster else name
             for at, name in enumerate(layout.slots)
         )
         move = None if move and cluster in (move.source, move.target) else move
-        await self._registry.update(queue, parts=parts, slots=slots, move=move)
+        ended = await registry.update(queue, parts=parts, slots=slots, move=move)
+        if move is None and layout.move and layout.move.source in parts:
+            await _reopen(ended, registry.member(layout.move.source))

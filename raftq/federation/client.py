@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, Self, Unpack
 from zlib import crc32
@@ -18,7 +19,7 @@ from raftq.client.options import ManyOptions, MessageOptions, text_bytes
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt
-from raftq.federation import receiving
+from raftq.federation import receiving, stalled_moves
 from raftq.federation.admin import FederationAdministration
 from raftq.federation.consumer import FederatedConsumer
 from raftq.federation.member import Member
@@ -51,6 +52,7 @@ class BaseFederatedClient(
         self.timeout = registry.timeout
         self._sender = Sender(registry)
         self._manage(registry.resources)
+        registry.watch_move = stalled_moves.watch
         registry.keep_open = self._finalizer
 
     def _reopen(self) -> None:
@@ -278,7 +280,7 @@ class BaseFederatedClient(
     async def ack_leases(
         self, queue: str, handles: Iterable[str], *, subscription: str = DEFAULT_SUBSCRIPTION
     ) -> list[LeaseResult]:
-        """Acknowledge leased messages. A lease from a part that has moved is "expired"."""
+        """Acknowledge leased messages. A lease survives an exact move, and is "expired" after another."""
         return await self._settle_leases(
             queue,
             [(handle, 0) for handle in handles],
@@ -311,21 +313,40 @@ class BaseFederatedClient(
             [Member, list[tuple[str, Duration]]], Coroutine[Any, Any, list[LeaseResult]]
         ],
     ) -> list[LeaseResult]:
-        await self._registry.lookup(queue)
+        registry = self._registry
+        await registry.lookup(queue)
         results: list[LeaseResult] = ["invalid"] * len(pairs)
-        shares: dict[str, dict[int, tuple[str, Duration]]] = {}
-        for position, (text, seconds) in enumerate(pairs):
-            handle, _, cluster = text.partition(".")
-            if cluster in self._registry.clusters:
-                shares.setdefault(cluster, {})[position] = handle, seconds
-        for cluster, share in shares.items():
-            member = self._registry.member(cluster)
+
+        async def settle_on(cluster: str, positions: list[int]) -> list[int]:
+            """Returns the positions of the handles that this cluster does not know."""
+            member = registry.member(cluster)
+            some = [(pairs[at][0].partition(".")[0], pairs[at][1]) for at in positions]
+            settled = dict(zip(positions, await member.run(settle(member, some)), strict=True))
+            for at, result in settled.items():
+                if result != "invalid":
+                    results[at] = result
+            return [at for at, result in settled.items() if result == "invalid"]
+
+        shares: dict[str, list[int]] = {}
+        for position, (text, _) in enumerate(pairs):
+            shares.setdefault(text.partition(".")[2], []).append(position)
+        shares.pop("", None)
+        for cluster, positions in shares.items():
+            unknown, has_moved = positions, False
             try:
-                settled = await member.run(settle(member, list(share.values())))
+                if cluster in registry.clusters:
+                    unknown = await settle_on(cluster, positions)
             except QueueNotFound:
-                settled = ["expired"] * len(share)
-            for position, result in zip(share, settled, strict=True):
-                results[position] = result
+                has_moved = True
+                registry.suspect_move(queue)
+                for position in positions:
+                    results[position] = "expired"
+            # After an exact move, the part that knows a handle is on another cluster.
+            for other in (await registry.lookup(queue)).layout.parts:
+                if unknown and (has_moved or other != cluster):
+                    registry.member(other).forget_queue(queue)  # It may have been there before.
+                    with suppress(QueueNotFound if has_moved else RaftqError):
+                        unknown = await settle_on(other, unknown)
         return results
 
 

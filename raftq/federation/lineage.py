@@ -13,6 +13,7 @@ from xxhash import xxh3_64_hexdigest
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying import Side
 from raftq.federation.member import ClusterClient
+from raftq.federation.origin import origin
 from raftq.wire import operations as ops
 
 CURSOR_PREFIX: Final = "raftq-mirror-"
@@ -20,7 +21,7 @@ CURSOR_PREFIX: Final = "raftq-mirror-"
 
 
 async def _queue_id(client: ClusterClient, queue: QueueInfo) -> str:
-    return xxh3_64_hexdigest(f"{await client.cluster_id()}/{queue.id}".encode())
+    return xxh3_64_hexdigest((await origin(client, queue)).encode())
 
 
 class Lineage:

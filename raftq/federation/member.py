@@ -5,14 +5,17 @@ import logging
 import weakref
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, Unpack
 
+import msgspec
+
+from raftq.client.consuming.following import FollowingSettling, queue_with_id
 from raftq.client.consuming.leases import Lease
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, Nack, Settler, WrapSettler
 from raftq.client.partitions import PartitionClient
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.producer import Producer
 from raftq.client.transport.queue_info import QueueInfo, queue_info
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
@@ -21,13 +24,17 @@ from raftq.errors import (
     AuthenticationFailed,
     ClusterMismatch,
     ConnectionFailed,
+    ProtocolError,
+    QueueFull,
     QueueNotFound,
     RaftqError,
+    StorageFull,
 )
 from raftq.federation.message import on_cluster
-from raftq.ids import ClusterId
+from raftq.federation.part_producer import Arrival, PartProducer
+from raftq.ids import ClusterId, QueueId
 from raftq.parsing import Duration
-from raftq.placement.federation import ClusterRecord
+from raftq.placement.federation import ClusterRecord, Destination
 from raftq.redaction import printable
 from raftq.wire import operations as ops
 
@@ -46,6 +53,15 @@ class ProducerKey(NamedTuple):
     queue_id: int
     fails_over: bool
     window: int
+
+
+class Departure(msgspec.Struct, frozen=True):
+    """The response to `queue_departure`."""
+
+    destination: Destination | None = None
+    has_left: bool = False
+    move: int = 0
+    is_fenced: bool = False
 
 
 class ClusterClient(PartitionClient):
@@ -83,6 +99,7 @@ class Member(ClusterClient):
         kind: type[BaseMessage],
         wrap_settler: WrapSettler,
         options: dict[str, Any],
+        member_at: "Callable[[Destination], Coroutine[Any, Any, Member | None]]",
     ) -> None:
         def wrap(settler: Settler) -> Settler:
             return wrap_settler(settler if settler is self else self.tolerant(settler))
@@ -90,6 +107,21 @@ class Member(ClusterClient):
         super().__init__(record.url, **options)
         self.pin(record.id)
         take_over(self)
+        self._member_at = weakref.WeakMethod(member_at)
+        """Weak, as is the settling's reference to this member: a dropped client is freed at once."""
+        follow = weakref.WeakMethod(self._settling_after_move)
+
+        async def follow_move(
+            name: str, queue: QueueId
+        ) -> tuple[FollowingSettling, QueueId] | None:
+            method = follow()
+            return await method(name, queue) if method else None
+
+        self._settling: FollowingSettling = FollowingSettling(
+            self._router, self._sessions, self._outside, self.timeout, follow_move
+        )
+        self._moves: dict[QueueId, Destination] = {}
+        """The exact moves that this client has learned of, by the queue's id here."""
         self._kind, self._wrap_settler = on_cluster(kind, record.name), wrap
         self.name = record.name
         self.record = record
@@ -103,7 +135,7 @@ class Member(ClusterClient):
         self._needs_users = options.get("act_as") is not None
         self._probing: asyncio.Task[None] | None = None
         self._calls: dict[asyncio.Timeout, None] = {}
-        self._part_producers: dict[ProducerKey, Producer] = {}
+        self._part_producers: dict[ProducerKey, PartProducer] = {}
 
     def follow(self, record: ClusterRecord, options: dict[str, Any]) -> bool:
         """Use the addresses of a changed `record`, keeping sessions and producers.
@@ -206,11 +238,12 @@ class Member(ClusterClient):
             raise AccessDenied(f"cluster {self.name!r} has no users to act as; secure it first")
         self._needs_users = False
 
-    async def part_producer(self, queue: str, key: ProducerKey) -> Producer:
+    async def part_producer(self, queue: str, key: ProducerKey) -> PartProducer:
         """The producer that all sends with this `key` share."""
         if key not in self._part_producers:
-            producer = Producer(
-                self._router, self._times, queue, window=key.window, seconds=self.timeout
+            locate = partial(_arrival, weakref.ref(self))
+            producer = PartProducer(
+                self._router, self._times, queue, locate, window=key.window, seconds=self.timeout
             )
             await self.run(producer.open())
             if producer.queue_id != key.queue_id:
@@ -219,8 +252,55 @@ class Member(ClusterClient):
                 self._resources.add_producer(producer)
         return self._part_producers[key]
 
+    def forget_queue(self, name: str) -> None:
+        self._router.forget(name)
+
     def forget_producer(self, key: ProducerKey) -> None:
         self._part_producers.pop(key, None)
+
+    async def call_group(self, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
+        """Run an operation on the leader of the group that it names. A full group is not waited for."""
+        return await self._router.call(
+            request, seconds, group=request["group"], no_retry=(QueueFull, StorageFull)
+        )
+
+    def destination(self, queue: int = 0, revision: int = 0) -> Destination:
+        """This cluster, as a source records it."""
+        return Destination(self.name, self.record.id, self.record.url, queue, revision)
+
+    async def departure(self, name: str, queue: int, *, probe: bool = False) -> Departure:
+        """Where the queue with this id is going, or has gone."""
+        try:
+            reply = await self.call(ops.QUEUE_DEPARTURE(name=name, id=QueueId(queue), probe=probe))
+        except ProtocolError:  # Release 0.2.0 lacks the operation.
+            return Departure()
+        return msgspec.convert(reply, Departure)
+
+    async def moved_to(self, name: str, queue: QueueId) -> "tuple[Member, QueueId] | None":
+        """After an exact move of the queue with this id: the member that took it, and its id there."""
+        if queue not in self._moves:
+            found = await self.departure(name, queue)
+            if found.destination is None or not (found.has_left and found.destination.queue):
+                return None
+            self._moves[queue] = found.destination
+        destination, member_at = self._moves[queue], self._member_at()
+        member = await member_at(destination) if member_at else None
+        return (member, QueueId(destination.queue)) if member else None
+
+    async def _settling_after_move(
+        self, name: str, queue: QueueId
+    ) -> tuple[FollowingSettling, QueueId] | None:
+        place = await self.moved_to(name, queue)
+        return (place[0]._settling, place[1]) if place else None  # noqa: SLF001
+
+    async def arrival(self, name: str, queue: QueueId) -> Arrival | None:
+        """Where the queue with this id is now, if it is here or has only been moved exactly."""
+        if queue not in self._moves and (
+            info := await queue_with_id(self._router, name, queue, self.timeout)
+        ):
+            return Arrival(self.name, self._router, info)
+        place = await self.moved_to(name, queue)
+        return await place[0].arrival(name, place[1]) if place else None
 
     def tolerant(self, consumer: Settler) -> Settler:
         """A settler for a consumer's messages that does not wait for this cluster while it is down."""
@@ -250,7 +330,14 @@ class Member(ClusterClient):
             self._probing.cancel()
             await asyncio.gather(self._probing, return_exceptions=True)
         self._resources.consumers = []
+        await self._settling.close()
         await self.close(flush=False, goodbye=False)
+
+
+async def _arrival(reference: "weakref.ref[Member]", name: str, queue: QueueId) -> Arrival | None:
+    member = reference()
+    place = await member.moved_to(name, queue) if member else None
+    return await place[0].arrival(name, place[1]) if place else None
 
 
 async def _probe(router: Router, seconds: float) -> None:

@@ -32,6 +32,7 @@ from raftq.federation.holds import (
 )
 from raftq.federation.lineage import Lineage
 from raftq.federation.member import ClusterClient, log
+from raftq.federation.origin import origin
 from raftq.federation.publish_options import OptionHistory, PublishOptions
 from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.redaction import printable
@@ -71,7 +72,7 @@ class _Session:
 
 
 async def producer_name(source: PartitionClient, queue: QueueInfo) -> str:
-    return f"mirror/{await source.cluster_id()}/{queue.id}"
+    return f"mirror/{await origin(source, queue)}"
 
 
 def unknown_hold(queue: str, problem: str, holds: list[HoldStatus]) -> InvalidArgument:
@@ -134,6 +135,8 @@ class Mirror:
 
     async def _explain_missing(self, error: QueueNotFound) -> QueueNotFound:
         """Name the side whose queue went away while it was mirrored."""
+        if " has moved to " in str(error):
+            return error
         sides = ("source", self._source), ("target", self._target)
         for (side, client), queue in zip(sides, self._opened, strict=False):
             with suppress(QueueNotFound):

@@ -1,4 +1,4 @@
-"""Moves one part of a live queue to another cluster. Every step can be repeated after a crash.
+"""Moves a part by publishing its messages again, where `exact_move` cannot. Every step can be repeated.
 
 1. Preparing: the target queue is created. Clients do not know it yet.
 2. Copying: clients stop receiving from the source, and its unsettled messages are copied.
@@ -6,12 +6,15 @@
    everything before the guard is copied; the older subscriptions are removed; the source is deleted
    without force. A message that a client with a stale layout sent meanwhile is held by the guard,
    so the deletion fails and the step is repeated. Safety therefore depends on no timing.
+   From feature level 3 the source also refuses publishes, so that such a client cannot prolong this.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
+
+import msgspec
 
 from raftq.client.partitions import gather
 from raftq.client.ports import SECOND_US
@@ -20,16 +23,18 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
     Busy,
     OffsetOutOfRange,
+    ProtocolError,
     QueueNotEmpty,
     QueueNotFound,
 )
 from raftq.federation.cancellations import has_delayed
 from raftq.federation.copying import PartitionCopy, options_of
 from raftq.federation.member import Member
+from raftq.federation.origin import ORIGIN_PREFIX
 from raftq.federation.publish_options import OptionHistory
 from raftq.federation.registry import STALE_SECONDS, Registry
 from raftq.ids import QueueId
-from raftq.placement.federation import Move, Phase, QueueRecord
+from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.wire import operations as ops
 
 Progress = Callable[[str, int, int | None], None]
@@ -51,6 +56,17 @@ async def adopt_copy(target: Member, name: str) -> int:
             await target.subscribe(name, each, start="latest")
         await target.unsubscribe(name, _GUARD)
     return queue.id
+
+
+async def close_part(
+    source: Member, name: str, queue: int, destination: Destination | None
+) -> None:
+    """Turn direct senders away to `destination`, or with None accept them again. Needs feature level 3."""
+    request = ops.CLOSE_QUEUE(
+        name=name, id=QueueId(queue), destination=msgspec.to_builtins(destination)
+    )
+    with suppress(ProtocolError, QueueNotFound):
+        await source.call(request)
 
 
 class PartMove:
@@ -87,11 +103,11 @@ class PartMove:
             for _ in range(2):  # The second pass takes what arrived during the first.
                 await self._copy()
         await self._switch()
-        layout = self._queue.layout
-        parts = {name: part for name, part in layout.parts.items() if name != source.name}
-        parts[target.name] = await adopt_copy(target, self._name)
-        slots = tuple(target.name if name == source.name else name for name in layout.slots)
-        return await self._registry.update(self._queue, parts=parts, slots=slots, move=None)
+        new = await adopt_copy(target, self._name)
+        layout = self._queue.layout.replacing(source.name, target.name, new)
+        return await self._registry.update(
+            self._queue, parts=layout.parts, slots=layout.slots, move=None
+        )
 
     async def _enter(self, phase: Phase) -> None:
         move = Move(self._source.name, self._target.name, phase)
@@ -134,6 +150,7 @@ class PartMove:
             if summary.id != self._queue.layout.parts[source.name]:
                 return
             if summary.state not in ("sealing", "deleting"):
+                await close_part(source, name, summary.id, self._target.destination())
                 # Listed before the guard exists, so two movers never remove each other's guards.
                 older = (await source.describe_queue(name)).subscriptions
                 guard = f"{_GUARD}-{self._registry.outside.entropy.bits(64):x}"
@@ -171,7 +188,9 @@ class PartMove:
         if old.config.get("retain") == "log":
             ends = await target.bounds(new)
             for cursor, offsets in (await source.cursors(name)).items():
-                for partition, offset in offsets.items():
+                for partition, offset in (
+                    () if cursor.startswith(ORIGIN_PREFIX) else offsets.items()
+                ):
                     behind = max(copies[partition].position - offset, 0)
                     copied = max(ends[partition].stop - behind, 0)
                     await target.call(

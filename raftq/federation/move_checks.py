@@ -1,6 +1,6 @@
 """Finds what a move would lose, before it changes anything.
 
-A move sends every message again, so the target's options apply to it afresh. The checks read the
+A move that is not exact sends every message again, so the target's options apply to it afresh. The checks read the
 messages that would be copied, and try those options on them.
 """
 
@@ -37,25 +37,39 @@ class _LossError(Exception):
 
 
 async def check_move(
-    name: str, sources: list[Member], target: Member, *, is_merge: bool, redrive: bool
+    name: str,
+    sources: list[Member],
+    target: Member,
+    *,
+    is_merge: bool,
+    is_exact: bool,
+    redrive: bool,
 ) -> None:
     """Check the move of the parts on `sources`, in this order, to `target`.
+
+    `is_exact`: the first part moves with its state, and the others are merged with it.
 
     Raises: InvalidArgument if it would lose something; QueueExists.
     """
     config, load = None, Load()
-    if is_merge:
-        present = await target.run(target.describe_queue(name))
-        config, [stats] = present.config, await target.queue_stats(name)
+    if not is_merge and any(each.name == name for each in await target.run(target.list_queues())):
+        raise QueueExists(f"cluster {target.name!r} has a queue {name!r} of its own")
+    if is_merge or (is_exact and len(sources) > 1):
+        first = target if is_merge else sources[0]
+        present = await first.run(first.describe_queue(name))
+        config, [stats] = present.config, await first.queue_stats(name)
         for row in present.partitions:
             load[row.partition, "max_messages"] = max(s.depth for s in row.subscriptions.values())
             load[row.partition, "max_bytes"] = stats.backlog_bytes // len(present.partitions)
-    elif any(each.name == name for each in await target.run(target.list_queues())):
-        raise QueueExists(f"cluster {target.name!r} has a queue {name!r} of its own")
     for source in sources:
         queue = await source.run(source.describe_queue(name))
         try:
-            await _check_queue(source, queue, redrive=redrive)
+            await _check_ties(source, name)
+            if is_exact and source is sources[0]:
+                continue
+            if await list_holds(source, name):
+                raise _LossError("it is mirrored; end that with `raftq mirror --remove`")
+            _check_queue(queue, redrive=redrive)
             if config is not None:
                 _check_merge(queue.config, config)
             config = queue.config if config is None else config
@@ -71,21 +85,22 @@ async def check_move(
             ) from None
 
 
-async def _check_queue(source: Member, queue: QueueDescription, *, redrive: bool) -> None:
-    name = queue.name
-    if queue.config.get("ordering") == "timestamp":
-        raise _LossError("it is ordered by timestamp, so the copies would arrive too late")
+async def _check_ties(source: Member, name: str) -> None:
+    """What ties a queue to its cluster, however it is moved."""
     for other in await source.list_queues():
         if other.config.get("dead_letter_queue") == name:
             raise _LossError(f"it takes the dead letters of {other.name!r}; move that queue first")
-    if await list_holds(source, name):
-        raise _LossError("it is mirrored; end that with `raftq mirror --remove`")
     for cursor in await source.cursors(name):
         if cursor.startswith(CURSOR_PREFIX):
             raise _LossError(
                 "it is a mirror's target, and the mirror would lose its position; end that with "
                 f"`raftq mirror --remove`, or if its source is gone, `raftq queue cursors {name} --drop {cursor}`"
             )
+
+
+def _check_queue(queue: QueueDescription, *, redrive: bool) -> None:
+    if queue.config.get("ordering") == "timestamp":
+        raise _LossError("it is ordered by timestamp, so the copies would arrive too late")
     if not redrive and any(each.dead for each in queue.subscriptions.values()):
         raise _LossError("it has dead letters; purge them, or pass --redrive to deliver them again")
 

@@ -42,7 +42,9 @@ class PolledParts(FederatedConsumer[Any]):
 
     async def _first_info(self) -> QueueInfo:
         registry = self._registry
-        for member in map(registry.member, (await registry.lookup(self._queue)).layout.involved):
+        for member in map(
+            registry.member, sorted((await registry.lookup(self._queue)).layout.parts)
+        ):
             with suppress(ConnectionFailed, QueueNotFound):
                 return await member.run(member.current_queue(self._queue))
         raise ConnectionFailed(f"no part of queue {self._queue!r} is available")

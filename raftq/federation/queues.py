@@ -216,7 +216,9 @@ class QueueAdministration:
         deadline = registry.now() + registry.timeout
         while True:
             queue = await registry.lookup(name)
-            for member in map(registry.member, queue.layout.involved):
+            # The target of a move comes last: its queue is not complete.
+            names = dict.fromkeys([*sorted(queue.layout.parts), *queue.layout.involved])
+            for member in map(registry.member, names):
                 try:
                     return queue, await member.run(work(member))
                 except (ConnectionFailed, QueueNotFound):

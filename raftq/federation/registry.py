@@ -4,8 +4,8 @@ A stale layout loses nothing: a part is deleted only when it is empty, and produ
 """
 
 import asyncio
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Self
 
 import msgspec
@@ -17,7 +17,13 @@ from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.member import ClusterClient, Member
 from raftq.federation.message import FederatedMessage
-from raftq.placement.federation import ClusterRecord, Layout, QueueRecord, unknown_cluster
+from raftq.placement.federation import (
+    ClusterRecord,
+    Destination,
+    Layout,
+    QueueRecord,
+    unknown_cluster,
+)
 from raftq.wire import operations as ops
 
 REFRESH_SECONDS: Final = 0.5
@@ -74,6 +80,10 @@ class Registry:
         """Members that are shutting down."""
         self._queues: dict[str, tuple[QueueRecord, float]] = {}
         self._refreshing: dict[str, tuple[asyncio.Task[None], float]] = {}
+        self.watch_move: Callable[[Registry, QueueRecord], Coroutine[Any, Any, None]] | None = None
+        """Runs in the background while a queue that is in use has a move."""
+        self._watches: dict[str, asyncio.Task[None]] = {}
+        self._moves: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._is_closed = False
 
     def after_fork(self) -> Self:
@@ -122,9 +132,23 @@ class Registry:
         record = self.cluster(name)
         if name not in self._members:
             options = self.options_for(name, record.url)
-            self._members[name] = Member(record, self._kind, self._wrap_settler, options)
+            self._members[name] = Member(
+                record, self._kind, self._wrap_settler, options, self.member_at
+            )
             self._members[name].keep_open = self.keep_open
         return self._members[name]
+
+    async def member_at(self, destination: Destination) -> Member | None:
+        """None unless that cluster is registered: no other is given this client's credentials."""
+        if destination.cluster not in self.clusters:
+            await self.list_clusters()
+        record = self.clusters.get(destination.cluster)
+        return self.member(record.name) if record and record.id == destination.cluster_id else None
+
+    def suspect_move(self, name: str) -> None:
+        """A part was not found, so the next `lookup` waits briefly for the home cluster."""
+        if name in self._queues:
+            self._queues[name] = self._queues[name][0], self.now() - 2 * STALE_SECONDS
 
     def learn_cluster(self, record: ClusterRecord) -> None:
         """Cache `record`, and stop using the cluster's previous URL."""
@@ -197,12 +221,29 @@ class Registry:
 
     async def _refresh(self, name: str) -> None:
         try:
-            await self.fetch(name)
+            self._watch(await self.fetch(name))
         except RaftqError:
             if name in self._queues:
                 self._queues[name] = self._queues[name][0], self.now()
         finally:
             del self._refreshing[name]
+
+    def _watch(self, queue: QueueRecord) -> None:
+        if queue.layout.move and self.watch_move and queue.name not in self._watches:
+            task = self._watches[queue.name] = asyncio.create_task(self.watch_move(self, queue))
+            task.add_done_callback(lambda _: self._watches.pop(queue.name))
+
+    @contextmanager
+    def moving(self) -> Iterator[None]:
+        """Around a move. If its task is cancelled, closing waits until it has reopened the queue."""
+        task, ended = asyncio.current_task(), asyncio.Event()
+        assert task is not None
+        self._moves[task] = ended
+        try:
+            yield
+        finally:
+            del self._moves[task]
+            ended.set()
 
     async def write(self, name: str, revision: int, layout: Layout | None) -> int:
         """Compare and swap. Returns the new revision. Raises: Busy after a conflict."""
@@ -224,8 +265,12 @@ class Registry:
 
     async def close(self, *, flush: bool, goodbye: bool) -> None:
         """Disconnect from the members. `resources` calls this."""
+        for task in self._watches.values():
+            task.cancel()
+        for ended in [ended for task, ended in self._moves.items() if task.cancelling()]:
+            await ended.wait()
         self._is_closed = True
-        tasks = [task for task, _ in self._refreshing.values()]
+        tasks = [task for task, _ in self._refreshing.values()] + list(self._watches.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -3,14 +3,15 @@
 import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple, overload
+from typing import Any, Final, NamedTuple, cast, overload
 
-from raftq.client.options import each, each_key, read_many_options
+from raftq.client.options import MessageOptions, each, each_key, read_many_options
 from raftq.client.producing.many import check_extras
 from raftq.client.producing.producer import DEFAULT_WINDOW, Results
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.member import Member, ProducerKey
+from raftq.federation.part_producer import MovedReceipts
 from raftq.federation.registry import Registry
 from raftq.placement.federation import Layout
 
@@ -58,6 +59,11 @@ class FederatedReceipts(Sequence[FederatedReceipt]):
                 receipt.cluster = share.cluster
                 return receipt
         raise AssertionError("every message has a receipt")
+
+
+def _stored(share: _Share, positions: Sequence[int], receipts: Sequence[Receipt]) -> _Share:
+    cluster = receipts.cluster if isinstance(receipts, MovedReceipts) else share.cluster
+    return _Share(cluster, share.fails_over, positions)
 
 
 def _pick(value: Any, positions: Sequence[int]) -> Any:
@@ -204,8 +210,9 @@ class Sender:
             producer = await member.part_producer(call.queue, key)
             if len(positions) == 1 and not call.is_resumable:  # Concurrent sends share batches.
                 one = {k: v[0] if isinstance(v, list | tuple) else v for k, v in columns.items()}
-                receipt = await producer.send(one.pop("bodies"), key=one.pop("keys"), **one)
-                call.done.append((share, [receipt]))
+                message = one.pop("bodies"), one.pop("keys"), one.pop("headers")
+                receipts, at = await producer.send_one(*message, cast("MessageOptions", one))
+                call.done.append((_stored(share, positions, receipts), [receipts[at]]))
                 return
             sent = _Sent(member, share, key, producer.try_send_many(**columns))
         except RaftqError as error:
@@ -237,12 +244,13 @@ class Sender:
             else:
                 some = [positions[at] for at in within]
             if not isinstance(result, RaftqError):
-                call.done.append((share._replace(positions=some), result))
+                call.done.append((_stored(share, some, result), result))
                 continue
             call.left += some
             call.is_unknown |= was_sent and result.outcome == "unknown"
             if isinstance(result, QueueNotFound):
                 member.forget_producer(key)
+                self._registry.suspect_move(call.queue)
             is_lost = isinstance(result, ClusterMismatch) or (
                 result.retriable and member.problem is not None
             )

@@ -33,12 +33,13 @@ FORGETFUL = Tuning(
 class World:
     """The cluster `home`, and the single-node members a, b and c."""
 
-    def __init__(self, loop, seed, homes, config):
+    def __init__(self, loop, seed, homes, config, skew):
         self.loop, self.fabric, self.seed = loop, Fabric(loop, seed=seed), seed
         self.hosts = {"home": [f"h{n}" for n in range(homes)], "a": ["a"], "b": ["b"], "c": ["c"]}
         self.config, self.nodes, self.machines, self.outside = config, {}, {}, {}
         for host in (*self.hosts["home"], "a", "b", "c"):
             self.machines[host] = Hardware(loop, self.fabric, host, seed=seed)
+            self.machines[host].clock.jump_wall(skew.get(host, 0))
             self.start(host)
 
     def start(self, host):
@@ -81,10 +82,10 @@ def fail(error):
     raise error
 
 
-def simulate(scenario, *, seed=1, homes=1, members="abc", **config):
-    """Run `scenario(world, client)` with the members registered."""
+def simulate(scenario, *, seed=1, homes=1, members="abc", skew=None, **config):
+    """Run `scenario(world, client)` with the members registered. `skew` shifts wall clocks, by host."""
     with SimLoop(seed=seed) as loop:
-        world, results = World(loop, seed, homes, config), []
+        world, results = World(loop, seed, homes, config, skew or {}), []
 
         async def main():
             try:
@@ -102,6 +103,11 @@ def simulate(scenario, *, seed=1, homes=1, members="abc", **config):
         loop.run_until_true(lambda: bool(results), limit=400 * SECOND)
         if results[0] is not None:
             raise results[0]
+
+
+def at_level_2(scenario):
+    """Make a test of a scenario in which moves publish the messages again."""
+    return lambda: simulate(scenario, max_feature_level=2)
 
 
 def simulated(scenario):

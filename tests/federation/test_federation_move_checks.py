@@ -1,4 +1,4 @@
-"""A move refuses, before it changes anything, whatever it would lose."""
+"""A move that publishes the messages again refuses, before it changes anything, whatever it would lose."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from federation_world import bodies, numbered, simulate, simulated, take_all
 import raftq
 from raftq.federation.mirror import Mirror
 
-pytestmark = pytest.mark.sampled
+pytestmark = [pytest.mark.sampled, pytest.mark.usefixtures("without_admin")]
 
 
 async def assert_refused(world, client, reason, *, to="c", **how):

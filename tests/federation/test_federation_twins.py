@@ -252,7 +252,8 @@ def test_a_mirror_delivers_what_its_twin_does_and_leaves_its_source_alone(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_moved_queue_delivers_what_its_twin_does(seed):
+@pytest.mark.usefixtures("without_admin")
+def test_a_republished_queue_delivers_what_its_twin_does(seed):
     async def scenario(world, client):
         async with world.direct("a") as a:
             twins = [Twin(world, a, "q"), Twin(world, a, "twin")]

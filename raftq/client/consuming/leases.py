@@ -259,7 +259,8 @@ class Leasing:
             info = await self._router.queue(queue, self.timeout, refresh=True)
         by_group: dict[GroupId, list[int]] = {}
         for position, handle in handles.items():
-            if handle.queue == info.id and handle.partition < len(info.groups):
+            # A handle from before a move between clusters has the queue's old id.
+            if handle.partition < len(info.groups):
                 by_group.setdefault(info.groups[handle.partition], []).append(position)
         results: list[LeaseResult] = ["invalid"] * len(changes)
         for group, positions in by_group.items():

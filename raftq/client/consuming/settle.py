@@ -34,6 +34,16 @@ class SourceRange(NamedTuple):
     stop: int
 
 
+class Action(NamedTuple):
+    """An ack, nack, extend or start, with the arguments of `Settling.settle`."""
+
+    kind: int
+    time_us: int
+    counts: bool
+    reason: str
+    reject: bool
+
+
 def is_failure(error: BaseException | None) -> bool:
     """Whether the message may have caused the error, as opposed to an interrupt or an outage."""
     if isinstance(error, BaseExceptionGroup):
@@ -252,25 +262,8 @@ class Settling:
         Raises: StaleReceipt with `failed`, RaftqError.
         """
         deadline = RetryDeadline(self._outside, self._seconds if seconds is None else seconds)
-
-        async def send(target: Target, items: list[Item]) -> list[Item]:
-            stale: list[Item] = []
-            for part in nack_parts(target, items) if action == NACK else [items]:
-                stale += await self._sessions.of(target.group).settle(
-                    deadline,
-                    session=target.session,
-                    queue=target.queue_id,
-                    subscription=target.subscription,
-                    action=action,
-                    items=part,
-                    time_us=time_us,
-                    count=count,
-                    reason=reason,
-                    reject=reject,
-                )
-            return stale
-
-        calls = [send(target, items) for target, items in runs.items()]
+        how = Action(action, time_us, count, reason, reject)
+        calls = [self.send(deadline, target, items, how) for target, items in runs.items()]
         # Without a task of its own, a consumer's ack is written together with its next receive.
         tasks = list(map(asyncio.get_running_loop().create_task, calls)) if len(calls) > 1 else []
         works: Sequence[Awaitable[list[Item]]] = tasks or calls
@@ -289,6 +282,26 @@ class Settling:
             raise problem
         if failed:
             raise stale_error(failed)
+
+    async def send(
+        self, deadline: RetryDeadline, target: Target, items: list[Item], action: Action
+    ) -> list[Item]:
+        """Settle the ranges of one target, and return the stale ones."""
+        stale: list[Item] = []
+        for part in nack_parts(target, items) if action.kind == NACK else [items]:
+            stale += await self._sessions.of(target.group).settle(
+                deadline,
+                session=target.session,
+                queue=target.queue_id,
+                subscription=target.subscription,
+                action=action.kind,
+                items=part,
+                time_us=action.time_us,
+                count=action.counts,
+                reason=action.reason,
+                reject=action.reject,
+            )
+        return stale
 
 
 class DirectSettler:

@@ -62,6 +62,11 @@ class Identity:
         if group != self.group:
             self._router.suspect_move(self._info.name)
 
+    def resume(self, producer: ProducerId, epoch: int, sequence: int) -> None:
+        """Continue as an unnamed producer that began in another cluster."""
+        self.producer, self.epoch, self.next_sequence = producer, epoch, sequence
+        self._request["producer"] = self._request["opener"] = producer
+
     async def take_over(self, seconds: float) -> None:
         """Fence the previous holder of the name. Safe to retry after any outcome.
 

@@ -57,6 +57,9 @@ Result = TypeVar("Result")
 EncodedRequest = tuple[int, list[Buffer]]
 """A request's kind and parts."""
 
+ANY_SESSION: Final = SessionId(-1)
+"""Settles deliveries that this client received in another cluster, before their queue moved."""
+
 REQUEUE_SECONDS: Final = 10.0
 _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
@@ -177,7 +180,7 @@ class GroupSession:
         stale: list[Item] = []
         for begin in range(0, len(items), MAX_ACK_RANGES):
             some = tuple(items[begin : begin + MAX_ACK_RANGES])
-            if session != self.id:
+            if session not in (self.id, ANY_SESSION):
                 stale += some
                 continue
 

@@ -1,0 +1,117 @@
+"""Settles messages in the cluster to which their queue has moved since they were received.
+
+An exact move keeps partitions, offsets and delivery ids, and any session may settle a delivery.
+After the other kind of move, the old delivery means nothing in the new queue.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final
+
+from raftq.client.consuming.settle import Action, Runs, Settling, nack_parts
+from raftq.client.message import Target
+from raftq.client.ports import Outside
+from raftq.client.transport.queue_info import QueueInfo, queue_info
+from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.routing import Router
+from raftq.client.transport.session import ANY_SESSION, REQUEUE_SECONDS, Sessions
+from raftq.errors import QueueNotFound, RaftqError
+from raftq.ids import QueueId
+from raftq.limits import MAX_ACK_RANGES
+from raftq.wire import operations as ops
+from raftq.wire.requests import NACK, Item
+
+_ASK_SECONDS: Final = 2.0
+"""How long a stale receipt may wait to hear whether its queue has moved."""
+
+Follow = Callable[[str, QueueId], Coroutine[Any, Any, "tuple[FollowingSettling, QueueId] | None"]]
+"""Takes a queue's name and id. If it was moved exactly, returns who settles there, and its new id."""
+
+
+async def queue_with_id(router: Router, name: str, queue: int, seconds: float) -> QueueInfo | None:
+    """The queue's metadata; None if it was deleted."""
+    with suppress(QueueNotFound):
+        info = router.known(name)
+        if info is None or info.id != queue:
+            reply = await router.call(ops.METADATA(queue=name, fresh=True), seconds)
+            info = queue_info(reply["queues"][0])
+        return info if info.id == queue else None
+    return None
+
+
+class FollowingSettling(Settling):
+    """The `Settling` of one cluster of a federation."""
+
+    def __init__(
+        self, router: Router, sessions: Sessions, outside: Outside, seconds: float, follow: Follow
+    ) -> None:
+        super().__init__(sessions, outside, seconds, router.hurry)
+        self._router = router
+        self._follow = follow
+        self._requeues: set[asyncio.Task[None]] = set()
+
+    async def send(
+        self, deadline: RetryDeadline, target: Target, items: list[Item], action: Action
+    ) -> list[Item]:
+        stale: list[Item] = []
+        for part in nack_parts(target, items) if action.kind == NACK else [items]:
+            for at in range(0, len(part), MAX_ACK_RANGES):
+                stale += await self._request(
+                    deadline, target, part[at : at + MAX_ACK_RANGES], action
+                )
+        return stale
+
+    async def _request(
+        self, deadline: RetryDeadline, target: Target, items: list[Item], action: Action
+    ) -> list[Item]:
+        try:
+            stale = await super().send(deadline, target, items, action)
+        except QueueNotFound as error:
+            # The request may have been applied to the partitions that were fenced last.
+            rest = [items[at] for at in error.failed] or items
+            return await self._send_on(deadline, target, rest, action)
+        if not stale:
+            return stale
+        place = None  # Once the old queue is deleted, every receipt of it is stale.
+        with suppress(RaftqError, TimeoutError):
+            async with asyncio.timeout(min(deadline.left(), _ASK_SECONDS)):
+                place = await self._follow(target.queue, target.queue_id)
+        return stale if place is None else await self._send_on(deadline, target, stale, action)
+
+    async def _send_on(
+        self, deadline: RetryDeadline, target: Target, items: list[Item], action: Action
+    ) -> list[Item]:
+        place = await self._follow(target.queue, target.queue_id)
+        if place is None:
+            raise QueueNotFound(f"queue {target.queue!r} was deleted, or its messages were copied")
+        return await place[0].adopt(deadline, target._replace(queue_id=place[1]), items, action)
+
+    async def adopt(
+        self, deadline: RetryDeadline, target: Target, items: list[Item], action: Action
+    ) -> list[Item]:
+        """Settle deliveries that began in another cluster. Returns the stale ranges."""
+        info = await queue_with_id(self._router, target.queue, target.queue_id, deadline.left())
+        if info is None:
+            return await self._send_on(deadline, target, items, action)
+        stale: list[Item] = []
+        for group, partitions in info.by_group().items():
+            if some := [item for item in items if item.partition in partitions]:
+                here = target._replace(group=group, session=ANY_SESSION)
+                stale += await self.send(deadline, here, some, action)
+        return stale
+
+    def requeue(self, runs: Runs) -> None:
+        async def nack() -> None:
+            with suppress(RaftqError):  # The visibility timeout requeues them.
+                await self.settle(runs, NACK, count=False, seconds=REQUEUE_SECONDS)
+
+        if runs:
+            task = asyncio.get_running_loop().create_task(nack())
+            self._requeues.add(task)
+            task.add_done_callback(self._requeues.discard)
+
+    async def close(self) -> None:
+        for task in self._requeues:
+            task.cancel()
+        await asyncio.gather(*self._requeues, return_exceptions=True)

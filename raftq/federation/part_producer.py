@@ -1,0 +1,162 @@
+"""The producer of one part. After an exact move it finishes, in the new cluster, the batches whose
+outcome it does not know.
+
+Producers' sequence numbers move with a partition. So such a batch is sent there under its old
+numbers: the partition recognizes a duplicate, stores the next batch, and refuses any other.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from raftq.batch import Headers, read_header, with_queue
+from raftq.client.hybrid_clock import HybridClock
+from raftq.client.options import MessageOptions
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.identity import Identity
+from raftq.client.producing.outbox import Outbox
+from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.producer import BUFFER_BYTES, Producer, Results
+from raftq.client.producing.receipts import Receipts
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.routing import Router
+from raftq.errors import QueueNotFound, RaftqError, SequenceGap
+from raftq.ids import Partition, QueueId
+
+
+class Arrival(NamedTuple):
+    """Where a queue is after one or more exact moves."""
+
+    cluster: str
+    router: Router
+    queue: QueueInfo
+
+
+Locate = Callable[[str, QueueId], Coroutine[Any, Any, Arrival | None]]
+
+
+class MovedReceipts(Receipts):
+    """Receipts from the `cluster` to which the part has moved."""
+
+    __slots__ = ("cluster",)
+    cluster: str
+
+
+class _Resent(OutgoingBatch):
+    """An encoded batch, which is valid under its own sequence number only."""
+
+    __slots__ = ("_original",)
+
+    def __init__(self, failed: OutgoingBatch, data: bytes, until: int) -> None:
+        super().__init__(until=until, shared=failed.shared)
+        self.bodies, self.time = [b""] * failed.count, failed.time
+        self._original = data
+
+    def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:  # noqa: ARG002
+        header = read_header(self._original)
+        if (self.epoch, self.sequence) != (header.epoch, header.sequence):
+            raise SequenceGap(f"partition {partition} has not stored this batch")
+        self.data = with_queue(self._original, queue)
+        return self.data
+
+
+class _NoOwner:
+    """The owner of an outbox that has one batch."""
+
+    def batch_done(self, outbox: Outbox, batch: OutgoingBatch) -> None: ...
+
+    def other_outbox(self, batch: OutgoingBatch, /) -> None: ...
+
+    def ended(self, error: RaftqError) -> None: ...
+
+
+class PartProducer(Producer):
+    """A batch that still fails with QueueNotFound may be sent to the new part as a new one."""
+
+    def __init__(
+        self,
+        router: Router,
+        times: HybridClock,
+        queue: str,
+        locate: Locate,
+        *,
+        window: int,
+        seconds: float,
+    ) -> None:
+        super().__init__(router, times, queue, window=window, seconds=seconds)
+        self._locate = locate
+        self._unconfirmed: dict[OutgoingBatch, bytes] = {}
+        self._confirmed: dict[OutgoingBatch, MovedReceipts | RaftqError] = {}
+        self._confirming = asyncio.Lock()
+
+    def ended(self, error: RaftqError) -> None:
+        super().ended(error)
+        for outbox in self._outboxes if isinstance(error, QueueNotFound) else ():
+            for batch in outbox.batches():
+                if batch.may_be_applied and not batch.is_done:
+                    self._unconfirmed[batch] = batch.data
+
+    async def send_one(
+        self, body: bytes, key: bytes | None, headers: Headers | None, options: MessageOptions
+    ) -> tuple[Receipts, int]:
+        """As `send`. Returns the receipts of the message's batch, and its position."""
+        if self._buffered >= BUFFER_BYTES:
+            await self._wait_for_space()
+        batch, position = self._add(body, key, headers, options)
+        await batch.wait(self._loop)
+        if batch.error is None or (result := await self._confirm(batch)) is batch.error:
+            return Receipts([batch.result()]), position
+        if isinstance(result, RaftqError):
+            raise result
+        return result, position
+
+    async def _results(
+        self, batches: list[OutgoingBatch], positions: list[list[int]] | None
+    ) -> Results:
+        results = await super()._results(batches, positions)
+        return [
+            (some, await self._confirm(batch) if batch.error else result)
+            for batch, (some, result) in zip(batches, results, strict=True)
+        ]
+
+    async def _confirm(self, failed: OutgoingBatch) -> Receipts | RaftqError:
+        """The final result of a failed batch. Those sent before it come first, to keep their order."""
+        assert failed.error is not None
+        async with self._confirming:
+            while isinstance(failed.error, QueueNotFound) and self._unconfirmed:
+                batch, data = next(iter(self._unconfirmed.items()))
+                if batch.published is None:
+                    try:
+                        if receipts := await self._resend(batch, data):
+                            self._confirmed[batch] = receipts
+                    except RaftqError as error:
+                        self._confirmed[batch] = type(error)(str(error), outcome="unknown")
+                del self._unconfirmed[batch]
+        return self._confirmed.get(failed, failed.error)
+
+    async def _resend(self, failed: OutgoingBatch, data: bytes) -> MovedReceipts | None:
+        """None if the batch is not stored there. Raises: RaftqError if that remains unknown."""
+        arrival = await self._locate(self.queue, self.queue_id)
+        if arrival is None:
+            return None
+        header, seconds = read_header(data), self._seconds
+        identity = Identity(arrival.router, arrival.queue, header.partition, None)
+        identity.resume(header.producer, header.epoch, header.sequence)
+        batch = _Resent(failed, data, self._clock.monotonic() + int(seconds * SECOND_US))
+        outbox = Outbox(
+            arrival.router, _NoOwner(), identity, queue=arrival.queue.id,
+            partition=header.partition, compression="none", window=1, seconds=seconds,
+        )  # fmt: skip
+        try:
+            outbox.put(batch)
+            await batch.wait(self._loop)
+        finally:
+            outbox.close()
+        if batch.error is not None and batch.error.retriable:
+            raise batch.error
+        with suppress(RaftqError):
+            receipts = MovedReceipts([batch.result()])
+            receipts.cluster = arrival.cluster
+            return receipts
+        return None
