@@ -39,6 +39,9 @@ def simulate(
         list[str] | None,
         typer.Option("--kind", help="Only faults of this kind, e.g. kill; may be repeated."),
     ] = None,
+    moves: Annotated[
+        bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")
+    ] = False,
     bug: Annotated[
         str | None,
         typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -78,6 +81,7 @@ def simulate(
         "operations": operations,
         "faults": faults,
         "kinds": kinds,
+        "moves": moves,
         "table": table,
     }
     if bug is not None:
@@ -122,6 +126,7 @@ def _reproduction(seed: int, options: dict[str, Any]) -> str:
     defaults = {"nodes": None, "seconds": SECONDS, "operations": OPERATIONS, "faults": FAULTS}
     flags = [f"--{name} {options[name]}" for name in defaults if options[name] != defaults[name]]
     flags += [f"--kind {kind}" for kind in options["kinds"]]
+    flags += ["--moves"] if options["moves"] else []
     return " ".join([command, *flags, "--table"])
 
 

@@ -10,6 +10,7 @@ from raftq.errors import Corrupted
 from raftq.host import Group
 from raftq.ids import GroupId, Offset, Partition, QueueId
 from raftq.queue.machine import QueueMachine
+from raftq.queue.state.transit import GONE
 from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
@@ -31,9 +32,22 @@ def has_converged(cluster: SimCluster) -> bool:
                     f"{node} quarantined its replica of group {replica.group}: "
                     f"{replica.quarantined}"
                 )
-    if not cluster.operator.is_done:
+    if not cluster.operator.is_done or not have_moves_ended(cluster):
         return False
     return all(_is_settled(cluster, group) for group in _groups(cluster))
+
+
+def have_moves_ended(cluster: SimCluster) -> bool:
+    """Whether no node knows of an unfinished move, and no replica has a fenced or arriving partition."""
+    for server in cluster.servers.values():
+        metadata = server.metadata.machine
+        if metadata and not all(row.is_finished for row in metadata.partition_moves()):
+            return False
+        for replica in server.host.groups.values():
+            transits = replica.machine.transits if isinstance(replica.machine, QueueMachine) else {}
+            if any(each.phase != GONE for each in transits.values()):
+                return False
+    return True
 
 
 def scrub(cluster: SimCluster) -> None:

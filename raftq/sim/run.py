@@ -30,6 +30,7 @@ from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import JUMP_ALL, QUIET_SHARE, SCALING_KINDS, Fault, draw_plan
 from raftq.sim.final import compare, has_converged, is_scrubbed, scrub
 from raftq.sim.operators.mistake_run import MistakeRun, is_mistake_run
+from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.hosts import CRASHING, HOSTS
@@ -63,6 +64,9 @@ SCALING_ONE_IN = 5
 JUMP_ALL_ONE_IN = 6
 """Of runs that draw from all kinds, this share has one fault replaced by a jump of all clocks."""
 
+MOVES_ONE_IN = 3
+"""Of runs that draw from all kinds, this share moves partitions throughout the faults."""
+
 UPGRADE_ONE_IN = 3
 """Of runs with drawn faults, this share starts at feature level 1 and is upgraded under load."""
 
@@ -90,6 +94,7 @@ class Plan:
     With `nodes` 0 the seed chooses 3 or 5. `kinds` limits the faults that are drawn. A `scenario`
     replaces the drawn faults, runs to its own end, and may use up to `terms` terms. Bodies have up
     to `message_bytes` of padding. `features` fixes the queue features that are otherwise drawn.
+    `moves` makes sure that partitions are moved for most of `seconds`.
     """
 
     nodes: int = 0
@@ -102,6 +107,7 @@ class Plan:
     terms: int = TERMS_PER_SCENARIO
     tuning: Tuning | None = None
     features: tuple[str, ...] | None = None
+    moves: bool = False
 
 
 def simulate(
@@ -112,10 +118,12 @@ def simulate(
     operations: int = OPERATIONS,
     faults: int = FAULTS,
     kinds: Iterable[str] = (),
+    moves: bool = False,
     table: bool = False,
 ) -> Result:
     """Run one seed with random faults. With `table`, the result includes the events."""
-    return run_plan(seed, Plan(nodes or 0, seconds, operations, faults, tuple(kinds)), table=table)
+    plan = Plan(nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves)
+    return run_plan(seed, plan, table=table)
 
 
 def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
@@ -149,12 +157,15 @@ class _Run:
         self.choose = choose = generator(seed, "run")
         self.duration = Micros(plan.seconds * MICROS)
         self.quiet = Micros(self.duration // QUIET_SHARE)
+        moving = generator(seed, "moves")
+        draws_all = plan.scenario is None and plan.faults and not plan.kinds
+        self._has_moves = (not moving.randrange(MOVES_ONE_IN) and draws_all) or plan.moves
         self.cluster = SimCluster(
             loop,
             seed,
             nodes=plan.nodes or choose.choice((3, 3, 3, 5)),
             clients=len(HOSTS),
-            groups=choose.choice((1, 1, 2)),
+            groups=choose.choice((1, 1, 2)) + bool(self._has_moves),
             tuning=plan.tuning or draw_tuning(generator(seed, "tuning")),
         )
         self.initial_nodes = len(self.cluster.nodes)
@@ -171,6 +182,7 @@ class _Run:
         self.nemesis = Nemesis(loop, self.cluster, generator(seed, "nemesis"))
         self.scaler = Scaler(self.cluster, generator(seed, "scaling"), self.nemesis.crash)
         self.nemesis.scale = self.scaler.begin
+        self.shuffler = PartitionShuffler(self.cluster, moving, self.nemesis.crash)
         self._are_queues_created = False
         self._upgrades: dict[str, int] = {}
         """Nodes that start at feature level 1, and the microseconds until each is upgraded."""
@@ -190,6 +202,8 @@ class _Run:
         workload.begin()
         for host in HOSTS:
             self._start_client(host)
+        if self._has_moves:
+            self.shuffler.begin((self.duration - self.quiet) / MICROS)
         if self.plan.scenario is not None:
             self._play(self.plan.scenario)
         else:
@@ -200,6 +214,7 @@ class _Run:
         self._check_terms()
         self._wait("enough operations", FINISH_SECONDS_MAX, lambda: workload.is_enough)
         self._wait("joins and removals", FINISH_SECONDS_MAX, lambda: self.scaler.is_done)
+        self._wait("moves", FINISH_SECONDS_MAX, lambda: self.shuffler.is_done)
         workload.is_ending = True
         self._wait("empty queues", FINISH_SECONDS_MAX, lambda: workload.is_drained)
         self.availability.finish(loop.now)
@@ -241,7 +256,7 @@ class _Run:
     def _check_terms(self) -> None:
         """Bound the number of terms: a node that cannot win an election must not force one."""
         allowed = TERMS_MIN + sum(_terms_of(fault) for fault in self.nemesis.begun)
-        allowed += TERMS_PER_FAULT * len(self._upgrades)
+        allowed += TERMS_PER_FAULT * (len(self._upgrades) + self.shuffler.crashes)
         if self.plan.scenario is not None:
             allowed = self.plan.terms
         for group, term in self.cluster.monitor.highest_term.items():
@@ -273,6 +288,7 @@ class _Run:
             "unavailable milliseconds": self.availability.waited // 1_000,
             **_counted("fault", (fault.kind for fault in self.nemesis.begun)),
             **dict(sorted(self.scaler.counters.items())),
+            **dict(sorted(self.shuffler.counters.items())),
             **dict(sorted(self.workload.outcomes.items())),
         }
 

@@ -41,6 +41,12 @@ class Lateness:
         """Record that the current entry delays a message until `due`."""
         self._new.append((due, where, offset))
 
+    def forget(self, where: PartitionKey) -> None:
+        """The partition has been fenced."""
+        self._dues = sorted(each for each in self._dues if each[1] != where)
+        self._new = [each for each in self._new if each[1] != where]
+        self._overdue_since = None
+
     def ticked(self, now: int) -> None:
         """Record a tick, which handles everything that was due by `now`."""
         self._overdue_since = None

@@ -5,7 +5,7 @@ deliberately naive, so that it does not share the bugs of the optimized state ma
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from raftq.batch import NO_DEDUP, Buffer, Header, absolute_time, column
 from raftq.ids import Partition, QueueId
@@ -44,6 +44,7 @@ class DeliveryState:
     def __init__(self, where: tuple[PartitionKey, str], session: int, deadline: int) -> None:
         self.where = where
         self.session = session
+        """After a move, the guest that has taken over."""
         self.deadline = deadline
         self.offsets: dict[int, int] = {}
         """The delivery count of each offset in the delivery."""
@@ -72,8 +73,15 @@ def _log_time(value: int, batch: Header, now: int, lead: Lead) -> int:
 class PartitionModel:
     """One partition. The dicts by offset omit messages with default values."""
 
-    def __init__(self, config: QueueConfig, is_live: Callable[[int], bool]) -> None:
+    def __init__(self, config: QueueConfig, ticked: int) -> None:
         self.config = config
+        self.ticked = ticked
+        """The log time of the last tick while it was in service."""
+        self.deliveries: dict[int, DeliveryState] = {}
+        self.leases: dict[int, int] = {}
+        """The offset of each lease that may be live."""
+        self.purges: set[int] = set()
+        """The request of each purge that has started."""
         self.next_offset = 0
         self.keys: list[int] = []
         self.dues: dict[int, int] = {}
@@ -95,12 +103,43 @@ class PartitionModel:
         """When the retention of an SQS queue started."""
         self._unknown_expiry: set[int] = set()
         """Offsets that may expire at any time, because changes of options leave that open."""
-        self._is_live = is_live
         self._ids: dict[bytes, tuple[int, int]] = {}
         """The offset and log time of the first message with each dedup id."""
 
+    def is_live(self, delivery: int) -> bool:
+        """Whether no tick has expired the delivery yet."""
+        return self.deliveries[delivery].deadline > self.ticked
+
+    def shift(self, micros: int) -> None:
+        """Convert its times to those of another group."""
+
+        def shifted(time: int) -> int:
+            return time + micros if 0 < time < NEVER else time
+
+        self.ticked = shifted(self.ticked)
+        self._published = list(map(shifted, self._published))
+        self._ids = {known: (first, shifted(at)) for known, (first, at) in self._ids.items()}
+        for times in self.dues, self.expiries, self._own_expiries, self._arrivals:
+            times.update({offset: shifted(time) for offset, time in times.items()})
+        for delivery in self.deliveries.values():
+            delivery.deadline = shifted(delivery.deadline)
+        for subscription in self.subscriptions.values():
+            subscription.used = shifted(subscription.used)
+            for message in subscription.messages.values():
+                message.due = shifted(message.due)
+
+    def waiting(self) -> Iterator[tuple[int, int]]:
+        """The due time and offset of the messages that no tick has woken yet."""
+        for offset, due in self.dues.items():
+            if due > self.ticked and offset not in self.undeliverable:
+                yield due, offset
+        for subscription in self.subscriptions.values():
+            for offset, message in subscription.messages.items():
+                if message.due > self.ticked:
+                    yield message.due, offset
+
     def subscribe(self, name: str, start: int, *, now: int, expires: int = 0) -> None:
-        order = KeyOrder(self._is_live) if self.config.ordering == BY_KEY else None
+        order = KeyOrder(self.is_live) if self.config.ordering == BY_KEY else None
         self.subscriptions[name] = Subscription(start, order, now=now, expires=expires)
 
     def publish(self, batch: Header, body: Buffer, now: int, lead: Lead) -> list[tuple[int, int]]:
@@ -126,7 +165,7 @@ class PartitionModel:
                 self._arrivals[offset] = now
         return duplicates
 
-    def note_stale(self, base: int, *, now: int, ticked: int, level: int) -> None:
+    def note_stale(self, base: int, *, now: int, level: int) -> None:
         """A new message that is past its expiry ends at once from feature level 3, and below it at the next tick."""
         for offset in range(base, self.next_offset) if self.expiries else ():
             if self.expiries.get(offset, NEVER) > now:
@@ -134,13 +173,13 @@ class PartitionModel:
             if level >= 3:
                 self.undeliverable.setdefault(offset, "expired on arrival")
             else:
-                self.expiries[offset] = max(self.expiries[offset], ticked + 1)
+                self.expiries[offset] = max(self.expiries[offset], self.ticked + 1)
 
     def _expiry(self, offset: int, arrival: int) -> int:
         ttl = self.config.message_ttl_us
         return min(self._own_expiries.get(offset, NEVER), arrival + ttl if ttl else NEVER)
 
-    def configure(self, config: QueueConfig, *, now: int, ticked: int) -> None:
+    def configure(self, config: QueueConfig, *, now: int) -> None:
         """An SQS queue applies its retention, and with per-key order its delay, to the backlog."""
         old, self.config = self.config, config
         for offset in range(self.next_offset) if config.is_sqs else ():
@@ -150,12 +189,15 @@ class PartitionModel:
                 if offset in self._own_expiries or (not had_ttl and offset in self.dues):
                     self._unknown_expiry.add(offset)
                     self.expiries.pop(offset, None)
-            if self.expiries.get(offset, NEVER) > ticked and offset not in self._unknown_expiry:
+            if (
+                self.expiries.get(offset, NEVER) > self.ticked
+                and offset not in self._unknown_expiry
+            ):
                 self.expiries[offset] = self._expiry(offset, self._arrivals[offset])
-                if self.expiries[offset] <= ticked:  # The next tick expires it.
-                    self.expiries[offset] = ticked + 1
+                if self.expiries[offset] <= self.ticked:  # The next tick expires it.
+                    self.expiries[offset] = self.ticked + 1
                     self._unknown_expiry.add(offset)
-            elif self.expiries.get(offset, 0) > ticked:
+            elif self.expiries.get(offset, 0) > self.ticked:
                 del self.expiries[offset]
             if config.ordering == BY_KEY and config.delay_us != old.delay_us:
                 is_new = not any(offset in each.messages for each in self.subscriptions.values())
@@ -163,8 +205,8 @@ class PartitionModel:
                 self.dues[offset] = published + config.delay_us if is_known else 0
                 self.delay_changed_at = self.next_offset
 
-    def may_have_expired(self, offset: int, ticked: int) -> bool:
-        return self.expiries.get(offset, NEVER) <= ticked or offset in self._unknown_expiry
+    def may_have_expired(self, offset: int) -> bool:
+        return self.expiries.get(offset, NEVER) <= self.ticked or offset in self._unknown_expiry
 
     def _dues(self, batch: Header, body: Buffer, now: int, lead: Lead) -> list[int]:
         if self.config.ordering != BY_TIME:
@@ -198,7 +240,7 @@ class PartitionModel:
     def forget_dedup_ids(self) -> None:
         self._ids.clear()
 
-    def problem(self, subscription: Subscription, offset: int, *, now: int, ticked: int) -> str:
+    def problem(self, subscription: Subscription, offset: int, *, now: int) -> str:
         """Why the message must not be delivered now, or "". The caller checks for another holder."""
         message = subscription.messages.get(offset)
         if message is not None and message.ended:
@@ -210,16 +252,16 @@ class PartitionModel:
             return ""
         if offset in self.undeliverable:
             return f"although it is {self.undeliverable[offset]}"
-        if self.expiries.get(offset, NEVER) <= ticked:
+        if self.expiries.get(offset, NEVER) <= self.ticked:
             return "after a tick expired it"
         return "although its subscription starts after it" if offset < subscription.start else ""
 
-    def may_end_unsettled(self, subscription: Subscription, offset: int, *, ticked: int) -> bool:
+    def may_end_unsettled(self, subscription: Subscription, offset: int) -> bool:
         """Whether the message may have been dropped or dead-lettered instead of settled."""
         message, config = subscription.messages.get(offset), self.config
         return (
             offset in self.undeliverable
-            or self.may_have_expired(offset, ticked)
+            or self.may_have_expired(offset)
             or config.overflow != REJECT
             or bool(config.retain_seconds_us or config.retain_bytes)
             or (message is not None and message.ended in {"late", "rejected"})

@@ -17,18 +17,19 @@ Rules
 6. In the end, every message was settled or has a valid reason to have ended otherwise.
 7. In an SQS queue, retention follows the current setting and also ends leases. In a standard one,
    every handle of a message works on it unless a session holds it.
+8. All of this holds across moves: a partition's model passes to the model of its new group (`homes.py`).
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from raftq.batch import PUBLISH, Buffer, read_header, read_stamp
+from raftq.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
 from raftq.errors import RaftqError
 from raftq.ids import Partition, QueueId
 from raftq.machine import NO_LEAD, Meta
 from raftq.queue import commands
 from raftq.queue.administration.queries import PartitionStats
-from raftq.queue.commands import leases, sweep
+from raftq.queue.commands import leases, move, sweep
 from raftq.queue.commands.activate import ActivateLevel
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.lead import SetLead
@@ -38,6 +39,8 @@ from raftq.queue.config import BY_KEY, REJECT
 from raftq.queue.consuming.leases import ACKED_LATE, OK
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
+from raftq.queue.state.transit import FENCED, OPEN, VERIFIED
+from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.lateness import Lateness
 from raftq.sim.checks.partition_model import (
     NEVER,
@@ -65,21 +68,19 @@ class _Affected(NamedTuple):
 class QueueModel:
     """The model of one group's queue partitions."""
 
-    def __init__(self) -> None:
+    def __init__(self, homes: Homes | None = None) -> None:
         self.partitions: dict[PartitionKey, PartitionModel] = {}
-        self._deliveries: dict[int, DeliveryState] = {}
-        self._leases: dict[int, tuple[PartitionModel, int]] = {}
-        """The partition and offset of each lease that may be live."""
+        """Those in service."""
+        self._homes = homes or Homes()
+        self._shifts: dict[tuple[int, int], int] = {}
+        """By partition, the difference of log times that its verified import uses."""
         self._ticked = 0
         """Log time of the last tick."""
         self._executed: dict[tuple[int, int], bool] = {}
         """The (session, number) of each executed command. A retry changes nothing."""
-        self._sweeps: set[tuple[int, int, int]] = set()
-        """The (queue, partition, request) of each purge that has started."""
         self._lead = NO_LEAD
         self._level = 1
         self._lateness = Lateness()
-        self._limited: list[PartitionKey] = []
         self._moved: dict[PartitionKey, bool] = {}
         """Partitions whose cursors the current entry may have moved."""
         self._handlers: dict[type, Callable[[Meta, Any, Any], None]] = {
@@ -104,6 +105,8 @@ class QueueModel:
             SetCursor: self._set_cursor,
             SetLead: self._set_lead,
             ActivateLevel: self._activate,
+            move.Move: self._move,
+            move.OpenGuest: self._open_guest,
         }
 
     def command(self, meta: Meta, header: bytes, body: Buffer, reply: object) -> None:
@@ -111,7 +114,8 @@ class QueueModel:
         if isinstance(reply, RaftqError):
             return
         if header[0] == PUBLISH:
-            self._publish(meta, header, body, reply)
+            if not read_stamp(header).flags & IMPORTED:
+                self._publish(meta, header, body, reply)
             return
         command = decode(header)
         handler = self._handlers.get(type(command))
@@ -119,9 +123,10 @@ class QueueModel:
             return
         by = getattr(command, "by", None)
         if by is not None and by.session:
-            if (by.session, by.number) in self._executed:
+            executed = self._homes.executed if by.session in self._homes.clients else self._executed
+            if (by.session, by.number) in executed:
                 return
-            self._executed[by.session, by.number] = True
+            executed[by.session, by.number] = True
         handler(meta, command, reply)
 
     # --- Configuration and publishing ---------------------------------------------------------
@@ -130,33 +135,26 @@ class QueueModel:
         where = (command.queue, command.partition)
         if where in self.partitions:
             if reply.version == command.version:
-                now = meta.log_time
-                self.partitions[where].configure(command.config, now=now, ticked=self._ticked)
+                self.partitions[where].configure(command.config, now=meta.log_time)
             return
-        partition = self.partitions[where] = PartitionModel(command.config, self._is_live)
+        partition = self.partitions[where] = PartitionModel(command.config, self._ticked)
+        self._homes.created(where, partition)
         for name, expires in command.subscriptions:
             partition.subscribe(name, 0, now=meta.log_time, expires=expires)
-        if command.config.max_messages:
-            self._limited.append(where)
 
     def _drop(self, _: Meta, command: commands.Drop, reply: object) -> None:
         where = (command.queue, command.partition)
-        if isinstance(reply, DropWaits):
-            return
-        if self.partitions.pop(where, None) is not None and where in self._limited:
-            self._limited.remove(where)
-        for number in [
-            number for number, held in self._deliveries.items() if held.where[0] == where
-        ]:
-            del self._deliveries[number]
+        if not isinstance(reply, DropWaits) and self.partitions.pop(where, None):
+            del self._homes.partitions[where]
 
     def _publish(self, meta: Meta, stamp_header: bytes, body: Buffer, reply: object) -> None:
         assert isinstance(reply, Published), "a publish that is in the log is not refused"
         where = read_stamp(stamp_header)[:2]
-        partition = self.partitions[where]
+        if (partition := self.partitions.get(where)) is None:
+            raise ViolationError(f"{where} took a publish in a group where it is not in service")
         base = partition.next_offset
         repeated = partition.publish(read_header(body), body, meta.log_time, self._lead)
-        partition.note_stale(base, now=meta.log_time, ticked=self._ticked, level=self._level)
+        partition.note_stale(base, now=meta.log_time, level=self._level)
         if (reply.base_offset, reply.repeated) != (base, tuple(repeated)):
             raise ViolationError(
                 f"{where}: messages at offset {base}, with the duplicates {repeated}, got the reply {reply}"
@@ -168,7 +166,7 @@ class QueueModel:
     def _subscribe(self, meta: Meta, command: commands.Subscribe, reply: Any) -> None:
         partition = self.partitions[command.queue, command.partition]
         known, now = partition.subscriptions.get(command.subscription), meta.log_time
-        if known is None or (known.expires and known.used + known.expires <= self._ticked):
+        if known is None or (known.expires and known.used + known.expires <= partition.ticked):
             expires = command.expires_us
             partition.subscribe(command.subscription, reply.start, now=now, expires=expires)
 
@@ -179,14 +177,11 @@ class QueueModel:
 
     # --- Delivering ---------------------------------------------------------------------------
 
-    def _is_live(self, delivery: int) -> bool:
-        """Whether no tick has expired the delivery yet."""
-        return self._deliveries[delivery].deadline > self._ticked
-
     def _deliver(self, meta: Meta, command: commands.Deliver, reply: Any) -> None:
         for taker, result in zip(command.takers, reply.results, strict=True):
             for delivery in result.deliveries:
-                known = self._deliveries.get(delivery.delivery)
+                partition = self.partitions[delivery.queue, delivery.partition]
+                known = partition.deliveries.get(delivery.delivery)
                 if known is None:
                     self._record_delivery(meta.log_time, taker, delivery)
                 elif known.session != taker.session:
@@ -199,9 +194,10 @@ class QueueModel:
         queue, name = command.queue, command.subscription
         taker = commands.Taker(commands.NO_SESSION, 0, 0, 0, queue, name, command.max_messages)
         for index, number, offset, count, deadline, _ in reply.leases:
-            self._leases[number] = (self.partitions[queue, index], offset)
-            if number in self._deliveries:
-                self._deliveries[number].deadline = deadline
+            partition = self.partitions[queue, index]
+            partition.leases[number] = offset
+            if number in partition.deliveries:
+                partition.deliveries[number].deadline = deadline
                 continue
             one = Delivery(
                 number, queue, index, name, deadline, (Range(offset, offset + 1, count),)
@@ -219,20 +215,22 @@ class QueueModel:
             subscription = partition.subscriptions[command.subscription]
             message = subscription.messages[change.offset]
             holder = (
-                message.delivery if message.is_unacked and self._is_live(message.delivery) else None
+                message.delivery
+                if message.is_unacked and partition.is_live(message.delivery)
+                else None
             )
             is_applied = result in {OK, ACKED_LATE}
             is_lenient = partition.config.is_sqs and partition.config.ordering != BY_KEY
             should_apply = holder == change.delivery or (
-                is_lenient and holder is not None and not self._deliveries[holder].session
+                is_lenient and holder is not None and not partition.deliveries[holder].session
             )
             if (holder and is_applied != should_apply) or (is_applied and message.ended):
                 raise ViolationError(f"{change} got the result {result!r}; its holder is {holder}")
             if is_applied and change.action > 0:
                 if is_lenient and not holder:
                     self._hide(partition, subscription, command, change)
-                self._deliveries[message.delivery].deadline = meta.log_time + change.action
-                self._leases[message.delivery] = (partition, change.offset)
+                partition.deliveries[message.delivery].deadline = meta.log_time + change.action
+                partition.leases[message.delivery] = change.offset
             elif is_applied:
                 if message.is_unacked:
                     self._end_delivery(partition, subscription, change.offset)
@@ -253,9 +251,13 @@ class QueueModel:
         if message.is_unacked:
             self._end_delivery(partition, subscription, change.offset)
         where = ((command.queue, Partition(change.partition)), command.subscription)
-        message.delivery, message.is_unacked, message.due = min(0, *self._deliveries) - 1, True, 0
-        self._deliveries[message.delivery] = DeliveryState(where, commands.NO_SESSION, 0)
-        self._deliveries[message.delivery].held = 1
+        message.delivery, message.is_unacked, message.due = (
+            min(0, *partition.deliveries) - 1,
+            True,
+            0,
+        )
+        partition.deliveries[message.delivery] = DeliveryState(where, commands.NO_SESSION, 0)
+        partition.deliveries[message.delivery].held = 1
 
     def _record_delivery(
         self, now: int, taker: commands.Taker, delivery: Delivery, first: int = 0
@@ -265,12 +267,12 @@ class QueueModel:
         partition = self.partitions[where]
         subscription = partition.subscriptions[name]
         subscription.used = now
-        state = self._deliveries[number] = DeliveryState((where, name), taker.session, deadline)
+        state = partition.deliveries[number] = DeliveryState((where, name), taker.session, deadline)
         for start, stop, count in ranges:
             for offset in range(start, stop):
-                problem = partition.problem(subscription, offset, now=now, ticked=self._ticked)
+                problem = partition.problem(subscription, offset, now=now)
                 message = subscription.messages.setdefault(offset, MessageState(0))
-                if message.is_unacked and self._is_live(message.delivery):
+                if message.is_unacked and partition.is_live(message.delivery):
                     problem = f"while delivery {message.delivery} holds it"
                 if count != message.count + 1 and (message.count or not subscription.expires):
                     problem = problem or f"with delivery count {count} after {message.count}"
@@ -295,11 +297,6 @@ class QueueModel:
                     message.prefetched.add(number)
         state.held = len(state.offsets)
 
-    def has(self, delivery: int, session: int, offset: int, count: int) -> bool:
-        """Whether the log delivered this offset to the session, in this delivery and with this count."""
-        state = self._deliveries.get(delivery)
-        return state is not None and state.session == session and state.offsets.get(offset) == count
-
     # --- Settling and requeuing ---------------------------------------------------------------
 
     def _affected(
@@ -317,7 +314,7 @@ class QueueModel:
         for queue, index, name, delivery, start, stop in items:
             partition = self.partitions.get((QueueId(queue), Partition(index)))
             subscription = partition.subscriptions.get(name) if partition else None
-            state = self._deliveries.get(delivery)
+            state = partition.deliveries.get(delivery) if partition else None
             if partition is None or subscription is None or state is None:
                 continue
             affected = []
@@ -325,7 +322,7 @@ class QueueModel:
                 message = subscription.messages.get(offset)
                 has = message is not None and message.is_unacked and message.delivery == delivery
                 is_stale = (queue, index, delivery, offset) in stale
-                if has and is_stale and self._is_live(delivery):
+                if has and is_stale and partition.is_live(delivery):
                     verb = "failed to settle"
                 elif not has and not is_stale and (delivery, offset) not in requeued:
                     verb = "settled"
@@ -342,7 +339,7 @@ class QueueModel:
         """Record that no delivery holds the message any more."""
         message = subscription.messages[offset]
         message.is_unacked = False
-        self._deliveries[message.delivery].held -= 1
+        partition.deliveries[message.delivery].held -= 1
         if subscription.order is not None:
             subscription.order.end(partition.keys[offset], offset)
         return message
@@ -393,16 +390,20 @@ class QueueModel:
     def _release(self, _: Meta, command: commands.Release, reply: Any) -> None:
         if not reply.messages:
             return  # The session holds nothing, or has a newer attachment.
-        for number, state in self._deliveries.items():
-            if state.held and state.session == command.session:
-                where, name = state.where
-                partition = self.partitions[where]
-                subscription = partition.subscriptions.get(name)
-                for offset in state.offsets if subscription else ():
-                    assert subscription is not None
-                    message = subscription.messages.get(offset)
-                    if message is not None and message.is_unacked and message.delivery == number:
-                        self._end_delivery(partition, subscription, offset)
+        for partition in self.partitions.values():
+            for number, state in partition.deliveries.items():
+                if state.held and state.session == command.session:
+                    self._release_delivery(partition, number, state)
+
+    def _release_delivery(
+        self, partition: PartitionModel, number: int, state: DeliveryState
+    ) -> None:
+        if (subscription := partition.subscriptions.get(state.where[1])) is None:
+            return
+        for offset in state.offsets:
+            message = subscription.messages.get(offset)
+            if message is not None and message.is_unacked and message.delivery == number:
+                self._end_delivery(partition, subscription, offset)
 
     def _redrive(self, _: Meta, command: commands.Redrive, reply: Any) -> None:
         if not command.dry_run:
@@ -411,13 +412,13 @@ class QueueModel:
             )
 
     def _sweep(self, meta: Meta, command: sweep.Sweep, reply: Any) -> None:
-        key = (command.queue, command.partition, command.request)
+        purges = self.partitions[command.queue, command.partition].purges
         if (
             command.phase in sweep.STARTS
             and command.action == sweep.PURGE
-            and key not in self._sweeps
+            and command.request not in purges
         ):
-            self._sweeps.add(key)
+            purges.add(command.request)
             self._purge(meta, command, reply)
         for step in reply.redriven:
             self._revive(step)
@@ -452,7 +453,9 @@ class QueueModel:
         waiting = [
             offset
             for offset in offsets
-            if partition.dues.get(offset, 0) > self._ticked < partition.expiries.get(offset, NEVER)
+            if partition.dues.get(offset, 0)
+            > partition.ticked
+            < partition.expiries.get(offset, NEVER)
             and offset not in partition.undeliverable
         ]
         # Earlier cancellations count too, as long as the state machine remembers them.
@@ -462,6 +465,27 @@ class QueueModel:
 
     def _set_cursor(self, _: Meta, command: SetCursor, _reply: object) -> None:
         self._moved[command.queue, command.partition] = True
+
+    # --- Moves --------------------------------------------------------------------------------
+
+    def _move(self, _: Meta, command: move.Move, reply: Any) -> None:
+        where = (command.queue, command.partition)
+        if command.action == move.FENCE and reply.phase == FENCED and where in self.partitions:
+            self._homes.fenced(command)
+            self._moved.pop(where, None)
+            self._lateness.forget(where)
+            for state in self.partitions.pop(where).deliveries.values():
+                if state.session and state.session not in self._homes.clients:
+                    state.session = self._homes.guest(command.origin, state.session, where)
+        elif reply.phase == OPEN and where not in self.partitions:
+            partition = self.partitions[where] = self._homes.opened(command)
+            partition.shift(self._shifts[where] if command.action == move.ACTIVATE else 0)
+            self._moved[where] = True
+            for due, offset in partition.waiting():
+                self._lateness.add(due, where, offset)
+
+    def _open_guest(self, _: Meta, command: move.OpenGuest, _reply: object) -> None:
+        self._homes.guest(command.origin, command.session, (command.queue, command.partition))
 
     # --- Time and state checks ----------------------------------------------------------------
 
@@ -476,16 +500,14 @@ class QueueModel:
         for step in reply.redriven:
             self._revive(step)
         self._lateness.ticked(self._ticked)
-        for number, (partition, offset) in list(self._leases.items()):
-            state = self._deliveries.get(number)
-            if (
-                state
-                and partition.config.is_sqs
-                and partition.may_have_expired(offset, self._ticked)
-            ):
-                state.deadline = 0
-            if state is None or not state.held or not self._is_live(number):
-                del self._leases[number]
+        for partition in self.partitions.values():
+            partition.ticked = self._ticked
+            for number, offset in list(partition.leases.items()):
+                state = partition.deliveries[number]
+                if partition.config.is_sqs and partition.may_have_expired(offset):
+                    state.deadline = 0
+                if not state.held or not partition.is_live(number):
+                    del partition.leases[number]
 
     def after_entry(self, machine: QueueMachine, meta: Meta, applied_at: int = 0) -> None:
         """Check the state after an entry applied at true time `applied_at`. Raises: ViolationError."""
@@ -498,8 +520,12 @@ class QueueModel:
                     )
             self.partitions[where].cursors = cursors
         self._moved.clear()
-        for where in self._limited:
-            self._check_limits(where, machine.describe(*where), meta.log_time)
+        for where, partition in self.partitions.items():
+            if partition.config.max_messages:
+                self._check_limits(where, machine.describe(*where), meta.log_time)
+        for key, transit in machine.transits.items():
+            if transit.phase == VERIFIED:
+                self._shifts[key] = transit.shift
         self._lateness.after_entry(machine, meta, ticked=self._ticked, applied_at=applied_at)
 
     def _check_limits(self, where: PartitionKey, stats: PartitionStats | None, now: int) -> None:
@@ -548,9 +574,7 @@ class QueueModel:
             for offset in range(found.start, stats.next_offset):
                 message = subscription.messages.get(offset)
                 is_settled = message is not None and message.ended == "settled"
-                if not is_settled and not partition.may_end_unsettled(
-                    subscription, offset, ticked=self._ticked
-                ):
+                if not is_settled and not partition.may_end_unsettled(subscription, offset):
                     raise ViolationError(f"{where}: offset {offset} ended without a reason")
 
     def partitions_of(self, queue: QueueId) -> list[PartitionKey]:

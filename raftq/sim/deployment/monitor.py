@@ -21,6 +21,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.raft import Entry, Message, Ready, Role, Write
 from raftq.raft.entry import COMMANDS, MEMBERSHIP, commands
 from raftq.raft.messages import AppendReply, SnapshotReply, VoteReply, VoteRequest
+from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.log_time import LogTimeRules
 from raftq.sim.checks.prefetch import PrefetchLimit
 from raftq.sim.checks.queue_model import QueueModel
@@ -51,6 +52,7 @@ class Monitor:
         self.quorum = CommitQuorum()
         self.members = MembershipRules()
         self.log_time = LogTimeRules()
+        self.homes = Homes()
         self.models: dict[GroupId, QueueModel] = {}
         self.prefetch_limits: dict[object, PrefetchLimit] = {}
         """The consumers that are being checked, by their owners."""
@@ -109,7 +111,8 @@ class Monitor:
         machine = group.machine
         assert isinstance(machine, QueueMachine)
         self._checked_index[group.group] = entry.index
-        model = self.models.setdefault(group.group, QueueModel())
+        if (model := self.models.get(group.group)) is None:
+            model = self.models[group.group] = QueueModel(self.homes)
         if entry.kind == COMMANDS:
             meta = Meta(entry.index, entry.term, entry.log_time, 0)
             for (header, body), reply in zip(commands(entry), replies, strict=True):
@@ -119,7 +122,7 @@ class Monitor:
                 limit.applied(group.group, machine, commands(entry), replies)
 
     def model_of(self, queue: QueueId, partition: Partition) -> QueueModel | None:
-        """The model of the group that hosts the partition; None before the partition is configured."""
+        """The model of the group that hosts the partition; None while it is not in service."""
         return next(
             (model for model in self.models.values() if (queue, partition) in model.partitions),
             None,
@@ -128,9 +131,9 @@ class Monitor:
     def has_delivered(self, message: BaseMessage) -> bool:
         """Whether a message that a client received matches a delivery in the log."""
         source = message.source
-        model = self.models.get(source.target.group)
-        return model is not None and model.has(
-            source.delivery, source.target.session, message.offset, source.delivery_count
+        where, session = (source.target.queue_id, message.partition), source.target.session
+        return self.homes.has(
+            where, source.delivery, session, message.offset, source.delivery_count
         )
 
     def _wrote(self, node: str, group: Group, write: Write) -> None:

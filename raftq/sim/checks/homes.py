@@ -1,0 +1,51 @@
+"""Follows partitions from group to group, and checks that each is in service in at most one."""
+
+from raftq.queue.commands.move import Move
+from raftq.queue.moving.guests import guest_id
+from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
+from raftq.sim.checks.replication import ViolationError
+
+
+class Homes:
+    """What the queue models of a cluster's groups share."""
+
+    def __init__(self) -> None:
+        self.partitions: dict[PartitionKey, PartitionModel] = {}
+        """All that exist, in service or not."""
+        self.clients: dict[int, int] = {}
+        """The session that each guest stands for."""
+        self.executed: dict[tuple[int, int], bool] = {}
+        """The (guest, number) of each executed command."""
+        self._fenced: dict[PartitionKey, int] = {}
+        """The move of each partition that is in service nowhere."""
+
+    def created(self, where: PartitionKey, partition: PartitionModel) -> None:
+        if self.partitions.setdefault(where, partition) is not partition:
+            raise ViolationError(f"{where} was created in a second group")
+
+    def guest(self, origin: int, session: int, where: PartitionKey) -> int:
+        """The id of a session's guest."""
+        guest = guest_id(origin, session, *where)
+        self.clients[guest] = session
+        return guest
+
+    def has(
+        self, where: PartitionKey, delivery: int, session: int, offset: int, count: int
+    ) -> bool:
+        """Whether a log delivered this offset to the session or its guest, in this delivery and with this count."""
+        state = self.partitions[where].deliveries.get(delivery)
+        if state is None or self.clients.get(state.session, state.session) != session:
+            return False
+        return state.offsets.get(offset) == count
+
+    def fenced(self, command: Move) -> None:
+        self._fenced[command.queue, command.partition] = command.move
+
+    def opened(self, command: Move) -> PartitionModel:
+        """The model of a partition that a group has put into service."""
+        where = (command.queue, command.partition)
+        if self._fenced.pop(where, None) != command.move:
+            raise ViolationError(
+                f"move {command.move} has put {where} into service in two groups at once"
+            )
+        return self.partitions[where]
