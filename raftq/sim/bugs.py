@@ -32,6 +32,7 @@ class SeededBug(NamedTuple):
     nodes: int = NODES
     terms: int = TERMS_PER_SCENARIO
     tuning: Tuning | None = None
+    moves: bool = False
 
 
 async def power_fails_everywhere(driver: ScenarioDriver) -> None:
@@ -258,6 +259,22 @@ async def leaders_change_while_members_do(driver: ScenarioDriver) -> None:
     await driver.replaced()
 
 
+async def decision_is_slow(driver: ScenarioDriver) -> None:
+    """The metadata group's disks stall while a partition is fenced."""
+    for _ in range(5):
+        await driver.just_fenced()
+        for node in driver.nodes:
+            driver.stall(node, 0.8, times=1, where=group_directory(METADATA_GROUP))
+        await driver.pause(1.0, 1.5)
+
+
+async def copying_is_slow(driver: ScenarioDriver) -> None:
+    """All syncs are slow, so that publishes arrive between the copy of a partition and its fence."""
+    for node in driver.nodes:
+        driver.stall(node, 0.03)
+    await driver.pause(8.0, 10.0)
+
+
 BUGS: Final[dict[str, SeededBug]] = {
     "ack-before-fsync": SeededBug("ack_before_fsync", power_fails_everywhere),
     "vote-not-synced": SeededBug("vote_unsynced", voter_forgets),
@@ -302,6 +319,10 @@ BUGS: Final[dict[str, SeededBug]] = {
         "change_before_noop", leaders_change_while_members_do, terms=60
     ),
     "no-pre-vote": SeededBug("no_pre_vote", deaf_node_campaigns),
+    "unfence-on-timeout": SeededBug("unfence_on_timeout", decision_is_slow, moves=True),
+    "last-batches-skipped": SeededBug(
+        "last_batches_skipped", copying_is_slow, operations=2_000, moves=True
+    ),
 }
 
 
@@ -316,6 +337,7 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
         message_bytes=bug.message_bytes,
         terms=bug.terms,
         tuning=bug.tuning,
+        moves=bug.moves,
     )
     with planted(bug.mutation) if inject else planted():
         return run_plan(seed, plan, table=table)

@@ -22,6 +22,7 @@ FORCE_SECONDS = 0.001
 COMMAND_SECONDS = 0.01
 SYNC_POLL_SECONDS = 0.001
 SYNC_POLLS_MAX = 1_000
+FENCE_POLLS_MAX = 3_000
 REPLACE_POLL_SECONDS = 0.1
 REPLACE_POLLS_MAX = 200
 ELECTION_POLL_SECONDS = 0.00005
@@ -90,6 +91,13 @@ class ScenarioDriver:
         for _ in range(SYNC_POLLS_MAX):
             await asyncio.sleep(SYNC_POLL_SECONDS)
             if self._persisted(node) != before:
+                return
+
+    async def just_fenced(self) -> None:
+        """Wait, briefly, until a move has fenced a partition."""
+        for _ in range(FENCE_POLLS_MAX):
+            await asyncio.sleep(SYNC_POLL_SECONDS)
+            if self.cluster.monitor.homes.has_fenced:
                 return
 
     def _persisted(self, node: str) -> list[int]:

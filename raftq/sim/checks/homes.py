@@ -19,6 +19,10 @@ class Homes:
         self._fenced: dict[PartitionKey, int] = {}
         """The move of each partition that is in service nowhere."""
 
+    @property
+    def has_fenced(self) -> bool:
+        return bool(self._fenced)
+
     def created(self, where: PartitionKey, partition: PartitionModel) -> None:
         if self.partitions.setdefault(where, partition) is not partition:
             raise ViolationError(f"{where} was created in a second group")

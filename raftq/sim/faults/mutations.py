@@ -6,24 +6,32 @@ If that function is renamed or removed, planting raises KeyError: update `MUTATI
 
 # ruff: noqa: SLF001 - mutations reach into private state on purpose.
 
+import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
 from raftq.ids import Index
 from raftq.machine import DuplicateOf
+from raftq.metadata.records import PartitionMove
+from raftq.partition_copy import PartitionCopy
 from raftq.queue.administration import retention
+from raftq.queue.commands.move import UNFENCE, Move, encode_move
+from raftq.queue.moving import loading
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.raft import Message, Raft, changes, commit, election, follower, replication
 from raftq.raft.membership import Membership
 from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
+from raftq.server.controller.partition_moves import PartitionMover
 from raftq.storage import recovery
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
 
 Function = Callable[..., Any]
+
+FENCE_SECONDS: Final = 0.5
 
 
 class Wrap(NamedTuple):
@@ -148,6 +156,25 @@ def _answer_duplicate_now(original: Function, *args: Any, **kwargs: Any) -> obje
     return verdict._replace(index=Index(0)) if isinstance(verdict, DuplicateOf) else verdict
 
 
+async def _unfence_late(original: Function, mover: PartitionMover, row: PartitionMove) -> None:
+    def unfence() -> None:
+        for queue, partition, source, _ in row.parts:
+            if group := mover._router.leading(source):
+                header = encode_move(Move(UNFENCE, queue, partition, row.move))
+                group.propose(header, b"", lambda *_: None)
+
+    timer = asyncio.get_running_loop().call_later(FENCE_SECONDS, unfence)
+    try:
+        await original(mover, row)
+    finally:
+        timer.cancel()
+
+
+async def _finish_without_batches(original: Function, copy: PartitionCopy) -> None:
+    vars(copy)["copy_batches"] = lambda: asyncio.sleep(0)
+    await original(copy)
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -197,6 +224,13 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "duplicate_answered_early": [Wrap(QueueAdmission, "_check_producer", _answer_duplicate_now)],
     # A batch is admitted whatever its producer's sequence number is.
     "no_dedup": [Wrap(QueueAdmission, "_check_producer", _returns(None))],
+    # The source of a move resumes service if the decision takes long.
+    "unfence_on_timeout": [Wrap(PartitionMover, "_copy", _unfence_late)],
+    # A move leaves out what was published just before the fence, and the target does not notice.
+    "last_batches_skipped": [
+        Wrap(PartitionCopy, "finish", _finish_without_batches),
+        Wrap(loading, "_check", _returns(())),
+    ],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }
