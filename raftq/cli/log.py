@@ -15,11 +15,14 @@ import typer
 from raftq.cli.audit import INCOMPLETE, AllowPartialOption
 from raftq.cli.options import JsonOption, given_directory
 from raftq.cli.output import print_error, print_json, print_table, print_text
+from raftq.ids import METADATA_GROUP
+from raftq.past.moves import ACTIONS, steps_in
 from raftq.past.verify import Directory, Verification, entries_of, read_directory
 from raftq.past.verify import verify as verify_paths
 from raftq.storage.index import PATCH
 from raftq.storage.offline import find_replicas
 from raftq.storage.reader import (
+    FoundEntry,
     LiveRange,
     Replica,
     is_whole,
@@ -185,6 +188,21 @@ def replica_map(directory: Directory) -> dict[str, Any]:
     }
 
 
+def _moves_in(directory: Directory, found: FoundEntry) -> list[dict[str, Any]]:
+    """The steps of partition moves in an entry."""
+    if directory.group.partition(".")[0] == str(METADATA_GROUP) or not found.proved:
+        return []
+    return [
+        {
+            "move": step.move,
+            "action": ACTIONS[step.action],
+            "queue": step.queue,
+            "partition": step.partition,
+        }
+        for step, _, _ in steps_in(found.entry)
+    ]
+
+
 def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool) -> None:
     shown = 0
     for found in entries_of(directory):
@@ -206,6 +224,9 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
             "position": found.position,
         }
         recovered = recovered_in(entry)
+        moves = _moves_in(directory, found)
+        if moves:
+            fields["moves"] = moves
         if as_json:
             print_json({**fields, "recovered": recovered} if recovered else fields)
         else:
@@ -213,6 +234,12 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
             place = "a patch" if is_patch else f"segment {found.segment}"
             remark = "" if is_whole(entry) else f"  {fields['bodies_released']} bodies released"
             remark += "" if found.proved else "  NOT PROVED"
+            for step in moves:
+                remark += (
+                    "  move {move} of queue {queue}, partition {partition}: {action}".format_map(
+                        step
+                    )
+                )
             if recovered:
                 remark += (
                     f"  RECOVERED on {recovered['node']}: replica {recovered['was']} "

@@ -18,7 +18,7 @@ from raftq.past.difference import Event
 from raftq.past.files import Files
 from raftq.past.lives import history as ask_history
 from raftq.past.record import Source, Told, utc
-from raftq.past.states import STATES, PartitionThen, Standing, queue_at
+from raftq.past.states import AWAY, STATES, PartitionThen, Standing, queue_at
 
 Answer = TypeVar("Answer")
 
@@ -74,6 +74,12 @@ def at(
         typer.Option("--time", help="At this time: ISO 8601 (UTC), or seconds since 1970."),
     ] = None,
     partition: PartitionOption = None,
+    group: Annotated[
+        int | None,
+        typer.Option(
+            "--group", min=1, help="The group of --index. Default: the partition's current group."
+        ),
+    ] = None,
     subscription: OneSubscriptionOption = None,
     limit: Annotated[
         int,
@@ -102,7 +108,7 @@ def at(
         servers,
         data,
         lambda source, told: queue_at(
-            source, name, index=index, time=moment, partition=partition, told=told
+            source, name, index=index, time=moment, partition=partition, group=group, told=told
         ),
     )
     found = [each.only(subscription) for each in found] if subscription is not None else found
@@ -125,7 +131,11 @@ def _show_counts(found: list[PartitionThen]) -> None:
             ],
         )
     for each in found:
-        if each.next_offset is None:
+        if each.transit == AWAY:
+            print_text(f"partition {each.partition} was not in group {each.group}")
+        elif each.transit:
+            print_text(f"partition {each.partition} was fenced for a move")
+        elif each.next_offset is None:
             print_text(f"partition {each.partition} did not exist")
     for group, index, log_time in sorted({each[1:4] for each in found}):
         print_text(f"as of entry {index} of group {group}, written at {utc(log_time)}")
@@ -198,7 +208,9 @@ def history(
             print_json({"name": name, "offset": offset, **event.to_map()})
         return
     for event in events:
-        entry = "" if event.index is None else event.index
+        entry = "" if event.index is None else str(event.index)
+        if entry and event.group:
+            entry = f"{event.group}:{entry}"
         parts = (utc(event.log_time), f"{entry:>8}", event.subscription or "-", *_told(event))
         print_text(f"{'  '.join(parts[:3])}  {', '.join(parts[3:])}")
 
@@ -213,6 +225,8 @@ _SENTENCES: Final = {
     "forwarded": "forwarded to the dead-letter queue",
     "subscribed": "offered to a new subscription",
     "unsubscribed": "the subscription ended",
+    "exported": "moved to another cluster",
+    "imported": "arrived from another cluster",
     "found": "retained log begins here; earlier events may be missing",
 }
 """The others are told by their names."""
@@ -221,6 +235,8 @@ _SENTENCES: Final = {
 def _told(event: Event) -> Iterator[str]:
     """An event in parts of a sentence."""
     yield _SENTENCES.get(event.what, event.what)
+    if event.source is not None:
+        yield f"from group {event.source} to group {event.group}"
     if event.state is not None:
         yield f"it was {event.state}"
     if event.session is not None:
@@ -232,7 +248,7 @@ def _told(event: Event) -> Iterator[str]:
         yield f"{'ready again at' if is_back else 'until'} {utc(event.until)}"
     if event.producer is not None:
         yield f"by producer {event.producer}, epoch {event.epoch}, sequence {event.sequence}"
-    if event.what == "published":
+    if event.what == "published" and event.term is not None:
         yield f"term {event.term}"
     for text in (event.reason, event.error):
         if text:

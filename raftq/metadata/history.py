@@ -1,13 +1,14 @@
 """What audits and message history need to know about queues after the metadata log is compacted.
 
-From feature level 3, each queue has a `QueueHistory` row: when it was created, grown and deleted.
-The row of a deleted queue holds its last definition, and the index of its drop in each group's log.
+From feature level 3, each queue has a `QueueHistory` row: when it was created, grown and deleted, and
+where its partitions have moved. The row of a deleted queue holds its last definition, and the index of its drop in each group's log.
 The controller removes the row once those logs have been truncated past these indexes.
 
 A cluster that had queues before level 3 has their history only in its metadata log. Until the
 controller has copied it into the table (`RecordQueues`), that log must not be truncated.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -17,11 +18,14 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Index, Micros, QueueId
 from raftq.limits import MAX_CBOR_DEPTH
 from raftq.metadata import commands, feature_level, plain, queues
-from raftq.metadata.records import Backfill, Queue, QueueHistory
+from raftq.metadata.records import Backfill, PartitionMove, PastMove, Queue, QueueHistory
 from raftq.metadata.replies import LevelReply, QueueReply
 from raftq.metadata.tables import QueueChange, Tables
 
 LEVEL: Final = 3
+
+MOVES_KEPT: Final = 16
+"""Switched moves for each partition. Of the cancelled ones, only the last is kept."""
 
 Rows = dict[QueueId, QueueHistory]
 
@@ -68,10 +72,33 @@ def note(rows: Rows, change: QueueChange, log_time: Micros) -> None:
         merge(rows, QueueHistory(after.queue, created_at=log_time))
     elif after is None:
         definition = plain.encode(msgspec.to_builtins(before, builtin_types=(bytes,)))
-        ends = tuple((group, Index(0)) for group in dict.fromkeys(before.groups))
+        moves = rows[before.queue].moves if before.queue in rows else ()
+        groups = (*before.groups, *(each.source for each in moves if each.source))
+        ends = tuple((group, Index(0)) for group in dict.fromkeys(groups))
         merge(rows, QueueHistory(before.queue, Micros(0), (), log_time, definition, ends))
     elif len(after.groups) > len(before.groups):
         merge(rows, QueueHistory(after.queue, grown=((log_time, len(before.groups)),)))
+
+
+def note_move(rows: Rows, decided: PartitionMove, log_time: Micros) -> None:
+    """Record the decision of a move."""
+    is_switched = decided.phase == "switched"
+    note = decided.note if is_switched else ""
+    by_queue: dict[QueueId, list[PastMove]] = {}
+    for queue, *place in decided.parts:
+        past = PastMove._make((decided.move, *place, log_time, is_switched, note))
+        by_queue.setdefault(queue, []).append(past)
+    for queue, moves in by_queue.items():
+        merge(rows, QueueHistory(queue, moves=tuple(moves)))
+
+
+def _last_moves(moves: Iterable[PastMove]) -> tuple[PastMove, ...]:
+    counts, kept = Counter[tuple[int, bool]](), []
+    for each in sorted(dict.fromkeys(moves), reverse=True):
+        counts[each.partition, each.is_switched] += 1
+        if counts[each.partition, each.is_switched] <= (MOVES_KEPT if each.is_switched else 1):
+            kept.append(each)
+    return tuple(reversed(kept))
 
 
 def merge(rows: Rows, row: QueueHistory) -> None:
@@ -85,6 +112,7 @@ def merge(rows: Rows, row: QueueHistory) -> None:
         known.definition or row.definition,
         # Of two indexes for one group, the higher one is sorted last and stays.
         tuple(dict(sorted((*known.ends, *row.ends))).items()),
+        _last_moves((*known.moves, *row.moves)) if row.moves else known.moves,
     )
 
 

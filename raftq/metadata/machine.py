@@ -174,6 +174,11 @@ class MetadataMachine:
             if self._collected is not None:
                 history.note(self._collected, change, log_time)
         tables.queue_changes.clear()
+        for move in tables.decided_moves:
+            history.note_move(tables.queue_history, move, log_time)
+            if self._collected is not None:
+                history.note_move(self._collected, move, log_time)
+        tables.decided_moves.clear()
 
     def collect_history(self) -> history.Rows:
         """For replays: a copy of the history that is updated at any feature level and never pruned."""

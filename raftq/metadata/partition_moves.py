@@ -209,6 +209,8 @@ def end(tables: Tables, command: EndMove) -> MoveReply:
         row = replace(row, phase="cancelled", pending=pending, note=reason)
     departures.export_ended(tables, row)
     tables.put_partition_move(row)
+    parts = tuple(part for part in row.parts if part.queue in tables.queues)
+    tables.decided_moves.append(replace(row, parts=parts))
     return MoveReply(row, tables.version)
 
 

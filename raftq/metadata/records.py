@@ -278,6 +278,19 @@ class TransactionUse(Struct, frozen=True, array_like=True):
     reach: int
 
 
+class PastMove(NamedTuple):
+    """A move of one partition, once it is decided."""
+
+    move: int
+    partition: Partition
+    source: GroupId
+    target: GroupId
+    decided_at: Micros
+    is_switched: bool = True
+    note: str = ""
+    """The other cluster of a switched export or import."""
+
+
 class QueueHistory(Struct, frozen=True, array_like=True):
     """What offline readers need to know of a queue's past. Times are log times; 0 is unknown."""
 
@@ -290,6 +303,8 @@ class QueueHistory(Struct, frozen=True, array_like=True):
     """Its last `Queue` row, once it is deleted. Kept encoded, so that snapshots stay cheap."""
     ends: tuple[tuple[GroupId, Index], ...] = ()
     """By group: an index of that group's log at or after the queue's drop; 0 is unknown."""
+    moves: tuple[PastMove, ...] = ()
+    """The last moves of each partition, by id."""
 
 
 class QueueDeparture(Struct, frozen=True, array_like=True):

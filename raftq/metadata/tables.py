@@ -129,6 +129,8 @@ class Tables:
         self.partition_moves: dict[int, PartitionMove] = {}
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
+        self.decided_moves: list[PartitionMove] = []
+        """Likewise, the moves that it decided, without the partitions of deleted queues."""
         self._derive()
 
     def _derive(self) -> None:

@@ -8,6 +8,7 @@ Nodes only serve the bytes.
     lives        `history`: the events of one message
     difference   derives those events from a message's state before and after a command
     events       the events of all messages in a group, for audits
+    moves        the steps of partition moves, and the groups that a partition has been in
     replay       applies entries to a private state machine
     record       the interface to one group's log, and the range that can be replayed
     cluster      logs fetched from the leaders of a running cluster

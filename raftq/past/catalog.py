@@ -3,13 +3,13 @@
 The log may be truncated. Its snapshot then holds the deleted queues that a queue log refers to.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftq.errors import Busy, ClusterMismatch, Corrupted, QueueNotFound
 from raftq.ids import METADATA_GROUP, Index, QueueId
 from raftq.metadata import MetadataMachine, history
-from raftq.metadata.records import Group, Queue
+from raftq.metadata.records import Group, PastMove, Queue
 from raftq.past import directory as directories
 from raftq.past.inventory import ReplicaFiles, scan
 
@@ -22,6 +22,25 @@ class Catalog(NamedTuple):
     groups: dict[int, Group]
     queues: dict[int, Queue]
     """By id, including the deleted queues that a queue log may refer to."""
+    moves: Mapping[int, tuple[PastMove, ...]] = {}
+    """By queue id, the moves that were switched or cancelled."""
+
+    @property
+    def moved(self) -> frozenset[tuple[int, int]]:
+        """The queue and partition of each move."""
+        return frozenset(
+            (queue, each.partition) for queue, all_of in self.moves.items() for each in all_of
+        )
+
+    @property
+    def groups_in_moves(self) -> frozenset[int]:
+        moves = (each for all_of in self.moves.values() for each in all_of)
+        return frozenset(group for each in moves for group in (each.source, each.target) if group)
+
+    def groups_of(self, queue: int) -> frozenset[int]:
+        """The groups that have a partition of the queue, or had one."""
+        former = (each.source for each in self.moves.get(queue, ()) if each.source in self.groups)
+        return frozenset((*self.queues[queue].groups, *filter(None, former)))
 
     @property
     def names(self) -> dict[int, str]:
@@ -57,7 +76,11 @@ class _Replayed(NamedTuple):
 def read_catalog(replicas: Iterable[ReplicaFiles]) -> Catalog:
     """Replay the most advanced readable metadata replica, if all belong to one cluster."""
     groups, known = read_metadata(replicas)
-    return Catalog(groups, {number: each.queue for number, each in known.items()})
+    return Catalog(
+        groups,
+        {number: each.queue for number, each in known.items()},
+        {number: each.history.moves for number, each in known.items() if each.history.moves},
+    )
 
 
 def read_metadata(

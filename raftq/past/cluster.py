@@ -5,7 +5,7 @@ Entries are verified by their hash chain, from the snapshot or the start of the 
 by the checksum of its body.
 """
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from types import TracebackType
 from typing import Self
 
@@ -15,8 +15,9 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
-from raftq.errors import Corrupted, ProtocolError
+from raftq.errors import Corrupted, ProtocolError, UnsupportedVersion
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.metadata.records import PastMove
 from raftq.past.location import MemoryFile
 from raftq.past.record import Extent, Record, Start
 from raftq.raft.entry import Entry, parse, verify
@@ -63,7 +64,16 @@ class Cluster:
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
         """Internal: the queue that has this name now. A running cluster knows no earlier ones."""
         del moment
+        await self._router.locate(name, self._seconds)
         return await self._router.queue(name, self._seconds)
+
+    async def moves(self, queue: QueueId) -> Sequence[PastMove]:
+        """Internal: the past moves of the queue's partitions."""
+        try:
+            reply = await self._router.call(ops.LOG_MOVES(queue=queue), self._seconds)
+        except UnsupportedVersion:  # A release that does not move partitions.
+            return ()
+        return [PastMove(*row[:5], note=row[5]) for row in reply["moves"]]
 
     def record(self, group: GroupId) -> Record:
         """Internal: the log of a group."""

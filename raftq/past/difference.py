@@ -30,6 +30,9 @@ REDRIVEN: Final = "redriven"
 SUBSCRIBED: Final = "subscribed"
 UNSUBSCRIBED: Final = "unsubscribed"
 FOUND: Final = "found"
+MOVED: Final = "moved"
+EXPORTED: Final = "exported"
+IMPORTED: Final = "imported"
 
 _ENDED: Final = {"released": "given_back"}
 """Attempt outcomes that are renamed, because their name means something else as an event."""
@@ -42,7 +45,8 @@ class Event(NamedTuple):
     """published, delivered, extended, acknowledged, nacked, rejected, expired, interrupted,
     given_back (requeued because its consumer left), delayed (published for later), ready (a delay
     ended), dead, redriven, forwarded (to the dead-letter queue), discarded, released (compacted),
-    subscribed, unsubscribed, or found (its state at the start of the retained log).
+    subscribed, unsubscribed, moved (to another group), exported, imported (between clusters), or
+    found (its state at the start of the retained log).
     """
     log_time: Micros
     index: Index | None = None  # type: ignore[assignment]  # Shadows tuple.index.
@@ -62,6 +66,10 @@ class Event(NamedTuple):
     producer: int | None = None
     epoch: int | None = None
     sequence: int | None = None
+    group: int | None = None
+    """The group that had the partition, and whose log `index` refers to; set if it has ever moved."""
+    source: int | None = None
+    """For `moved`: the group that it came from."""
 
     def to_map(self) -> dict[str, Any]:
         """The fields that are not None, as plain values for JSON; times in seconds since 1970."""

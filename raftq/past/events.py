@@ -5,19 +5,33 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from raftq.batch import PUBLISH, read_stamp
 from raftq.ids import Offset
+from raftq.past.moves import EVERYTHING, Guests, Transitions, standings
 from raftq.past.replay import Replay, Step
-from raftq.queue.administration.queries import IN_FLIGHT
+from raftq.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing
 from raftq.queue.commands import layout
 from raftq.queue.commands.commit import Commit
+from raftq.queue.commands.move import FENCE
 from raftq.queue.commands.reader import decode
 from raftq.queue.journal import Change
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Published
+from raftq.queue.state.partition import Partition as PartitionState
 from raftq.raft.entry import Entry
 from raftq.storage.batch_index import stamped
 
-__all__ = ["DECLARED", "KINDS", "Entry", "Event", "events"]
+__all__ = [
+    "ARRIVED",
+    "DECLARED",
+    "FINISHED",
+    "HELD",
+    "KINDS",
+    "Entry",
+    "Event",
+    "events",
+    "events_of_steps",
+]
 
 KINDS: Final = frozenset(
     (
@@ -32,7 +46,12 @@ KINDS: Final = frozenset(
         "discarded",
     )
 )
-"""The events of messages. Audits also see `unsubscribed` and the two below."""
+"""The events of messages. Audits also see `unsubscribed` and those below."""
+
+ARRIVED: Final = "arrived"
+"""A move has put the partition into service. Its state follows, as `HELD` and `FINISHED` ranges."""
+HELD: Final = "held"
+FINISHED: Final = "finished"
 
 DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 """What a transaction's COMMIT declares, and the event that must follow from it."""
@@ -70,39 +89,73 @@ def events(replay: Replay[QueueMachine], entries: Iterable[Entry]) -> Iterator[E
 
     Raises: Corrupted; AssertionError for a command that no leader could have admitted.
     """
-    yield from _open_deliveries(replay)
-    journal = replay.machine.keep_journal()
-    times = _PublishTimes()
-    for entry in entries:
-        members = range(0)
-        for step in replay.steps(entry):
-            position = step.meta.position
-            kind = step.header[0] if step.header else 0
-            changes = _published(step) + journal
-            journal.clear()
-            if kind == layout.COMMIT:
-                commit = decode(step.header)
-                assert isinstance(commit, Commit)
-                members = range(position, position + 1 + len(commit.stamps))
-                changes = _declared(commit) + changes
-            for change in changes:
-                timed_out = kind == layout.TICK and change.kind == "interrupted"
-                event = Event(
-                    "expired" if timed_out else _RENAMED.get(change.kind, change.kind),
-                    change.queue,
-                    change.partition,
-                    change.start,
-                    change.stop - change.start,
-                    entry.index,
-                    entry.log_time,
-                    change.subscription or None,
-                    change.reason or None,
-                    change.delivery or None,
-                    change.session or None,
-                    change.delivery_count or None,
-                    transaction=members.start if position in members else None,
+    return events_of_steps(replay, (step for entry in entries for step in replay.steps(entry)))
+
+
+def events_of_steps(replay: Replay[QueueMachine], steps: Iterable[Step]) -> Iterator[Event]:
+    """Like `events`. Each step must be applied to `replay` when it is taken."""
+    machine, guests = replay.machine, Guests()
+    for event in _events(replay, steps):
+        shown = event.session and guests.shown(machine, event.session)
+        yield event if shown == event.session else event._replace(session=shown)
+
+
+def _events(replay: Replay[QueueMachine], steps: Iterable[Step]) -> Iterator[Event]:
+    machine = replay.machine
+    for queue, partition, _ in machine.partitions():
+        start = Event("delivered", queue, partition, 0, 0, replay.index, 0)
+        yield from _in_flight(start, machine.standings(queue, partition, Offset(0), EVERYTHING))
+    journal, transitions = machine.keep_journal(), Transitions(machine)
+    times, members = _PublishTimes(), range(0)
+    for step in steps:
+        index, _, log_time, position = step.meta
+        kind = step.header[0] if step.header else 0
+        changes = _published(step) + journal
+        journal.clear()
+        if not position:
+            members = range(0)
+        if kind == layout.COMMIT:
+            commit = decode(step.header)
+            assert isinstance(commit, Commit)
+            members = range(position, position + 1 + len(commit.stamps))
+            changes = _declared(commit) + changes
+        elif kind == PUBLISH and not changes:
+            times.imported(step.header)
+        elif (moved := transitions.after(step)) and moved.command.action != FENCE:
+            yield from _arrived(moved.partition, step)
+        for change in changes:
+            timed_out = kind == layout.TICK and change.kind == "interrupted"
+            event = Event(
+                "expired" if timed_out else _RENAMED.get(change.kind, change.kind),
+                change.queue,
+                change.partition,
+                change.start,
+                change.stop - change.start,
+                index,
+                log_time,
+                change.subscription or None,
+                change.reason or None,
+                change.delivery or None,
+                change.session or None,
+                change.delivery_count or None,
+                transaction=members.start if position in members else None,
+            )
+            yield from times.attach(event) if event.event in KINDS else (event,)
+
+
+def _arrived(partition: PartitionState, step: Step) -> Iterator[Event]:
+    """The state with which a move puts a partition into service."""
+    where = partition.queue, partition.number
+    event = Event(ARRIVED, *where, 0, partition.next_offset, step.meta.index, step.meta.log_time)
+    yield event
+    found = standings(partition)
+    yield from _in_flight(event._replace(event=HELD), found)
+    for name, ranges in found.items():
+        for start, stop, state, *_ in ranges:
+            if state not in {READY, DELAYED, IN_FLIGHT}:
+                yield event._replace(
+                    event=FINISHED, offset=start, count=stop - start, subscription=name
                 )
-                yield from times.attach(event) if event.event in KINDS else (event,)
 
 
 def _published(step: Step) -> list[Change]:
@@ -123,26 +176,19 @@ def _declared(commit: Commit) -> list[Change]:
     ]
 
 
-def _open_deliveries(replay: Replay[QueueMachine]) -> Iterator[Event]:
-    for queue, partition, _ in replay.machine.partitions():
-        standings = replay.machine.standings(queue, partition, Offset(0), Offset(1 << 62))
-        for name, ranges in standings.items():
-            for each in ranges:
-                if each.state == IN_FLIGHT:
-                    yield Event(
-                        "delivered",
-                        queue,
-                        partition,
-                        each.start,
-                        each.stop - each.start,
-                        replay.index,
-                        each.since,
-                        name,
-                        None,
-                        each.delivery,
-                        each.session,
-                        each.delivery_count,
-                    )
+def _in_flight(event: Event, found: dict[str, list[Standing]]) -> Iterator[Event]:
+    for name, ranges in found.items():
+        for each in ranges:
+            if each.state == IN_FLIGHT:
+                yield event._replace(
+                    offset=each.start,
+                    count=each.stop - each.start,
+                    log_time=each.since,
+                    subscription=name,
+                    delivery=each.delivery,
+                    session=each.session,
+                    delivery_count=each.delivery_count,
+                )
 
 
 class _PublishTimes:
@@ -151,15 +197,32 @@ class _PublishTimes:
     def __init__(self) -> None:
         self._partitions: dict[tuple[int, int], tuple[array[int], array[int]]] = {}
 
+    def imported(self, header: bytes) -> None:
+        stamp = read_stamp(header)
+        if stamp.is_imported:
+            self._note((stamp.queue, stamp.partition), stamp.base_offset, stamp.appended_at)
+
+    def _note(self, key: tuple[int, int], offset: int, log_time: int) -> None:
+        offsets, times = self._of(key)
+        # A partition that returns stores its offsets again.
+        while len(offsets) > 1 and offsets[-1] >= offset:
+            offsets.pop()
+            times.pop()
+        if log_time != times[-1]:
+            offsets.append(offset)
+            times.append(log_time)
+
+    def _of(self, key: tuple[int, int]) -> "tuple[array[int], array[int]]":
+        if key not in self._partitions:
+            self._partitions[key] = array("q", [0]), array("q", [0])
+        return self._partitions[key]
+
     def attach(self, event: Event) -> Iterator[Event]:
         """The event with `published_at`, split where its messages differ in it."""
         key = event.queue, event.partition
-        if key not in self._partitions:
-            self._partitions[key] = array("q", [0]), array("q", [0])
-        offsets, times = self._partitions[key]
-        if event.event == "published" and event.log_time != times[-1]:
-            offsets.append(event.offset)
-            times.append(event.log_time)
+        if event.event == "published":
+            self._note(key, event.offset, event.log_time)
+        offsets, times = self._of(key)
         start, end = event.offset, event.stop
         at = bisect_right(offsets, start)
         while start < end:

@@ -4,14 +4,16 @@ For each group, the replica with the highest commit index is read. The metadata 
 names, including those of deleted queues that a queue log still refers to.
 """
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, cast
 
+from raftq.batch import read_stamp
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.env.clock import RealClock
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.metadata.records import PastMove
 from raftq.parsing import parse_path
 from raftq.past import directory as directories
 from raftq.past.catalog import read_metadata
@@ -36,6 +38,7 @@ class Files:
 
     def __init__(self, *paths: str | Path) -> None:
         self._directories: dict[GroupId, list[Path]] = {}
+        self._moves: dict[QueueId, Sequence[PastMove]] = {}
         for path in find_replicas([parse_path(each) for each in paths]):
             number = path.name.removeprefix(GROUP_PREFIX)
             if number.isdecimal():
@@ -77,8 +80,13 @@ class Files:
             )
         known = named[-1].queue
         count = len(known.groups) if moment is None else named[-1].partitions_at(moment)
+        self._moves[known.queue] = named[-1].history.moves
         config = cast("ops.StoredConfig", known.config)
         return QueueInfo(known.name, known.queue, known.groups[:count], config, count)
+
+    async def moves(self, queue: QueueId) -> Sequence[PastMove]:
+        """Internal: the past moves of the partitions of a queue that `queue` has returned."""
+        return self._moves.get(queue, ())
 
 
 class _Replica(NamedTuple):
@@ -116,10 +124,13 @@ class _Replica(NamedTuple):
             yield entry
 
     async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
-        base = self.replica.base
+        """The original, or else the last imported copy."""
+        base, found = self.replica.base, None
         for entry in directories.entries(self.directory, self.replica, directories.start_of(base)):
             for (header, body), is_gone in zip(commands(entry), replaced(entry), strict=True):
-                stamp = stamped(header) if is_gone or len(body) else None
-                if stamp is not None and stamp[:2] == (queue, partition) and offset < stamp[3]:
-                    return entry if stamp[2] <= offset and not is_gone else None
-        return None
+                stamp = stamped(header) if len(body) and not is_gone else None
+                if stamp and stamp[:2] == (queue, partition) and stamp[2] <= offset < stamp[3]:
+                    if not read_stamp(header).is_imported:
+                        return entry
+                    found = entry
+        return found

@@ -1,7 +1,7 @@
 """The interface to one group's log, from any source, and the range that can be replayed."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
@@ -10,6 +10,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import MomentOutOfRange
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import SECOND
+from raftq.metadata.records import PastMove
 from raftq.past.replay import AnyMachine, Replay
 from raftq.raft.entry import Entry
 
@@ -108,6 +109,10 @@ class Source(Protocol):
 
         Raises: QueueNotFound.
         """
+        ...
+
+    async def moves(self, queue: QueueId) -> Sequence[PastMove]:
+        """The moves of the queue's partitions, in order. Cancelled ones may be left out."""
         ...
 
     def record(self, group: GroupId) -> Record: ...

@@ -1,12 +1,14 @@
 """The state of a queue's messages at an earlier log index or time."""
 
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.client.options import Moment, moment_us
 from raftq.errors import InvalidArgument
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.past.lives import partition_of
+from raftq.past.moves import Stay, begun_by, describe, standings, state_of, stays
 from raftq.past.record import Source, Told, replay_to
 from raftq.past.replay import Replay
 from raftq.queue.administration.queries import Standing, SubscriptionStats
@@ -17,18 +19,22 @@ __all__ = ["STATES", "PartitionThen", "Standing", "queue_at"]
 STATES: Final = ("ready", "in_flight", "delayed", "dead", "settled", "discarded")
 """The states that are counted, in display order."""
 
+FENCED: Final = "fenced"
+AWAY: Final = "away"
+
 
 class PartitionThen(NamedTuple):
     """The state of one partition after the log entry at `index`.
 
     Attributes:
         partition: The partition's number.
-        group: The Raft group that hosts it.
+        group: The Raft group that hosted it then.
         index: The last entry of that group's log that was applied.
         log_time: When that entry was appended, in microseconds since 1970.
         next_offset: The end of the partition, or None if it did not exist then.
         subscriptions: Each subscription's message counts.
         standings: By subscription, ascending ranges of messages in the same state.
+        transit: "fenced" while a move had paused it, "away" if it was not in this group; else empty.
     """
 
     partition: Partition
@@ -38,6 +44,7 @@ class PartitionThen(NamedTuple):
     next_offset: int | None
     subscriptions: tuple[SubscriptionStats, ...]
     standings: dict[str, list[Standing]]
+    transit: str = ""
 
     def only(self, subscription: str) -> "PartitionThen":
         """Return the same state for one subscription.
@@ -66,6 +73,7 @@ class PartitionThen(NamedTuple):
             "index": self.index,
             "log_time": self.log_time / SECOND,
             "next_offset": self.next_offset,
+            **({"transit": self.transit} if self.transit else {}),
             "subscriptions": {
                 counts.name: {
                     **{state: getattr(counts, state) for state in STATES},
@@ -92,6 +100,7 @@ async def queue_at(
     index: int | None = None,
     time: Moment | None = None,
     partition: int | None = None,
+    group: int | None = None,
     told: Told | None = None,
 ) -> list[PartitionThen]:
     """Return the state of a queue's partitions at a log index or a time. Give exactly one.
@@ -103,6 +112,7 @@ async def queue_at(
             groups also needs `partition`.
         time: An aware `datetime`, or seconds since 1970.
         partition: Only this partition.
+        group: The group whose log `index` refers to; by default the one that has the partition now.
         told: A progress callback, called with the entries replayed and their maximum total.
 
     Raises:
@@ -115,37 +125,80 @@ async def queue_at(
     moment = None if time is None else Micros(moment_us(time, "time"))
     info = await source.queue(queue, moment)
     numbers = range(len(info.groups)) if partition is None else [partition_of(info, partition)]
-    groups = dict.fromkeys(info.groups[number] for number in numbers)
-    if index is not None and len(groups) > 1:
-        raise InvalidArgument(
-            f"{queue!r} spans the groups {', '.join(map(str, groups))}, each with its own log "
-            "indexes; name a partition, or a time"
-        )
-    found = []
-    for group in groups:
-        replay = await replay_to(
-            source.record(group),
-            QueueMachine(),
-            index=None if index is None else Index(index),
-            moment=moment,
-            told=told,
-        )
-        found += [
-            _then(replay, info.id, group, Partition(number))
-            for number in numbers
-            if info.groups[number] == group
+    moves = await source.moves(info.id)
+    routes = {Partition(each): stays(info.groups[each], moves, each) for each in numbers}
+    if moment is not None:
+        if group is not None:
+            raise InvalidArgument(
+                "a time selects the group by itself; give a group only with an index"
+            )
+        replays = _Replays(source, told)
+        return [
+            await _at_time(replays, info.id, number, begun_by(route, moment), moment)
+            for number, route in routes.items()
         ]
-    return sorted(found, key=lambda each: each.partition)
+    if group is None:
+        groups = dict.fromkeys(route[-1].group for route in routes.values())
+        if len(groups) > 1:
+            raise InvalidArgument(
+                f"{queue!r} spans the groups {', '.join(map(str, groups))}, each with its own log "
+                "indexes; name a partition, or a time"
+            )
+        [group] = groups
+    here = [n for n, route in routes.items() if any(stay.group == group for stay in route)]
+    if not here:
+        which = "no partition" if partition is None else f"no partition {partition}"
+        raise InvalidArgument(f"group {group} has had {which} of {queue!r}")
+    record = source.record(GroupId(group))
+    replay = await replay_to(record, QueueMachine(), index=Index(index or 0), told=told)
+    found = [_then(replay, info.id, GroupId(group), number) for number in here]
+    return [
+        each._replace(transit=AWAY)
+        if each.next_offset is None and routes[each.partition] != [Stay(each.group)]
+        else each
+        for each in found
+    ]
+
+
+class _Replays:
+    """Replays a group once for all its partitions."""
+
+    def __init__(self, source: Source, told: Told | None) -> None:
+        self._source = source
+        self._told = told
+        self._known: dict[tuple[GroupId, Micros], Replay[QueueMachine]] = {}
+
+    async def at(self, group: GroupId, moment: Micros) -> Replay[QueueMachine]:
+        if (group, moment) not in self._known:
+            self._known[group, moment] = await replay_to(
+                self._source.record(group), QueueMachine(), moment=moment, told=self._told
+            )
+        return self._known[group, moment]
+
+
+async def _at_time(
+    replays: _Replays, queue: QueueId, partition: Partition, route: Sequence[Stay], moment: Micros
+) -> PartitionThen:
+    """Between the fence and the activation, a partition has the state with which it was fenced."""
+    for stay in reversed(route):
+        replay = await replays.at(stay.group, moment)
+        if stay.phase(replay.machine, queue, partition) != "before":
+            break
+    transit, left = replay.machine.transit(queue, partition), stay.left
+    if left and left.target and transit and transit.move == left.move and not transit.export:
+        replay = await replays.at(stay.group, Micros(transit.since - 1))
+    return _then(replay, queue, stay.group, partition)
 
 
 def _then(
     replay: Replay[QueueMachine], queue: QueueId, group: GroupId, partition: Partition
 ) -> PartitionThen:
-    described = replay.machine.describe(queue, partition)
-    if described is None:
-        return PartitionThen(partition, group, replay.index, replay.log_time, None, (), {})
-    end = described.next_offset
-    standings = replay.machine.standings(queue, partition, Offset(0), Offset(end))
+    place = partition, group, replay.index, replay.log_time
+    found = state_of(replay.machine, queue, partition)
+    is_moving = replay.machine.transit(queue, partition) is not None
+    if found is None:
+        return PartitionThen(*place, None, (), {}, AWAY if is_moving else "")
+    counts = describe(found).subscriptions
     return PartitionThen(
-        partition, group, replay.index, replay.log_time, end, described.subscriptions, standings
+        *place, found.next_offset, counts, standings(found), FENCED if is_moving else ""
     )

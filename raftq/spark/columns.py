@@ -72,13 +72,17 @@ def _of_header(name: str) -> Callable[[Any], object]:
 BATCH: Final[Extracts] = {
     **{
         name: _of_entry(name)
-        for name in ("node", "group", "index", "term", "log_time", "chain", "chain_ok", "marked")
+        for name in ("node", "group", "index", "term", "chain", "chain_ok", "marked")
     },
     **{name: _of_stamp(name) for name in ("queue", "partition", "base_offset", "count")},
     **{
         name: _of_header(name)
         for name in ("producer", "epoch", "sequence", "payload_bytes", "checksum")
     },
+    "log_time": lambda row: row.log_time,
+    "arrival": _of_stamp("arrival"),
+    "imported": _of_stamp("is_imported"),
+    "chosen": lambda row: row.chosen,
     "queue_name": lambda row: row.queue_name,
     "checksum_ok": lambda row: row.checksum_ok,
     "body_released": lambda row: row.body_released,

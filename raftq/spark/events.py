@@ -9,8 +9,9 @@ import pyarrow as pa
 
 from raftq.errors import Corrupted
 from raftq.past import directory as directories
-from raftq.past.events import KINDS, Entry, Event, events
+from raftq.past.events import KINDS, Entry, Event, events_of_steps
 from raftq.past.record import BEGINNING, Start
+from raftq.past.replay import Replay, Step
 from raftq.queue.machine import QueueMachine
 from raftq.spark.plan import Planned, distinct_chunks, most_recent
 from raftq.spark.rows import entry_rows
@@ -23,18 +24,28 @@ def group_events(members: Sequence[Planned]) -> tuple[int, Iterator[Event]]:
 
     Raises: Corrupted, also while iterating.
     """
+    replay, steps = group_replay(members)
+    return replay.index, events_of_steps(replay, steps)
+
+
+def group_replay(members: Sequence[Planned]) -> tuple[Replay[QueueMachine], Iterator[Step]]:
+    """A replay at the earliest possible start, and the steps that advance it to the end of the log.
+
+    Raises: Corrupted, also while iterating.
+    """
     source, start = _earliest_start(members)
     replay = directories.begin(source.directory, source.replica, QueueMachine(), start)
 
-    def checked() -> Iterator[Event]:
+    def steps() -> Iterator[Step]:
         try:
-            yield from events(replay, _entries(members, start.index))
+            for entry in _entries(members, start.index):
+                yield from replay.steps(entry)
         except AssertionError as error:
             raise Corrupted(f"entry {replay.index + 1} cannot be applied: {error}") from error
         if replay.index < max(one.marked_through for one in members):
             raise Corrupted(f"entry {replay.index + 1} is missing or damaged")
 
-    return start.index, checked()
+    return replay, steps()
 
 
 def _earliest_start(members: Sequence[Planned]) -> tuple[Planned, Start]:

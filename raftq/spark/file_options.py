@@ -13,7 +13,7 @@ from raftq.spark.tables import EVENTS, MESSAGES, columns_of
 FILE_OPTIONS: Final = (
     *COMMON,
     *("path", "paths", "table", "payload", "batchRows", "onError"),
-    *("replicas", "node", "group", "partition", "ranges"),
+    *("replicas", "node", "group", "partition", "ranges", "copies"),
 )
 
 
@@ -32,6 +32,7 @@ class FileOptions(NamedTuple):
     groups: frozenset[int] | None
     queues: frozenset[str] | None
     partitions: frozenset[int] | None
+    all_copies: bool = False
 
 
 def parse_options(options: Mapping[str, Any]) -> FileOptions:
@@ -65,6 +66,7 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
         groups=_numbers(given, "group"),
         queues=_selection(given, "queue"),
         partitions=_numbers(given, "partition"),
+        all_copies=given.choice("copies", "one", "all") == "all",
     )
 
 

@@ -20,6 +20,7 @@ from raftq.past.coverage import one_cluster
 from raftq.past.inventory import NodeFiles, data_directories, local_nodes
 from raftq.spark import plan
 from raftq.spark.columns import batch_columns, entry_columns, replica_columns
+from raftq.spark.copies import Choice, choose, find_copies
 from raftq.spark.events import EventScan
 from raftq.spark.file_options import FILE_OPTIONS, parse_options
 from raftq.spark.messages import message_columns
@@ -27,6 +28,7 @@ from raftq.spark.options import Options
 from raftq.spark.remote import remote_nodes
 from raftq.spark.rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
 from raftq.spark.tables import (
+    BATCHES,
     ENTRIES,
     EVENTS,
     MESSAGES,
@@ -52,6 +54,8 @@ class TableScan:
     queues: frozenset[int] | None = None
     partitions: frozenset[int] | None = None
     names: Mapping[int, str] = field(default_factory=dict)
+    choice: Choice = field(default_factory=partial(choose, ()))
+    all_copies: bool = False
 
     def read(self, portion: plan.Portion) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set."""
@@ -64,6 +68,8 @@ class TableScan:
                 )
             return entry_columns(entries, self.schema, self.rows_at_once)
         batches = (batch for row in entries for batch in self._batches(row, columns))
+        if not self.all_copies:
+            batches = (batch for batch in batches if batch.chosen)
         if self.table == MESSAGES:
             batches = (batch for batch in batches if not batch.body_released)
             return message_columns(batches, self.schema, self.rows_at_once)
@@ -81,6 +87,12 @@ class TableScan:
         for batch in found:
             if self.fails and batch.error:
                 raise Corrupted(f"{_position(row)}: {batch.error}")
+        found = [
+            each
+            if self.choice.includes(row.chunk.group, each.stamp)
+            else each._replace(chosen=False)
+            for each in found
+        ]
         if "queue_name" in columns:
             found = [each._replace(queue_name=self.names.get(each.stamp.queue)) for each in found]
         return found if columns.isdisjoint(_RUNS) else with_runs(found)
@@ -118,7 +130,8 @@ class RaftqReader(DataSourceReader):
     def partitions(self) -> list[InputPartition]:
         options, schema = self.options, arrow_schema(self.schema)
         nodes = self._nodes()
-        needs_catalog = options.once or options.queues or "queue_name" in schema.names
+        has_batches = options.table in {BATCHES, MESSAGES} or "batches" in schema.names
+        needs_catalog = options.once or has_batches
         if options.once or options.queues:
             for conflict in one_cluster(nodes)[2]:
                 raise ClusterMismatch(conflict)
@@ -145,6 +158,8 @@ class RaftqReader(DataSourceReader):
             queues,
             options.partitions,
             catalog.names,
+            choose(find_copies(planned, catalog) if has_batches else ()),
+            options.all_copies,
         )
         shares = (
             plan.pack(plan.distinct_chunks(planned)) if options.once else plan.portions(planned)
@@ -171,9 +186,9 @@ class RaftqReader(DataSourceReader):
             raise InvalidArgument(f"there is no node {unknown[0]!r}; found {', '.join(labels)}")
         needed = frozenset(
             group
-            for number, queue in catalog.queues.items()
+            for number in catalog.queues
             if queues is None or number in queues
-            for group in queue.groups
+            for group in catalog.groups_of(number)
             if group in catalog.groups and (options.groups is None or group in options.groups)
         )
         groups = needed if queues and queues <= catalog.queues.keys() else options.groups
@@ -184,7 +199,14 @@ class RaftqReader(DataSourceReader):
             if options.nodes is None or one.node in options.nodes
         ]
         if options.fails and (options.once or queues):
-            plan.refuse_gaps(planned, needed)
+            # The current group has a copy of the retained messages, but not of their events.
+            current = {
+                group
+                for queue in catalog.queues.values()
+                if queues is None or queue.queue in queues
+                for group in queue.groups
+            }
+            plan.refuse_gaps(planned, needed if options.table == EVENTS else needed & current)
         return planned
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:

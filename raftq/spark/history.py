@@ -12,7 +12,7 @@ next unit. So what is not proved at the mark is looked at again at the end of th
 Nothing here knows Spark.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -21,6 +21,7 @@ from raftq.batch import Stamp
 from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP, Offset, Partition, QueueId
 from raftq.past.directory import Chains
+from raftq.past.moves import EVERYTHING, state_of
 from raftq.queue.machine import QueueMachine
 from raftq.spark.machine_replay import starts, states
 from raftq.spark.plan import Chunk, Planned, by_group
@@ -32,9 +33,6 @@ AUDIT: Final = "released"
 
 Partitions = Sequence[tuple[int, int]]
 _finding = partial(Finding.about, AUDIT)
-
-EVERYTHING: Final = Offset(1 << 62)
-"""Of a partition that was dropped: it has no lowest offset that is kept."""
 
 
 class Beginning(NamedTuple):
@@ -73,7 +71,7 @@ class Beginning(NamedTuple):
 
 class Bound(NamedTuple):
     """Of one partition: the messages in entries up to `released_index` are those below `released`, and
-    all of them are settled.
+    all of them are settled. `released` is EVERYTHING if the partition was dropped, or has moved since.
     """
 
     group: int
@@ -92,13 +90,13 @@ class GroupHistory(NamedTuple):
 
 
 def _bounds(group: int, machine: QueueMachine, partitions: Partitions) -> tuple[Bound, ...]:
-    """Of the group's partitions, and of those among `partitions` that it has dropped."""
+    """Of the group's partitions, and of those among `partitions` that were dropped or have left."""
     through = machine.released[0]
     found = []
     for kept in machine.kept():
-        described = machine.describe(kept.queue, kept.partition)
-        assert described is not None
-        found.append(Bound(group, kept.queue, kept.partition, through, described.released))
+        state = state_of(machine, kept.queue, kept.partition)
+        released = EVERYTHING if state is None else state.released
+        found.append(Bound(group, kept.queue, kept.partition, through, released))
     known = {(bound.queue, bound.partition) for bound in found}
     for queue, partition in sorted(set(partitions) - known):
         if machine.is_settled(QueueId(queue), Partition(partition), Offset(0), EVERYTHING):
@@ -117,6 +115,18 @@ class History(NamedTuple):
     @property
     def bounds(self) -> list[Bound]:
         return [bound for group in self.groups for bound in group.bounds]
+
+    def bounds_after(self, activations: Mapping[int, Mapping[tuple[int, int], int]]) -> list[Bound]:
+        """The bounds, given by group the index at which each moved partition last arrived.
+
+        Entries before an arrival hold only messages that the move has carried, or that were settled.
+        """
+        return [
+            bound._replace(released=EVERYTHING)
+            if activations.get(bound.group, {}).get(bound[1:3], 0) > bound.released_index
+            else bound
+            for bound in self.bounds
+        ]
 
     def limits(self, audit: str) -> list[Finding]:
         """What an audit must say of what it cannot see: one note a group."""
@@ -268,6 +278,9 @@ def _judge(machine: QueueMachine, one: Planned, gone: list[tuple[int, Stamp]]) -
     needed: dict[tuple[QueueId, Partition], list[Stamp]] = {}
     for _, stamp in gone:
         queue, partition, start = stamp.queue, stamp.partition, stamp.base_offset
+        current = machine.transit(queue, partition) or state_of(machine, queue, partition)
+        if current is not None and stamp.arrival < current.arrival:
+            continue
         if not machine.is_settled(queue, partition, start, Offset(start + stamp.count)):
             needed.setdefault((queue, partition), []).append(stamp)
     for (queue, partition), stamps in sorted(needed.items()):

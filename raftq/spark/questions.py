@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F  # noqa: N812
 
 from raftq.ids import METADATA_GROUP
 from raftq.spark.activity import Activity
@@ -24,8 +25,10 @@ from raftq.spark.audits import (
 )
 from raftq.spark.audits.answer import Answer
 from raftq.spark.audits.machine import machine
+from raftq.spark.audits.moves import moves
 from raftq.spark.audits.released import released
 from raftq.spark.columns import replica_columns
+from raftq.spark.copies import Choice, GroupCopies, choose, find_copies
 from raftq.spark.file_reader import TableScan
 from raftq.spark.history import History, read_history
 from raftq.spark.logs import Logs
@@ -44,6 +47,7 @@ _LIMITED: Final = frozenset({"offsets", "acknowledged", "duplicates", "order"})
 """Audits that get a note about compacted history; the others write their own."""
 
 _BOUNDS: Final = "group long, queue long, partition long, released_index long, released long"
+_LOADS: Final = "queue long, partition long, index long, chain binary"
 _SHUFFLE: Final = "spark.sql.shuffle.partitions"
 
 _AT_ONCE: Final = 3
@@ -59,6 +63,8 @@ class Tables(NamedTuple):
     ledger: DataFrame | None
     bounds: DataFrame | None
     """Retention bounds of partitions in compacted groups; None when there are none."""
+    loads: DataFrame | None = None
+    """The entries in which moves loaded a partition's state; None when nothing has moved."""
 
 
 @contextmanager
@@ -77,8 +83,11 @@ def questions(
         [] if ledger is None else ledger.group_by(["queue", "partition"]).aggregate([]).to_pylist()
     )
     history = read_history(planned, [(row["queue"], row["partition"]) for row in named], tasks)
+    copies = find_copies(planned, logs.evidence.catalog, tasks, with_digests=True)
+    bounds = history.bounds_after({each.group: each.activations() for each in copies})
+    loads = [row for each in copies for row in each.loads()]
     with task_errors(), ExitStack() as stack:
-        entries = _headers(spark, tasks, planned).cache()
+        entries = _headers(spark, tasks, planned, choose(copies)).cache()
         stack.callback(entries.unpersist)
         # This first query fills the cache.
         (size,) = entries.selectExpr("count(*) + sum(size(batches))").collect()[0]
@@ -92,18 +101,21 @@ def questions(
             entries=entries.drop("batches"),
             batches=entries.selectExpr(*in_entry),
             ledger=None if ledger is None else spark.createDataFrame(ledger).coalesce(partitions),
-            bounds=spark.createDataFrame(history.bounds, _BOUNDS).coalesce(1)
-            if history.groups
-            else None,
+            bounds=spark.createDataFrame(bounds, _BOUNDS).coalesce(1) if history.groups else None,
+            loads=spark.createDataFrame(loads, _LOADS).coalesce(1) if copies else None,
         )
         pool = ThreadPoolExecutor(_AT_ONCE)
         stack.callback(pool.shutdown, cancel_futures=True)
-        yield Questions(spark, tasks, pool, logs, history, tables, machine_entries_max, is_complete)
+        yield Questions(
+            spark, tasks, pool, logs, history, copies, tables, machine_entries_max, is_complete
+        )
 
 
-def _headers(spark: SparkSession, tasks: Tasks, planned: Sequence[Planned]) -> DataFrame:
+def _headers(
+    spark: SparkSession, tasks: Tasks, planned: Sequence[Planned], choice: Choice
+) -> DataFrame:
     schema = schema_of(ENTRIES, HEADERS)
-    scan = TableScan(ENTRIES, arrow_schema(schema))
+    scan = TableScan(ENTRIES, arrow_schema(schema), choice=choice)
     work = [partial(scan.read, portion) for portion in portions(planned)]
     if tasks.spark is not None:
         return task_frame(spark, work, schema)
@@ -121,6 +133,7 @@ class Questions:
     pool: ThreadPoolExecutor
     logs: Logs
     history: History
+    copies: list[GroupCopies]
     tables: Tables
     machine_entries_max: int
     ledger_is_complete: bool
@@ -129,11 +142,12 @@ class Questions:
 
     def count_messages(self) -> tuple[int, int]:
         """Messages in the longest replica of each group, and on all replicas."""
-        by_node = self.tables.batches.groupBy("node", "group").agg({"count": "sum"}).collect()
+        chosen = F.sum(F.when(F.col("chosen"), F.col("count")))
+        by_node = self.tables.batches.groupBy("node", "group").agg(chosen, F.sum("count")).collect()
         longest: dict[int, int] = {}
-        for _, group, count in by_node:
+        for _, group, count, _ in by_node:
             longest[group] = max(longest.get(group, 0), count or 0)
-        return sum(longest.values()), sum(count or 0 for _, _, count in by_node)
+        return sum(longest.values()), sum(count or 0 for *_, count in by_node)
 
     def start(self, names: Sequence[str]) -> dict[str, Callable[[], AuditSummary]]:
         """Start the audits, and return for each a function that waits for its summary."""
@@ -164,6 +178,10 @@ class Questions:
     def _ask(self, name: str) -> AuditSummary:
         if name == "released":
             return _listed(name, *released(self.history))
+        if name == "moves":
+            planned, evidence = self.logs
+            unknown = evidence.unknown_majorities
+            return _listed(name, *moves(planned, self.copies, self.tasks, incomplete=unknown))
         if name == "machine":
             if not self.machine_entries_max:
                 return skipped(name, "left out by request")
@@ -179,7 +197,7 @@ class Questions:
         return replace(summary, findings=findings, notes=summary.notes + len(limits))
 
     def _query(self, name: str) -> Answer:
-        replica_table, entries, batches, ledger, bounds = self.tables
+        replica_table, entries, batches, ledger, bounds, loads = self.tables
         if name == "integrity":
             return integrity.integrity(replica_table, entries, batches)
         if name == "offsets":
@@ -194,7 +212,7 @@ class Questions:
         assert ledger is not None
         let_go = None if bounds is None else acknowledged.LetGo(bounds, entries)
         return acknowledged.acknowledged(
-            batches, ledger, let_go, is_complete=self.ledger_is_complete
+            batches, ledger, let_go, loads=loads, is_complete=self.ledger_is_complete
         )
 
     def _order(self) -> Answer:
@@ -205,8 +223,8 @@ class Questions:
         messages = None
         if queues:
             columns = ["node", "group", "queue", "partition", "producer", "epoch", "sequence"]
-            schema = schema_of(MESSAGES, [*columns, "offset", "key_hash"])
-            scan = TableScan(MESSAGES, arrow_schema(schema), queues=queues)
+            schema = schema_of(MESSAGES, [*columns, "arrival", "offset", "key_hash"])
+            scan = TableScan(MESSAGES, arrow_schema(schema), queues=queues, all_copies=True)
             work = [partial(scan.read, portion) for portion in portions(self.logs.planned)]
             messages = task_frame(self.spark, work, schema)
         return order.order(batches, suspects, messages)

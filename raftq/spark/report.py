@@ -24,6 +24,7 @@ AUDITS: Final = {
     "duplicates": Question("is each message of a producer stored once?", "batches"),
     "order": Question("are a producer's messages of one key in order?", "batches"),
     "released": Question("was only settled data compacted?", "messages without a body"),
+    "moves": Question("did every moved partition arrive unchanged?", "moves"),
     "machine": Question("do all replicas reach the same state?", "entries"),
     "deliveries": Question("are there no overlapping deliveries?", "messages"),
     "settled": Question("was nothing settled without a delivery?", "messages"),
@@ -101,7 +102,7 @@ class AuditReport:
     nodes: tuple[str, ...]
     groups: int
     messages: int
-    """In the longest replica of each group."""
+    """In the longest replica of each group; once, if a move has copied them."""
     copies: int
     """Messages on all replicas: what was looked at."""
     seconds: float

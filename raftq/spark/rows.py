@@ -32,6 +32,7 @@ __all__ = [
     "bodies_of",
     "commands",
     "entry_rows",
+    "publishes",
     "with_runs",
 ]
 
@@ -76,10 +77,19 @@ class BatchRow(NamedTuple):
     run: "Run | None" = None
     body_released: bool = False
     queue_name: str | None = None
+    chosen: bool = True
+    """False if another copy stands for its messages, or if its import was not activated."""
 
     @property
     def size(self) -> int:
         return len(self.data)
+
+    @property
+    def log_time(self) -> int | None:
+        """When it was published. For an imported batch, that is before its entry was written."""
+        if self.stamp.is_imported:
+            return self.stamp.appended_at
+        return None if self.row.found is None else self.row.found.entry.log_time
 
 
 class Run(NamedTuple):
@@ -128,23 +138,28 @@ def batch_rows(
     if row.found is None:
         return [BatchRow(row, NO_STAMP, memoryview(b""), None, None, row.error)]
     try:
-        publishes = [
-            (batch.read_stamp(header), None if is_gone else memoryview(body))
-            for (header, body), is_gone in zip(
-                commands(row.found.entry), replaced(row.found.entry), strict=True
-            )
-            # A membership or a metadata command can look like a stamp, but has no body.
-            if (is_gone or len(body))
-            and len(header) == batch.STAMP_BYTES
-            and header[0] == batch.PUBLISH
-        ]
+        found = publishes(row.found)
     except RaftqError as error:
         return [BatchRow(row, NO_STAMP, memoryview(b""), None, None, str(error))]
     return [
-        _judged(row, stamp, data, check=check, contents=contents)
-        for stamp, data in publishes
+        _judged(row, stamp, None if is_gone else data, check=check, contents=contents)
+        for stamp, data, is_gone in found
         if (queues is None or stamp.queue in queues)
         and (partitions is None or stamp.partition in partitions)
+    ]
+
+
+def publishes(found: FoundEntry) -> list[tuple[Stamp, memoryview, bool]]:
+    """Each stamp of an entry, its body, and whether that is only the digest. Raises: RaftqError."""
+    return [
+        (batch.read_stamp(header), memoryview(body), is_gone)
+        for (header, body), is_gone in zip(
+            commands(found.entry), replaced(found.entry), strict=True
+        )
+        # A membership or a metadata command can look like a stamp, but has no body.
+        if (is_gone or len(body))
+        and len(header) == batch.STAMP_BYTES
+        and header[0] == batch.PUBLISH
     ]
 
 

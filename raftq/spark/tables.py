@@ -21,6 +21,8 @@ Rules:
    row with what its stamp says (queue, partition, base_offset, count) and `body_released`; what only
    the body knew is null. It has no rows in `messages`.
 7. `error` is null but for `onError=row`, where it says why the rest of a row is missing.
+8. A move copies batches. `batches` and `messages` have only the `chosen` copy (`raftq.spark.copies`),
+   unless `copies=all`; the `batches` of an entry are all of them.
 """
 
 from collections.abc import Sequence
@@ -67,6 +69,11 @@ _PUBLISH: Final[dict[str, DataType]] = {
 }
 _LAST: Final[dict[str, DataType]] = {"marked": BooleanType(), "error": StringType()}
 
+_COPY: Final[dict[str, DataType]] = {
+    "arrival": IntegerType(),
+    "imported": BooleanType(),
+    "chosen": BooleanType(),
+}
 _DIGESTS: Final[dict[str, DataType]] = {
     "digest": LongType(),
     "run_offset": LongType(),
@@ -79,6 +86,7 @@ _IN_ENTRY: Final[dict[str, DataType]] = {
     "body_released": BooleanType(),
     **_DIGESTS,
     "error": StringType(),
+    **_COPY,
 }
 
 _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
@@ -125,6 +133,7 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
         **_DIGESTS,
         **_LAST,
         "queue_name": StringType(),
+        **_COPY,
     },
     MESSAGES: {
         **_NODE,
@@ -140,6 +149,7 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
         "body_hash": LongType(),
         **_LAST,
         "queue_name": StringType(),
+        **_COPY,
     },
     EVENTS: {
         "event": StringType(),
@@ -156,6 +166,7 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
 
 _ON_REQUEST: Final = frozenset(
     {"batches", "body", "body_hash", "digest", "headers", "run_count", "run_digest", "run_offset"}
+    | _COPY.keys()
 )
 """What costs a pass over the bodies, or a step of Python a message, is not given unasked."""
 

@@ -12,6 +12,8 @@ from queue_world import QUEUE
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.machine import Applied
 from raftq.past.lives import _Tracker
+from raftq.past.moves import Stay
+from raftq.past.record import BEGINNING
 from raftq.past.replay import Step
 from raftq.queue.machine import QueueMachine
 
@@ -42,7 +44,9 @@ def followed(log, kind, places):
     """The lives of the messages at (partition, offset)."""
     machine = QueueMachine()
     info = QueueInfo("orders", QUEUE, (1,) * PARTITIONS, {}, PARTITIONS)
-    lives = [kind(machine, info, *place) for place in places]
+    lives = [kind(info, *place, None) for place in places]
+    for life in lives:
+        life.enter(Stay(1), machine, BEGINNING)
     for meta, header, body in log:
         if body is None:
             machine.leader_changed(meta, header)

@@ -397,6 +397,7 @@ def test_the_verdict_says_how_far_history_goes(spark, cluster, leader, tmp_path)
         "duplicates": 1,
         "order": 1,
         "released": 2,
+        "moves": 0,
         "machine": 2,
         "deliveries": 0,
         "settled": 0,

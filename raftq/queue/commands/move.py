@@ -28,13 +28,19 @@ class Move(NamedTuple):
     origin: int = 0
     """FENCE: identifies this group in the ids of guest sessions."""
     stream: int = 0
-    """STATE, LOAD and VERIFY: identifies one encoding of the state. Replicas encode it differently."""
+    """STATE, LOAD and VERIFY: identifies one encoding of the state. Replicas encode it differently.
+    DEPART and ACTIVATE: `totals`."""
     position: int = 0
     """STATE: where its data belongs in that encoding."""
     shift: int = 0
     """LOAD and VERIFY: the target's log time less the source's."""
     destination: str = ""
     """DEPART to another cluster: its name, for error messages."""
+
+    @property
+    def totals(self) -> int:
+        """For audits, the `totals_digest` of the state that leaves or arrives; 0 if unknown."""
+        return self.stream if self.action in (DEPART, ACTIVATE) else 0
 
 
 def encode_move(command: Move) -> bytes:

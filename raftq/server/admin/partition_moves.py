@@ -49,6 +49,7 @@ class PartitionMoveOperations:
         self._proposer = proposer
         operations.register(ops.MOVE_PARTITION, proposer.when_current(self._move))
         operations.register(ops.PARTITION_MOVES, proposer.when_current(self._list))
+        operations.register(ops.LOG_MOVES, proposer.when_current(self._list_past))
         operations.register(ops.BEGIN_EXPORT, proposer.when_current(self._export))
         operations.register(ops.BEGIN_IMPORT, proposer.when_current(self._import))
         operations.register(ops.END_MOVE, proposer.when_current(self._end))
@@ -87,6 +88,13 @@ class PartitionMoveOperations:
             self._propose(request, command)
 
         self._control.serve(request, start())
+
+    def _list_past(self, request: Request[ops.PastMoves], fields: ops.GetMoves) -> None:
+        row = self._router.metadata().queue_history.get(fields["queue"])
+        moves = row.moves if row else ()
+        request.answer_map(
+            {"moves": [(*each[:5], each.note) for each in moves if each.is_switched]}
+        )
 
     def _list(self, request: Request[ops.AllMoves], _: ops.Empty) -> None:
         self._check_level()

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftq.errors import RaftqError
 from raftq.host import Group
-from raftq.ids import GroupId
+from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import MAX_REASON_BYTES
 from raftq.metadata.commands import EndMove, MoveFollowed
 from raftq.metadata.records import MovedPart, PartitionMove
@@ -21,8 +21,9 @@ from raftq.observability.logs import logger
 from raftq.partition_copy import PartitionCopy, copy_partitions, is_refusal
 from raftq.queue.commands import move
 from raftq.queue.machine import QueueMachine
+from raftq.queue.moving.totals import totals_digest
 from raftq.queue.replies import MoveStep
-from raftq.queue.state.transit import FENCED, GONE
+from raftq.queue.state.transit import FENCED, GONE, Export
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router
@@ -114,8 +115,11 @@ class PartitionMover:
         commands = []
         for queue, partition, source, target in row.parts:
             step = partial(move.Move, queue=queue, partition=partition, move=row.move)
+            if is_switched:
+                step = partial(step, stream=_totals(group, queue, partition))
             if group.group == target:
-                commands.append(step(move.ACTIVATE if is_switched else move.ABORT))
+                action = move.ACTIVATE if is_switched else move.ABORT
+                commands.append(step(action, is_external=row.is_external))
             elif group.group == source and is_switched:
                 destination = (row.note or "another cluster") if row.is_external else ""
                 commands.append(step(move.DEPART, destination=destination))
@@ -149,6 +153,14 @@ def _waits_for_target(row: PartitionMove, group: GroupId) -> bool:
     """The source keeps its copy until the target is in service."""
     _, _, source, target = row.parts[0]
     return row.phase == "switched" and group == source and target in row.pending
+
+
+def _totals(group: Group, queue: QueueId, partition: Partition) -> int:
+    """0 if the state is not decoded, as after a restart."""
+    assert isinstance(group.machine, QueueMachine)
+    transit = group.machine.transit(queue, partition)
+    export = transit and (transit.export or transit.loaded)
+    return totals_digest(export.partition) if isinstance(export, Export) else 0
 
 
 def _side(row: PartitionMove, part: MovedPart, group: GroupId) -> ops.InMove:

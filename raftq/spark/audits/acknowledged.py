@@ -15,6 +15,10 @@ Each acknowledged message has one of four outcomes:
 The ledger has a digest of the bodies, the log one of the whole batch: these cannot be compared. But the
 chain value that was acknowledged covers the batch, so a batch that was released is what was sent.
 
+A receipt names the entry in the group that had the partition then. If that entry or its body is gone, the
+imported copy is compared with the ledger. A retry after a move gets a receipt that names the entry in which
+the new group loaded the partition's state.
+
 A message whose sender never learned its fate is in the log or not, and in no ledger. So a phantom is
 a violation only when the ledger is said to be complete: when all that was sent was acknowledged.
 """
@@ -35,7 +39,7 @@ class LetGo(NamedTuple):
     """What tells which entries are gone, and that they were released."""
 
     bounds: DataFrame
-    """One row a partition: `raftq.spark.history.Bound`."""
+    """One row for each partition of a group: `raftq.spark.history.Bound`."""
     entries: DataFrame
     """What is held; needed of it: group, index, chain."""
 
@@ -45,11 +49,13 @@ def acknowledged(
     ledger: DataFrame,
     let_go: LetGo | None = None,
     *,
+    loads: DataFrame | None = None,
     is_complete: bool = False,
 ) -> Answer:
     """Needs of batches: node, group, queue, partition, index, base_offset, count, producer, chain,
-    chain_ok, checksum_ok, body_released, digest, run_offset, run_count, run_digest, marked. Without
-    `let_go` no entry is known to be released.
+    chain_ok, checksum_ok, body_released, digest, run_offset, run_count, run_digest, marked, imported,
+    chosen. Without `let_go` no entry is known to be released. `loads` is None if nothing has moved;
+    else it has the queue, partition, index and chain of the entries that loaded a moved state.
     """
     log = _held(batches)
     # What is noted twice was acknowledged once, and must not count for what is missing beside it.
@@ -62,13 +68,19 @@ def acknowledged(
             "group": "row_group",
         }
     )
-    outcomes = _outcomes(_with_release(rows, let_go), log)
+    told, originals = _with_release(rows, let_go), log.where("not imported")
+    if loads is None:
+        outcomes = _outcomes(told.withColumn("copy_digest", F.lit(None).cast("bigint")), log)
+    else:
+        told = _redirected(told, log, loads)
+        outcomes = _outcomes(_with_copy(told, log), log)
+        told = _of_originals(told, originals)
     queues = _queues_without_producers(rows)
     found = joined(
         _missing(outcomes),
         _told_twice(rows),
-        _phantoms(_strangers(rows, _theirs(rows, log, queues)), is_complete=is_complete),
-        _nameless(_strangers(rows, _without_producer(rows, log, queues))),
+        _phantoms(_strangers(told, _theirs(rows, originals, queues)), is_complete=is_complete),
+        _nameless(_strangers(told, _without_producer(rows, originals, queues))),
     )
     messages = F.col("row_count")
     present = F.least("covered", "row_count")
@@ -99,6 +111,8 @@ def _held(batches: DataFrame) -> DataFrame:
             F.max("marked").alias("marked"),
             F.min("body_released").alias("body_released"),
             F.first("digest", ignorenulls=True).alias("digest"),
+            F.max("imported").alias("imported"),
+            F.max("chosen").alias("chosen"),
             run,
         )
     )
@@ -113,7 +127,7 @@ def _with_release(rows: DataFrame, let_go: LetGo | None) -> DataFrame:
     """The ledger's rows, with whether their entry is held nowhere and was released, all settled."""
     if let_go is None:
         return rows.withColumn("is_released", F.expr("false"))
-    bounds = let_go.bounds.dropDuplicates(["queue", "partition"]).select(
+    bounds = let_go.bounds.dropDuplicates(["group", "queue", "partition"]).select(
         "queue", "partition", "released_index", "released", F.col("group").alias("known_group")
     )
     held = (
@@ -130,9 +144,61 @@ def _with_release(rows: DataFrame, let_go: LetGo | None) -> DataFrame:
     return (
         rows.join(F.broadcast(bounds), ["queue", "partition"], "left")
         .join(held, ["known_group", "index"], "left")
-        .withColumn("is_released", F.coalesce(is_released, F.expr("false")))
-        .select(*rows.columns, "is_released")
+        .groupBy(*rows.columns)
+        .agg(F.coalesce(F.max(is_released), F.expr("false")).alias("is_released"))
     )
+
+
+def _with_copy(rows: DataFrame, log: DataFrame) -> DataFrame:
+    """The ledger's rows, with the digest of their batch if only an imported copy has its body."""
+    copies = log.where("imported and chosen and not body_released").select(
+        "queue",
+        "partition",
+        F.col("base_offset").alias("row_offset"),
+        F.col("count").alias("row_count"),
+        F.col("digest").alias("copy_digest"),
+    )
+    keys = ["queue", "partition", "row_offset", "row_count"]
+    return rows.join(copies.dropDuplicates(keys), keys, "left")
+
+
+def _redirected(rows: DataFrame, log: DataFrame, loads: DataFrame) -> DataFrame:
+    """The ledger's rows, with those that name the entry of a move now naming their batch's.
+
+    If no log has that batch, it was compacted before the move, or the audit `moves` reports it.
+    """
+    entries = loads.withColumnRenamed("chain", "row_chain").distinct()
+    keys = ["queue", "partition", "index", "row_chain"]
+    batches = log.where("chosen").select(
+        "queue",
+        "partition",
+        F.col("base_offset").alias("row_offset"),
+        F.struct("group", "index", "chain").alias("batch"),
+    )
+    place = ["queue", "partition", "row_offset"]
+    retried = (
+        rows.join(F.broadcast(entries), keys, "left_semi")
+        .join(batches.dropDuplicates(place), place, "left")
+        .withColumn("is_released", F.col("batch").isNull())
+        .withColumn("row_group", F.coalesce("batch.group", "row_group"))
+        .withColumn("index", F.coalesce("batch.index", "index"))
+        .withColumn("row_chain", F.coalesce("batch.chain", "row_chain"))
+        .drop("batch")
+    )
+    return joined(rows.join(F.broadcast(entries), keys, "left_anti"), retried)
+
+
+def _of_originals(rows: DataFrame, originals: DataFrame) -> DataFrame:
+    """The ledger's ranges. One that names a copy in another group also stands for the original."""
+    columns = ("queue", "partition", "index", "row_offset", "row_count")
+    offsets = originals.withColumnRenamed("base_offset", "row_offset")
+    place = ["queue", "partition", "row_offset"]
+    elsewhere = (
+        rows.drop("index")
+        .join(offsets.select(*place, "group", "index"), place)
+        .where("row_group >= 0 and row_group != `group`")
+    )
+    return joined(rows.select(*columns), elsewhere.select(*columns)).distinct()
 
 
 def _shared() -> Column:
@@ -153,7 +219,11 @@ def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
     pairs = rows.join(log, ["queue", "partition", "index"], "left").withColumn("shared", _shared())
     has_body = is_it & ~F.col("body_released")
     judged = pairs.groupBy(*_ROW).agg(
-        F.sum(F.when(has_body, F.col("shared")).otherwise(0)).alias("covered"),
+        F.greatest(
+            F.sum(F.when(has_body, F.col("shared")).otherwise(0)),
+            F.max(F.when(F.col("copy_digest").isNotNull(), F.col("row_count"))),
+        ).alias("covered"),
+        F.min(F.col("copy_digest") == F.col("row_digest")).alias("copy_agrees"),
         F.sum(F.when(is_it, F.col("shared")).otherwise(0)).alias("known"),
         F.max("is_released").alias("is_released"),
         F.sum("shared").alias("elsewhere"),
@@ -163,7 +233,8 @@ def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
         F.max("row_group").alias("row_group"),
     )
     problem = (
-        F.when(
+        F.when(~F.col("copy_agrees"), F.lit("the imported bodies are not those that were sent"))
+        .when(
             F.col("known") >= F.col("row_count"),
             F.when(~F.col("agrees"), F.lit("the bodies are not those that were sent")),
         )
@@ -175,7 +246,7 @@ def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
         .otherwise(F.format_string("%d are there", F.col("known")))
     )
     return judged.withColumn("problem", problem).withColumn(
-        "is_compared", F.col("agrees").isNotNull()
+        "is_compared", F.coalesce("agrees", "copy_agrees").isNotNull()
     )
 
 

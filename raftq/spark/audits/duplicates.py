@@ -4,6 +4,8 @@ A producer numbers its messages in each partition. Two batches of one epoch whos
 whose offsets differ hold the same message twice: a retry was taken for something new. Batches that
 were published without a producer have no numbers, and nothing can be said of them; nor of those whose
 bodies were released, for the numbers were in there: the figure `without_body` counts their messages.
+
+Each arrival of a partition is checked by itself, together with the batches that it imported.
 """
 
 from typing import Final
@@ -18,12 +20,12 @@ NAME: Final = "duplicates"
 
 def duplicates(batches: DataFrame) -> Answer:
     """Needs of batches: node, group, queue, partition, base_offset, count, producer, epoch, sequence,
-    body_released.
+    body_released, arrival.
     """
     numbered = batches.where("producer != 0 and base_offset is not null")
     # By node, for replicas that have diverged are another audit's finding.
     before = (
-        Window.partitionBy("node", "group", "queue", "partition", "producer", "epoch")
+        Window.partitionBy("node", "group", "queue", "partition", "arrival", "producer", "epoch")
         .orderBy("sequence", "base_offset")
         .rowsBetween(Window.unboundedPreceding, -1)
     )

@@ -1,7 +1,8 @@
 """The audits on the events of messages: `deliveries`, `settled` and `transactions`.
 
 A group's events are produced in order by one task, so they are checked there, without a shuffle.
-The checks keep their own model of who holds what, and never ask the state machine.
+The checks keep their own model of who holds what, and never ask the state machine. A partition
+that arrives brings its state, which the audit `moves` compares with the one that it left with.
 """
 
 from collections import Counter, defaultdict
@@ -11,7 +12,7 @@ from itertools import groupby
 from typing import Final
 
 from raftq.errors import Corrupted
-from raftq.past.events import DECLARED, Event
+from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, Event
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.activity import Activity
 from raftq.spark.events import group_events
@@ -21,7 +22,7 @@ from raftq.spark.report import FINDINGS_MAX, Finding
 NAMES: Final = ("deliveries", "settled", "transactions")
 
 _ENDS_DELIVERY: Final = frozenset(("acked", "nacked", "expired", "requeued"))
-_FINISHES: Final = frozenset(("acked", "dead", "discarded"))
+_FINISHES: Final = frozenset(("acked", "dead", "discarded", FINISHED))
 
 
 @dataclass
@@ -76,6 +77,9 @@ def check(events: Iterable[Event], outcome: Outcome) -> None:
             key = event.queue, event.partition, event.subscription
             if event.event == "unsubscribed":
                 subscriptions.pop(key, None)
+            elif event.event == ARRIVED:
+                for old in [each for each in subscriptions if each[:2] == key[:2]]:
+                    del subscriptions[old]
             elif event.subscription is not None:
                 subscriptions[key].apply(event, outcome)
 
@@ -91,6 +95,8 @@ class _Subscription:
     def apply(self, event: Event, outcome: Outcome) -> None:
         if event.event == "delivered":
             self._deliver(event, outcome)
+        elif event.event == HELD:
+            self._hold(event)
         elif event.event in _ENDS_DELIVERY:
             self._settle(event, outcome)
         elif event.event == "redriven":
@@ -106,6 +112,9 @@ class _Subscription:
         ):
             for part in taken.covered(event.offset, event.stop):
                 outcome.violation("deliveries", event, *part, f"were delivered {when}")
+        self._hold(event)
+
+    def _hold(self, event: Event) -> None:
         _add(self._held, event)
         _add(self._deliveries[event.delivery], event)
 

@@ -8,6 +8,9 @@ A log from its beginning begins with offset 0, or with the first offset of its g
 was abandoned. One that begins behind what a command released begins, in each partition, with the offset
 that the release names as the lowest one kept, or below it where the replica has not let go of all that
 may go. One that began with another replica's snapshot may begin anywhere.
+
+Each arrival of a partition is checked by itself. An import leaves out compacted batches, so it may have
+gaps; the audit `moves` checks that nobody needed them.
 """
 
 from typing import Final
@@ -16,6 +19,7 @@ from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
 from raftq.ids import GENERATION_OFFSETS
+from raftq.past.moves import EVERYTHING
 from raftq.spark.audits.answer import Answer, findings, joined, summary
 
 NAME: Final = "offsets"
@@ -29,11 +33,13 @@ def offsets(
     ledger: DataFrame | None,
     bounds: DataFrame | None = None,
 ) -> Answer:
-    """Needs of batches: node, group, index, queue, partition, base_offset, count. `bounds` has a row for
-    each partition of groups that have let go of something: `raftq.spark.history.Bound`.
+    """Needs of batches: node, group, index, queue, partition, base_offset, count, arrival, imported.
+    `bounds` has a row for each partition of groups that have let go of something: `raftq.spark.history.Bound`.
     """
     known = batches.where("base_offset is not null")
-    in_order = Window.partitionBy(*_PARTITION).orderBy("index", "base_offset")
+    in_order = Window.partitionBy(*_PARTITION, "arrival", "imported").orderBy(
+        "index", "base_offset"
+    )
     end_before = F.lag(F.col("base_offset") + F.col("count")).over(in_order)
     gaps = (
         _with_first(known.withColumn("end_before", end_before), replicas, bounds)
@@ -41,6 +47,7 @@ def offsets(
         .where(
             "base_offset != expected and (end_before is not null or base_offset > first or exact)"
         )
+        .where("not imported or base_offset < end_before")
         .withColumnRenamed("base_offset", "offset")
     )
     detail = F.when(
@@ -65,14 +72,15 @@ def _with_first(batches: DataFrame, replicas: DataFrame, bounds: DataFrame | Non
     """With the offset that the partition's first batch has: exactly, or at most; null: unknown."""
     bases = F.broadcast(replicas.select("node", "group", "base_index"))
     based = batches.join(bases, ["node", "group"], "left")
-    is_whole = F.col("base_index") == 0
+    is_whole = (F.col("base_index") == 0) & (F.col("arrival") == 0)
     start = F.col("base_offset") - F.col("base_offset") % GENERATION_OFFSETS
     if bounds is None:
         first, exact = F.when(is_whole, start), is_whole
     else:
         places = ("group", "queue", "partition", "released_index", "released")
-        based = based.join(F.broadcast(bounds.select(*places)), list(_PARTITION[1:]), "left")
-        is_released = F.col("base_index") <= F.col("released_index")
+        known = bounds.select(*places).where(F.col("released") < EVERYTHING)
+        based = based.join(F.broadcast(known), list(_PARTITION[1:]), "left")
+        is_released = F.col("base_index").between(1, F.col("released_index"))
         first = F.when(is_whole, start).when(is_released, F.col("released"))
         exact = is_whole | (F.col("base_index") == F.col("released_index"))
     return based.withColumn("first", first).withColumn("exact", exact)

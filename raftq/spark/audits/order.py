@@ -15,13 +15,13 @@ from raftq.spark.audits.answer import Answer, findings, numbered_summary
 
 NAME: Final = "order"
 
-_LANE: Final = ("node", "group", "queue", "partition", "producer")
+_LANE: Final = ("node", "group", "queue", "partition", "arrival", "producer")
 
 
 def suspicions(batches: DataFrame) -> DataFrame:
-    """The producers (by node, group, queue, partition) with a batch behind a later one of theirs.
+    """The producers (by node, group, partition and arrival) with a batch behind a later one of theirs.
 
-    Needs of batches: the places, producer, epoch, sequence, base_offset.
+    Needs of batches: the places, arrival, producer, epoch, sequence, base_offset.
     """
     numbered = batches.where("producer != 0 and base_offset is not null")
     return _out_of_order(numbered, _LANE, "base_offset").select(*_LANE).distinct()
@@ -29,7 +29,7 @@ def suspicions(batches: DataFrame) -> DataFrame:
 
 def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -> Answer:
     """Needs of batches: producer, base_offset, count, body_released. `messages` may be None when there
-    are no suspects; needs of them: the places, producer, epoch,
+    are no suspects; needs of them: the places, arrival, producer, epoch,
     sequence, offset, key_hash.
     """
     total = numbered_summary(batches)

@@ -56,7 +56,7 @@ class PipelineClient(PartitionClient):
     async def _open(
         self, queue: QueueInfo, partition: int, producer: int, opener: int, minimum: int
     ) -> ops.ProducerState:
-        group = queue.groups[partition]
+        group = self._router.latest(queue).groups[partition]
         request = ops.OPEN_PRODUCER(
             queue=queue.id,
             partition=partition,

@@ -2,7 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict
 
-from raftq.ids import Index, Micros
+from raftq.ids import GroupId, Index, Micros, Partition
 from raftq.limits import SNAPSHOT_CHUNK_BYTES
 from raftq.wire.operations.declaration import (
     Field,
@@ -47,6 +47,23 @@ class FindEntry(GroupRequest):
 FoundEntry = TypedDict("FoundEntry", {"entry": bytes})
 LOG_FIND = Operation("log_find", FindEntry, FoundEntry, "audit", "group leader")
 """The entry that published the message; empty if its body is not stored."""
+
+
+GetMoves = TypedDict("GetMoves", {"queue": QueueNumber})
+
+
+class PastMoves(TypedDict):
+    moves: list[
+        Annotated[
+            tuple[int, Partition, GroupId, GroupId, Micros, str],
+            "move, partition, source, target, decided_at, note",
+        ]
+    ]
+
+
+LOG_MOVES = Operation("log_moves", GetMoves, PastMoves, "audit", "metadata leader")
+"""The last 16 switched moves of each partition of the queue, oldest first, which tell whose logs hold
+its history. Group 0 is another cluster, which `note` names."""
 
 
 class ListFiles(TypedDict, total=False):

@@ -1,0 +1,25 @@
+"""A digest of a partition's totals, which both sides of a move record in their logs for audits."""
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.queue.state.partition import Partition
+
+
+def totals_digest(partition: Partition) -> int:
+    """Equal before and after a move, and never 0. It takes no time per message."""
+    subscriptions = [
+        (
+            name,
+            each.start,
+            each.ready_queue.messages,
+            each.in_flight_messages,
+            each.delayed_messages,
+            each.settled,
+            each.dead.messages,
+            sum(each.discarded.values()),
+        )
+        for name, each in sorted(partition.subscriptions.items())
+    ]
+    sizes = len(partition.producers), len(partition.dedup), len(partition.cursors)
+    totals = partition.next_offset, partition.messages, partition.message_bytes, sizes
+    return xxh3_64_intdigest(repr((totals, subscriptions)).encode()) >> 1 or 1

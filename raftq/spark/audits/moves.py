@@ -1,0 +1,310 @@
+"""Did every moved partition arrive unchanged?
+
+The groups that took part in a move are replayed, and four things are checked:
+
+1. The state that the target activates, or that the source unfences, is the state that was fenced.
+   If a log no longer replays that far back, the totals that DEPART and ACTIVATE record are compared.
+2. Every message that the partition needs is in the target's log: on arrival, and at the end.
+3. An imported batch has the bytes of its original. A compacted batch is compared by its digest.
+4. The two groups did not follow different decisions.
+
+A move between clusters has one side here, so only 2 applies to it.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.errors import Corrupted, RaftqError
+from raftq.past.moves import Transitions, standings, state_of
+from raftq.past.replay import Step
+from raftq.queue.administration.queries import DELAYED, Standing
+from raftq.queue.commands import layout
+from raftq.queue.commands.move import (
+    ABORT,
+    ACTIVATE,
+    BEGIN,
+    DEPART,
+    FENCE,
+    UNFENCE,
+    VERIFY,
+    Move,
+    read_move,
+)
+from raftq.queue.machine import QueueMachine
+from raftq.queue.moving.totals import totals_digest
+from raftq.queue.state.partition import Partition
+from raftq.spark.copies import GroupCopies, Series
+from raftq.spark.events import group_replay
+from raftq.spark.plan import Planned, by_group
+from raftq.spark.report import Finding
+from raftq.spark.tasks import IN_PROCESS, Tasks
+
+NAME: Final = "moves"
+
+_ROWS_KEPT: Final = 1_000
+"""A difference further on is found by the digest, but not located."""
+
+_Row = tuple[int | None, str]
+"""An offset, if it is about messages, and a description."""
+
+
+class _Aspect(NamedTuple):
+    digest: int
+    rows: list[_Row]
+
+
+class _Seen(NamedTuple):
+    """A partition's state when it was fenced, or when it was put into service."""
+
+    group: int
+    totals: int
+    aspects: dict[str, _Aspect]
+
+
+class _Key(NamedTuple):
+    move: int
+    queue: int
+    partition: int
+
+    @classmethod
+    def of(cls, command: Move) -> "_Key":
+        return cls(command.move, command.queue, command.partition)
+
+    def finding(self, group: int, text: str, offset: int | None = None) -> Finding:
+        detail = f"move {self.move}: {text}"
+        return Finding(NAME, False, None, group, self.queue, self.partition, offset, detail)
+
+
+class _Replayed(NamedTuple):
+    fenced: dict[_Key, _Seen]
+    opened: dict[_Key, _Seen]
+    findings: list[Finding]
+
+
+def moves(
+    planned: Sequence[Planned],
+    copies: Sequence[GroupCopies],
+    tasks: Tasks = IN_PROCESS,
+    *,
+    incomplete: Collection[int] = (),
+) -> tuple[list[Finding], int, dict[str, int]]:
+    """Findings, the number of moves of partitions, and figures. `copies` must have digests.
+
+    The groups in `incomplete` may lack replicas, and so the end of their logs.
+    """
+    members = by_group(planned)
+    replayed = tasks.run([partial(_replay, members[each.group], each) for each in copies])
+    fenced = {key: seen for each in replayed for key, seen in each.fenced.items()}
+    opened = {key: seen for each in replayed for key, seen in each.opened.items()}
+    steps: dict[_Key, dict[int, tuple[int, Move]]] = {}
+    for log in copies:
+        for command, _, _ in log.steps:
+            known = steps.setdefault(_Key.of(command), {})
+            if command.action not in known or command.totals:
+                known[command.action] = log.group, command
+    found = [finding for each in replayed for finding in each.findings]
+    unknown_ends = {*incomplete, *(one.group for one in planned if one.running)}
+    for key, taken in sorted(steps.items()):
+        found += _check_decision(key, taken, unknown_ends)
+        found += _check_state(key, taken, fenced.get(key), opened.get(key))
+    altered, batches = _check_batches(copies)
+    figures = {"states_compared": len(fenced.keys() & opened.keys()), "batches_compared": batches}
+    return found + altered, len(steps), figures
+
+
+def _replay(members: Sequence[Planned], log: GroupCopies) -> _Replayed:
+    found = _Replayed({}, {}, [])
+    begun = {_Key.of(each.command) for each in log.steps if each.command.action == BEGIN}
+    try:
+        replay, steps = group_replay(members)
+        machine = replay.machine
+        for (queue, number), transit in machine.transits.items():
+            if transit.export:
+                key = _Key(transit.move, queue, number)
+                found.fenced[key] = _seen(log.group, transit.export.partition, 0)
+        for transition in filter(
+            None, map(Transitions(machine).after, _checked(steps, log, found))
+        ):
+            command, partition, shift = transition
+            seen = found.fenced if command.action == FENCE else found.opened
+            seen[_Key.of(command)] = _seen(log.group, partition, shift)
+            if command.action == ACTIVATE and _Key.of(command) in begun:
+                found.findings.extend(_check_stored(log, partition))
+    except Corrupted as error:
+        detail = f"the log cannot be replayed: {error}"
+        found.findings.append(Finding.about(NAME, None, log.group, detail))
+        return found
+    # A replica that began with a snapshot may not have fetched the older entries yet.
+    if min(one.replica.first_index for one in members) <= machine.released[0] + 1:
+        known = {(each.queue, each.partition) for each in found.findings}
+        for each in _arrived(machine):
+            if (each.queue, each.number) not in known:
+                found.findings.extend(_check_stored(log, each))
+    return found
+
+
+def _checked(steps: Iterable[Step], log: GroupCopies, found: _Replayed) -> Iterator[Step]:
+    """Report a switch to a copy that the state machine, as installed here, does not accept."""
+    refusals: dict[_Key, RaftqError] = {}
+    for step in steps:
+        if isinstance(step.applied.reply, RaftqError) and step.header[0] == layout.MOVE:
+            command = read_move(step.header)
+            key = _Key.of(command)
+            if command.action == VERIFY:
+                refusals[key] = step.applied.reply
+            elif command.action == ACTIVATE:
+                text = f"the copy was activated, but {refusals.get(key, 'it is incomplete')}"
+                found.findings.append(key.finding(log.group, text))
+        yield step
+
+
+def _arrived(machine: QueueMachine) -> Iterator[Partition]:
+    for queue, number, _ in machine.partitions():
+        if (partition := state_of(machine, queue, number)) and partition.arrival:
+            yield partition
+
+
+def _check_stored(log: GroupCopies, partition: Partition) -> Iterator[Finding]:
+    """Batches count even if compacted: the audit `released` checks that."""
+    place = log.group, partition.queue, partition.number, partition.arrival
+    if not log.covers(partition.queue, partition.number):
+        return
+    gaps = [(partition.needed_from, partition.next_offset)]
+    for is_imported in (True, False):
+        if stored := log.series.get(Series(*place, is_imported)):
+            for ranges in (stored.whole, stored.compacted):
+                gaps = [part for gap in gaps for part in ranges.missing(*gap)]
+    needed = [part for gap in gaps for part in partition.gone(*gap).missing(*gap)]
+    if needed:
+        count = sum(stop - start for start, stop in needed)
+        text = f"{count} messages, the first here, are still needed but are not in the group's log"
+        key = _Key(partition.last_move, partition.queue, partition.number)
+        yield key.finding(log.group, text, needed[0][0])
+
+
+def _seen(group: int, partition: Partition, shift: int) -> _Seen:
+    """Everything that a move must keep. It may rename sessions and extend deadlines."""
+    producers = (
+        (None, f"{number} at epoch {each.epoch}, sequence {each.next_sequence}")
+        for number, each in sorted(partition.producers.items())
+    )
+    bounds = f"{max(partition.floor, partition.released)} to {partition.next_offset}"
+    rows: dict[str, Iterable[_Row]] = {
+        "the range of offsets": [(None, bounds)],
+        "the set of producers": producers,
+        "the number of deduplication ids": [(None, str(len(partition.dedup)))],
+        "the set of cursors": (
+            (None, f"{n!r} at {at}") for n, at in sorted(partition.cursors.items())
+        ),
+    }
+    for name, ranges in standings(partition).items():
+        rows[f"subscription {name!r}"] = _changes(ranges, shift)
+    return _Seen(group, totals_digest(partition), {n: _aspect(each) for n, each in rows.items()})
+
+
+def _changes(ranges: Iterable[Standing], shift: int) -> Iterator[_Row]:
+    """Each offset whose state differs from the one before it, however the ranges are split."""
+    last = ""
+    for each in ranges:
+        details = {
+            "due at": each.state == DELAYED and each.until - shift,
+            "delivery": each.delivery,
+            "delivery count": each.delivery_count,
+            "reason": each.reason,
+            "error": each.error,
+            "attempts": " ".join(attempt.outcome for attempt in each.attempts),
+        }
+        text = ", ".join([each.state, *(f"{n} {value}" for n, value in details.items() if value)])
+        if text != last:
+            yield each.start, text
+        last = text
+
+
+def _aspect(rows: Iterable[_Row]) -> _Aspect:
+    digest, kept = 0, list[_Row]()
+    for row in rows:
+        digest = xxh3_64_intdigest(repr(row).encode(), digest)
+        if len(kept) < _ROWS_KEPT:
+            kept.append(row)
+    return _Aspect(digest, kept)
+
+
+def _difference(before: _Aspect | None, after: _Aspect | None) -> _Row:
+    if before is None or after is None:
+        return None, "was lost" if after is None else "did not exist before"
+    was = now = "nothing"
+    for old, new in zip_longest(before.rows, after.rows):
+        if old != new:
+            offset = min((r[0] for r in (old, new) if r and r[0] is not None), default=None)
+            if offset is None:
+                was = now = "nothing"
+            was = old[1] if old and old[0] == offset else was
+            now = new[1] if new and new[0] == offset else now
+            return offset, f"differs: it had ({was}), and arrived with ({now})"
+        was = now = old[1]
+    return None, "differs"
+
+
+def _check_state(
+    key: _Key, taken: dict[int, tuple[int, Move]], before: _Seen | None, after: _Seen | None
+) -> Iterator[Finding]:
+    if before and after:
+        for name in before.aspects | after.aspects:
+            old, new = before.aspects.get(name), after.aspects.get(name)
+            if old != new:
+                offset, text = _difference(old, new)
+                yield key.finding(after.group, f"{name} {text}", offset)
+        return
+    if ACTIVATE not in taken or taken[ACTIVATE][1].is_external:
+        return
+    group, activate = taken[ACTIVATE]
+    sent = before.totals if before else DEPART in taken and taken[DEPART][1].totals
+    arrived = after.totals if after else activate.totals
+    if not sent or not arrived:
+        text = "the states were not compared, because part of the history is no longer held"
+        yield key.finding(group, text)._replace(is_note=True)
+    elif sent != arrived:
+        yield key.finding(group, "the partition arrived with other totals than it left with")
+
+
+def _check_decision(
+    key: _Key, taken: dict[int, tuple[int, Move]], unknown_ends: Collection[int]
+) -> Iterator[Finding]:
+    if ACTIVATE in taken and UNFENCE in taken:
+        text = f"the partition is in service here and in group {taken[UNFENCE][0]}"
+        yield key.finding(taken[ACTIVATE][0], text)
+    target, _ = taken.get(ABORT) or taken.get(BEGIN) or (None, None)
+    is_final = ABORT in taken or target not in unknown_ends
+    if DEPART in taken and ACTIVATE not in taken and target and is_final:
+        text = f"the partition has left this group, but group {target} has not activated it"
+        yield key.finding(taken[DEPART][0], text)
+
+
+def _check_batches(copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
+    """Compare each imported batch with the earliest copy at its offset."""
+    series = [item for each in copies for item in each.activated().items()]
+    series.sort(key=lambda item: (item[0].queue, item[0].partition, item[1].move))
+    found, compared = [], 0
+    first: dict[int, tuple[int, int, int]] = {}
+    for position, (key, stored) in enumerate(series):
+        if position and series[position - 1][0][1:3] != key[1:3]:
+            first.clear()
+        altered = []
+        for offset, count, digest in stored.batches():
+            compared += key.is_imported and offset in first
+            if (known := first.setdefault(offset, (count, digest, key.group)))[:2] != (
+                count,
+                digest,
+            ):
+                altered.append((offset, known[2]))
+        if altered:
+            offset, group = altered[0]
+            text = f"{len(altered)} batches, the first here, differ from those in group {group}"
+            found.append(
+                _Key(stored.move, key.queue, key.partition).finding(key.group, text, offset)
+            )
+    return found, compared
