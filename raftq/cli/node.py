@@ -71,6 +71,15 @@ JoinOption = Annotated[
         metavar="URL",
     ),
 ]
+SeedsOption = Annotated[
+    str | None,
+    _option(
+        "SEEDS",
+        "The host names of all nodes, [NAME=]HOST[:PEERPORT],...; replaces --cluster and --join. "
+        "The node founds their cluster, joins it, or replaces its own lost data directory.",
+        metavar="HOSTS",
+    ),
+]
 RackOption = Annotated[
     str | None, _option("RACK", "Its rack or zone; replicas are spread over them.")
 ]
@@ -111,6 +120,9 @@ MetricsMaxQueuesOption = Annotated[
 ]
 LogLevelOption = Annotated[
     str | None, _option("LOG_LEVEL", "Lowest level to log.  [default: INFO]", **choice(LOG_LEVELS))
+]
+LogJsonOption = Annotated[
+    bool | None, typer.Option("--log-json", envvar="RAFTQ_LOG_JSON", help="Log JSON lines.")
 ]
 TlsCertOption = Annotated[
     str | None, _option("TLS_CERT", "PEM certificate; turns on TLS for all ports.", metavar="FILE")
@@ -181,6 +193,7 @@ def node(
     admin_listen: AdminListenOption = None,
     cluster: ClusterOption = None,
     join: JoinOption = None,
+    seeds: SeedsOption = None,
     rack: RackOption = None,
     replication_factor: ReplicationFactorOption = None,
     groups: GroupsOption = None,
@@ -199,9 +212,7 @@ def node(
     reset_admin_password: ResetAdminPasswordOption = None,
     config: ConfigOption = None,
     log_level: LogLevelOption = None,
-    log_json: Annotated[
-        bool | None, typer.Option("--log-json", envvar="RAFTQ_LOG_JSON", help="Log JSON lines.")
-    ] = None,
+    log_json: LogJsonOption = None,
     as_json: Annotated[
         bool,
         typer.Option(
@@ -226,6 +237,12 @@ def node(
     ```
     raftq node --name n4 --data data/n4 --listen 10.0.0.4:7400 --peer-listen 10.0.0.4:7500 \
         --join raftq://10.0.0.1:7400
+    ```
+
+    In containers, one command for every start, which founds, joins or rejoins:
+
+    ```
+    raftq node --name n1 --data /var/lib/raftq --listen 0.0.0.0:7400 --seeds n1,n2,n3
     ```
 
     From a file, whose keys are the options (name = "n1", admin_listen = "...", [cluster] a table):
@@ -270,6 +287,7 @@ def make_node(settings: NodeSettings) -> Node:
         heartbeat_interval=settings.heartbeat_interval,
         metrics_max_queues=settings.metrics_max_queues,
         join=settings.join,
+        seeds=settings.seeds,
         replication_factor=settings.replication_factor,
         labels=settings.labels | ({"rack": settings.rack} if settings.rack else {}),
         tls_cert=settings.tls_cert,

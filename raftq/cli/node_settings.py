@@ -31,6 +31,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
     admin_listen: str | None = None
     cluster: dict[str, str] | str | None = None
     join: str | None = None
+    seeds: list[str] | str | None = None
     rack: str | None = None
     replication_factor: int = 3
     groups: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -108,6 +109,10 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
 
     def peer_options(self) -> tuple[dict[str, str] | None, str | None]:
         """The arguments `members` and `peer_listen` of the node. Raises: InvalidArgument."""
+        if self.seeds is not None:
+            if self.cluster:
+                raise InvalidArgument("--seeds replaces --cluster and --join; leave those out")
+            return None, self.peer_listen
         members = self.members()
         own, given = members[self.name], self.peer_advertise or self.peer_listen
         if local_data.members(Path(self.data)):

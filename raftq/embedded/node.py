@@ -1,6 +1,6 @@
 """The public `Node`: what `raftq node` runs, and what a service can run itself."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Protocol, get_args
 
@@ -54,6 +54,8 @@ class Node(Lifecycle[BlockingNode]):
             a single node. Ignored once the data directory belongs to a cluster.
         join: The URL of a running cluster to join, with an admin's credentials if it has users.
             A node that has joined also starts while that URL is unreachable.
+        seeds: The host names of all nodes, as `[NAME=]HOST[:PEERPORT]`, in place of `members` and
+            `join`. The node founds their cluster, joins it, or replaces its own lost data directory.
         replication_factor: Replicas of each queue group in a new cluster: 1, 3 or 5.
         run_in: "loop" (the default of `async with`) shares your event loop, "thread" (the default
             of `with`) runs on a private thread, and "process" in a child process.
@@ -99,6 +101,7 @@ class Node(Lifecycle[BlockingNode]):
         listen: str = ANY_LOCAL_PORT,
         members: Mapping[str, str] | None = None,
         join: str | None = None,
+        seeds: str | Sequence[str] | None = None,
         replication_factor: int = 3,
         run_in: RunIn | None = None,
         shared: bool = False,
@@ -143,6 +146,7 @@ class Node(Lifecycle[BlockingNode]):
             peer_listen=peer_listen,
             peer_advertise=peer_advertise,
             join=join,
+            seeds=seeds,
             replication_factor=replication_factor,
             groups=groups,
             labels=dict(labels or {}),

@@ -2,7 +2,7 @@
 
 import asyncio
 import errno
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
@@ -22,6 +22,7 @@ from raftq.embedded.metrics import metrics_page, not_ready
 from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.outside import environment_of
 from raftq.embedded.security_metrics import SecurityCollector
+from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.env import Clock, Environment, Listener
 from raftq.env.descriptors import open_file_limit
 from raftq.env.disk import RealDisk
@@ -33,7 +34,7 @@ from raftq.observability.admin_port import AdminPort, health_pages
 from raftq.observability.logs import logger
 from raftq.parsing import Duration
 from raftq.pending import small_port_limit
-from raftq.server import Address, Member, NodeConfig, read_tuning
+from raftq.server import SEED_SECONDS, Address, Member, NodeConfig, read_tuning
 from raftq.server import Node as ServerNode
 from raftq.wire import operations as ops
 
@@ -76,6 +77,7 @@ class NodeOptions:
     admin_password: str | None
     reset_admin_password: bool
     clock: Clock | None
+    seeds: str | Sequence[str] | None = None
 
 
 class Addresses(NamedTuple):
@@ -107,6 +109,7 @@ class LoopRuntime:
     """Runs a node on the loop that starts it. The constructor only validates."""
 
     def __init__(self, options: NodeOptions) -> None:
+        options = _with_seeds(options)
         name, listen, max_feature_level = options.name, options.listen, options.max_feature_level
         advertise, peer_listen = options.advertise, options.peer_listen
         members = options.members
@@ -247,6 +250,8 @@ class LoopRuntime:
                 await self._node.join.run(self._node.start, self._send_join)
             else:
                 await self._node.start()
+            if self._options.seeds is not None:
+                self._node.join.discover(self._seed_client)
             if self._tls and (own := self._node.identity.member(config.name)):
                 advertised = self._node.context.advertised_address()
                 self._tls.expect_hosts(client=advertised.host, peer=own.host)
@@ -257,14 +262,22 @@ class LoopRuntime:
             raise
 
     async def _send_join(self, request: ops.Join, seconds: float) -> ops.Joined:
-        url = self._options.join
-        assert url is not None
+        assert self._options.join is not None
+        async with self._admin_client(self._options.join, seconds) as client:
+            return await client.cluster.join(request)
+
+    def _seed_client(self, host: str) -> AsyncClient:
+        """All nodes have the same settings, so a seed's client port is like this node's."""
+        has_tls = self._tls is not None and self._tls.is_expected_of_others
+        address = format_address(Address(host, self._config.listen.port))
+        return self._admin_client(f"{'raftqs' if has_tls else 'raftq'}://{address}", SEED_SECONDS)
+
+    def _admin_client(self, url: str, seconds: float) -> AsyncClient:
         tls_ca = self._options.tls_ca if parse_url(url).tls else None
         servers, password = parse_url(url), self._options.admin_password
         if password is not None and servers.secret is None:
             url = servers.with_login("admin", password).private_url
-        async with AsyncClient(url, timeout=seconds, tls_ca=tls_ca) as client:
-            return await client.cluster.join(request)
+        return AsyncClient(url, timeout=seconds, tls_ca=tls_ca)
 
     async def _open_admin_port(self, environment: Environment) -> None:
         if self._admin_address is None:
@@ -333,6 +346,27 @@ class LoopRuntime:
         if self._admin_port is not None:
             self._admin_port.close()
             self._admin_port = None
+
+
+def _with_seeds(options: NodeOptions) -> NodeOptions:
+    """Make the seeds the initial members. Raises: InvalidArgument."""
+    if options.seeds is None:
+        return options
+    if options.members is not None or options.join is not None:
+        raise InvalidArgument("--seeds replaces --cluster and --join; leave those out")
+    listen = parse_address(options.listen)
+    if not listen.port:
+        raise InvalidArgument("--seeds needs a port in --listen, the same on every node")
+    bound = parse_address(options.peer_listen).port if options.peer_listen else PEER_PORT
+    members = parse_seeds(options.seeds, port=bound)
+    if options.name not in members:
+        raise InvalidArgument(
+            f"--seeds names {', '.join(members) or 'no node'}, but not this node, {options.name!r}"
+        )
+    # The node's own name may not resolve yet, or still resolve to its previous address.
+    own = Address(listen.host, parse_address(members[options.name]).port)
+    peer_listen = options.peer_listen or format_address(own)
+    return replace(options, members=members, peer_listen=peer_listen, expected_members={})
 
 
 def _own_peer_address(options: NodeOptions) -> str:

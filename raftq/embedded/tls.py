@@ -73,6 +73,11 @@ class NodeTls:
                 "`raftq tls init` writes such a certificate"
             )
 
+    @property
+    def is_expected_of_others(self) -> bool:
+        """Whether the other nodes' client ports accept TLS, if they were set up like this one."""
+        return self._public is not None and self._mode != "allow"
+
     def expect_hosts(self, *, client: str, peer: str) -> None:
         """Set the hosts at which this node is dialled. A reload must keep them covered."""
         self._peer.expect_hosts([peer])

@@ -59,8 +59,16 @@ class Bootstrap:
         self._configured: dict[str, str] = {}
         self.is_joining = False
         """The node asks an existing cluster to add it, and must not found one."""
-        self.problem: str | None = None
+        self.seeds: tuple[Member, ...] = ()
+        """The list of --seeds, which should name every member."""
+        self.explanation: str | None = None
+        """What an empty node with seeds waits for. It says more than a peer's refusal."""
+        self._problem: str | None = None
+
+    @property
+    def problem(self) -> str | None:
         """Why the cluster cannot form, for the status and logs; None if nothing prevents it."""
+        return (self.explanation if self.identity.state == "empty" else None) or self._problem
 
     @property
     def _coordinator(self) -> str:
@@ -78,6 +86,8 @@ class Bootstrap:
 
     def warnings(self) -> list[str]:
         """Configuration problems that do not keep the node from serving."""
+        if self.seeds:
+            return self._unlisted_members()
         stored = _format_members({m.name: f"{m.host}:{m.port}" for m in self.identity.members})
         configured = _format_members(self._configured)
         if not configured or configured == stored or self.identity.state == "empty":
@@ -89,6 +99,15 @@ class Bootstrap:
             "nodes (see --join and `raftq cluster relocate`); correct it or leave it out"
         )
         return [warning]
+
+    def _unlisted_members(self) -> list[str]:
+        listed = {(seed.name, seed.host.lower(), seed.port) for seed in self.seeds}
+        return [
+            f"the member {m.name}={m.host}:{m.port} is not in the --seeds of node "
+            f"{self.identity.name!r}; add it there, or run: raftq cluster remove {m.name}"
+            for m in self.identity.members
+            if (m.name, m.host.lower(), m.port) not in listed
+        ]
 
     def link_up(self, node: str) -> None:
         self._send(node, self._report())
@@ -104,7 +123,7 @@ class Bootstrap:
     def refused(self, reason: str) -> None:
         """Record why this node, if it is not active yet, cannot reach its cluster."""
         if self.identity.state != "active":
-            self.problem = reason
+            self._problem = reason
 
     def _report(self) -> bytes:
         identity = self.identity
@@ -168,7 +187,7 @@ class Bootstrap:
         # Create group 0's directory first, so that its absence on an active node proves a loss.
         self._activating(self.identity)
         self._advance("active", self.identity.cluster, self.identity.members)
-        self.problem = None
+        self._problem = None
         _log.info("cluster active", cluster=f"{self.identity.cluster:032x}")
         self._activated(self.identity)
 
@@ -209,7 +228,7 @@ class Bootstrap:
         # Group 0's directory first, as in `_activate`.
         self._activating(adopted)
         self.store(adopted)
-        self.problem = None
+        self._problem = None
         _log.info(
             "adopted by the cluster", cluster=f"{adopted.cluster:032x}", replica=adopted.replica
         )
@@ -226,10 +245,10 @@ class Bootstrap:
         others = [member.name for member in identity.members if member.name != identity.name]
         if any(name not in self._reports for name in others):
             return
-        self.problem = self._mismatch(others)
-        if self.problem is not None:
-            if self.problem != self._list_problem:
-                _log.error("cannot bootstrap the cluster", reason=self.problem)
+        self._problem = self._mismatch(others)
+        if self._problem is not None:
+            if self._problem != self._list_problem:
+                _log.error("cannot bootstrap the cluster", reason=self._problem)
             return
         reports = [self._reports[name] for name in others]
         incarnations = {name: self._reports[name]["incarnation"] for name in others}
@@ -263,7 +282,7 @@ class Bootstrap:
         founders = [name for name, report in self._reports.items() if report["state"] != "active"]
         found = self._mismatch(founders)
         if found != self._list_problem:
-            self.problem = self._list_problem = found
+            self._problem = self._list_problem = found
             if found is not None:
                 _log.error("cannot bootstrap the cluster", reason=found)
 

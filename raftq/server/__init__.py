@@ -35,7 +35,8 @@ Invariants:
 
 from raftq.host import Member
 from raftq.host.tuning import read_tuning
+from raftq.server.admin.discovery import REQUEST_SECONDS as SEED_SECONDS
 from raftq.server.context import Address, NodeConfig
 from raftq.server.node import Node
 
-__all__ = ["Address", "Member", "Node", "NodeConfig", "read_tuning"]
+__all__ = ["SEED_SECONDS", "Address", "Member", "Node", "NodeConfig", "read_tuning"]

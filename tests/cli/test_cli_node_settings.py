@@ -2,7 +2,9 @@
 
 import pytest
 
+from raftq.cli.node import make_node
 from raftq.cli.node_settings import load_settings, parse_cluster
+from raftq.embedded.seeds import parse_seeds
 from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
 from raftq.host.identity import Identity, Member, save
@@ -117,3 +119,35 @@ def test_the_command_reports_bad_settings_in_one_line(run):
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr.startswith("InvalidArgument: --cluster names n2")
     assert result.stderr.count("\n") == 1
+
+
+def test_seeds_are_named_after_their_hosts():
+    assert parse_seeds("mq-0.mq.svc, n2:1,n3=10.0.0.3, n4=[::1]:2,") == {
+        "mq-0": "mq-0.mq.svc:7500",
+        "n2": "n2:1",
+        "n3": "10.0.0.3:7500",
+        "n4": "[::1]:2",
+    }
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"seeds": ""}, "must look like"),
+        ({"seeds": []}, "names no node"),
+        ({"seeds": "n1 n2"}, "must look like"),
+        ({"seeds": "raftq://n1"}, "must look like"),
+        ({"seeds": "n1,10.0.0.2"}, "needs a node name"),
+        ({"seeds": "n1.a,n1.b"}, "names 'n1' twice"),
+        ({"seeds": "n1=a:1,n2=a:2"}, "the host a twice"),
+        ({"seeds": "n1=0.0.0.0"}, "wildcard"),
+        ({"seeds": "n1:0,n2"}, "must not be 0"),
+        ({"seeds": "n2,n3"}, "but not this node"),
+        ({"seeds": "n1", "cluster": "n1=a:1"}, "replaces --cluster and --join"),
+        ({"seeds": "n1", "join": "raftq://a"}, "replaces --cluster and --join"),
+        ({"seeds": "n1", "listen": "0.0.0.0:0"}, "needs a port in --listen"),
+    ],
+)
+def test_seeds_that_cannot_work_are_refused(tmp_path, given, message):
+    with pytest.raises(InvalidArgument, match=message):
+        make_node(load_settings(None, {"name": "n1", "data": str(tmp_path), **given}))

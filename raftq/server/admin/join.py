@@ -10,6 +10,7 @@ from raftq.host.roster import adoption, encode_roster, removal_text
 from raftq.ids import METADATA_GROUP
 from raftq.metadata import JoinNode, encode
 from raftq.observability.logs import logger
+from raftq.server.admin.discovery import Connect, Discovery
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.scaling import check_level
 from raftq.server.context import NodeContext
@@ -56,6 +57,14 @@ class JoinOperation:
     def stop(self) -> None:
         if self._joining is not None:
             self._joining.cancel()
+
+    def discover(self, connect: Connect) -> None:
+        """After the start: treat the configured members as seeds, and join their cluster if any."""
+        if not self._context.stopped:
+            discovery = Discovery(
+                self._context, self._router, connect, request=self._request, accept=self._accept
+            )
+            self._joining = self._context.loop.create_task(discovery.run())
 
     async def run(self, start: Callable[[], Awaitable[None]], send: Send) -> None:
         """Start this node with `start`, and join the cluster.

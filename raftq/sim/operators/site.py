@@ -8,7 +8,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar
 
 from raftq.client.client import AsyncClient
 from raftq.env import Environment
@@ -16,7 +16,7 @@ from raftq.errors import RaftqError
 from raftq.host import Member
 from raftq.host.tuning import Tuning
 from raftq.ids import Micros
-from raftq.server import Address, Node, NodeConfig
+from raftq.server import SEED_SECONDS, Address, Node, NodeConfig
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT, PEER_PORT
 from raftq.sim.environment.hardware import Hardware
@@ -35,10 +35,14 @@ Files = dict[str, bytes]
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """How a machine starts its node. `join` is the URL of --join."""
+    """How a machine starts its node. `join` is the URL of --join.
+
+    With `has_seeds`, the configured members are the list of --seeds.
+    """
 
     config: NodeConfig
     join: str | None = None
+    has_seeds: bool = False
 
 
 class Site:
@@ -91,6 +95,20 @@ class Site:
                 config, self.url_of(hosts) if host in joiners else None
             )
 
+    def list_seeds(self, hosts: Sequence[str], *, replication_factor: Literal[1, 3, 5] = 3) -> None:
+        """Give these hosts one list of --seeds, for their next start. A name is the first label."""
+        self.nodes = hosts
+        seeds = tuple(Member(host.partition(".")[0], host, PEER_PORT) for host in hosts)
+        for seed in seeds:
+            config = NodeConfig(
+                seed.name,
+                Address(seed.host, CLIENT_PORT),
+                seeds,
+                replication_factor=replication_factor,
+                tuning=self._tuning,
+            )
+            self.commands[seed.host] = CommandLine(config, has_seeds=True)
+
     def copy_command_line(self, source: str, host: str, *, announces: bool) -> None:
         """Give `host` the command line of `source`, with its own addresses.
 
@@ -131,9 +149,14 @@ class Site:
             async with AsyncClient(line.join, timeout=seconds, outside=environment) as client:
                 return await client.cluster.join(request)
 
+        def connect(seed: str) -> AsyncClient:
+            return AsyncClient(self.url_of([seed]), timeout=SEED_SECONDS, outside=environment)
+
         try:
             node = Node(environment, line.config, on_failure=lambda error: self._exit(host, error))
             await (node.join.run(node.start, send) if line.join else node.start())
+            if line.has_seeds:
+                node.join.discover(connect)
         except RaftqError as error:
             self._exit(host, error)
         else:

@@ -1,0 +1,192 @@
+"""`--seeds`: a node finds its cluster from a list of names, which is the same on every node.
+
+The seeds are the node's initial members, so bootstrap founds a cluster only if every one of them is
+connected and empty. Beside that, a node without data polls the other seeds as an admin client:
+
+    a seed is in a cluster that has no member of this name    ->  join_node
+    it has one, and all its groups have a quorum without it   ->  replace_node
+    it has one, and a group needs it                          ->  wait
+
+Replacing refuses the old data directory for good. So while a group may need that directory, only the
+operator can give it up. An empty node never votes in any case: see `host/bootstrap.py`.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Final, Protocol
+
+from raftq.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    ClusterMismatch,
+    NoQuorum,
+    RaftqError,
+    TlsError,
+)
+from raftq.host import Member
+from raftq.ids import METADATA_GROUP
+from raftq.observability.logs import logger
+from raftq.server.context import NodeContext
+from raftq.server.routing.router import Router
+from raftq.wire import operations as ops
+
+_log = logger("raftq.server")
+
+REQUEST_SECONDS: Final = 3.0
+"""The timeout of the clients that `Connect` returns."""
+PAUSE_SECONDS_MIN: Final = 0.25
+PAUSE_SECONDS_MAX: Final = 3.0
+
+
+class _ClusterApi(Protocol):
+    async def join(self, request: ops.Join) -> ops.Joined: ...
+
+    async def what_if(self, *names: str) -> ops.Impact: ...
+
+
+class AdminClient(Protocol):
+    """The part of the client library that discovery uses."""
+
+    @property
+    def cluster(self) -> _ClusterApi: ...
+
+    async def status(self) -> ops.Status: ...
+
+    async def replace_node(self, name: str) -> list[int]: ...
+
+
+Connect = Callable[[str], AbstractAsyncContextManager[AdminClient]]
+"""Returns a client of the node on this host."""
+
+
+class Discovery:
+    """`request` returns this node's join request, and `accept` applies the response."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        connect: Connect,
+        *,
+        request: Callable[[], ops.Join],
+        accept: Callable[[ops.Joined], None],
+    ) -> None:
+        self._context = context
+        self._router = router
+        self._connect = connect
+        self._request = request
+        self._accept = accept
+        self._name = context.config.name
+        self._seeds = [each for each in context.config.members if each.name != self._name]
+        self._bootstrap = context.host.bootstrap_state
+        self._bootstrap.seeds = context.config.members
+
+    async def run(self) -> None:
+        """Poll the seeds until this node is a member and reaches the metadata leader."""
+        pause = PAUSE_SECONDS_MIN
+        while self._seeds:
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+            state = self._context.host.identity.state
+            if state == "active" and self._router.is_reachable(METADATA_GROUP):
+                return
+            try:
+                if state == "empty":
+                    await self._enter()
+                elif state == "active":
+                    await self._learn_members()
+            except (AuthenticationFailed, AccessDenied) as error:
+                self._explain(f"cannot join the cluster: {error}; check RAFTQ_ADMIN_PASSWORD")
+            except (RaftqError, OSError) as error:
+                self._explain(f"cannot join the cluster: {error}")
+
+    def _explain(self, reason: str) -> None:
+        if self._context.host.identity.state == "empty" and reason != self._bootstrap.explanation:
+            self._bootstrap.explanation = reason
+            _log.warning("waiting to join the cluster", reason=reason)
+
+    async def _enter(self) -> None:
+        seed = await self._find(self._seeds)
+        if seed is None or self._context.host.identity.state != "empty":
+            return
+        async with self._connect(seed.host) as client:
+            response = await client.cluster.join(self._request())
+            if response.get("waiting"):
+                if groups := _groups_that_need(
+                    self._name, await client.cluster.what_if(self._name)
+                ):
+                    self._explain(_needed_text(self._name, groups))
+                    return
+                _log.warning("data directory is empty; replacing the member", node=self._name)
+                await client.replace_node(self._name)
+                response = await client.cluster.join(self._request())
+            if not response.get("waiting"):
+                self._accept(response)
+
+    async def _learn_members(self) -> None:
+        """The nodes that joined while this one was down may be the only ones that run."""
+        identity = self._context.host.identity
+        if seed := await self._find([s for s in self._seeds if identity.member(s.name) is None]):
+            async with self._connect(seed.host) as client:
+                self._accept(await client.cluster.join(self._request()))
+
+    async def _find(self, seeds: list[Member]) -> Member | None:
+        """A seed that belongs to a cluster, preferably one that knows its metadata leader.
+
+        Raises: RaftqError if there is none and a seed refuses this node, if there are two clusters,
+        or if this node is empty and the cluster has no leader to admit it.
+        """
+        results = await asyncio.gather(*map(self._status, seeds))
+        found = {
+            seed: result
+            for seed, result in zip(seeds, results, strict=True)
+            if not isinstance(result, RaftqError) and result["state"] == "active"
+        }
+        if len({status["cluster"] for status in found.values()}) > 1:
+            names = ", ".join(seed.name for seed in found)
+            raise ClusterMismatch(f"the seeds {names} do not all belong to the same cluster")
+        if found:
+            best = max(found, key=lambda seed: _has_leader(found[seed]))
+            if not _has_leader(found[best]) and self._context.host.identity.state == "empty":
+                raise NoQuorum(
+                    "its metadata group has no leader; bring back a majority of the nodes with "
+                    "their data, or see `raftq cluster recover`"
+                )
+            return best
+        for result in results:
+            if isinstance(result, (AuthenticationFailed, AccessDenied, ClusterMismatch, TlsError)):
+                raise result
+        self._bootstrap.explanation = None
+        return None
+
+    async def _status(self, seed: Member) -> ops.Status | RaftqError:
+        try:
+            async with self._connect(seed.host) as client:
+                status = await client.status()
+        except RaftqError as error:
+            return error
+        # A stale DNS record can lead to another cluster's node, even to one of the same name.
+        peer = next(each["peer"] for each in status["nodes"] if each["name"] == status["node"])
+        if (status["node"], peer.lower()) != (seed.name, f"{seed.host}:{seed.port}".lower()):
+            return ClusterMismatch(
+                f"{seed.host} leads to node {status['node']!r} with the peer address {peer}, "
+                f"not to the seed {seed.name}={seed.host}:{seed.port}"
+            )
+        return status
+
+
+def _has_leader(status: ops.Status) -> bool:
+    return any(each["group"] == METADATA_GROUP and each["leader"] for each in status["groups"])
+
+
+def _groups_that_need(name: str, impact: ops.Impact) -> list[int]:
+    return [g["group"] for g in impact["groups"] if name in g["voters"] and not g["quorum"]]
+
+
+def _needed_text(name: str, groups: list[int]) -> str:
+    return (
+        f"node {name!r} has lost its data, and group(s) {', '.join(map(str, groups))} have no quorum "
+        "without it. Bring back their other nodes or the old data directory, or give that "
+        f"directory up with: raftq cluster replace {name}"
+    )
