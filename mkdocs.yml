@@ -63,6 +63,7 @@ nav:
   - Operate:
       - Run a cluster: operating/local-cluster.md
       - Deploy on three machines: operating/deploy.md
+      - Run in containers: operating/containers.md
       - Monitor a cluster: operating/monitoring.md
       - Dashboard: operating/dashboard.md
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md

@@ -1,0 +1,79 @@
+{{- if .Values.gateway.enabled }}
+{{- $gateway := list . "gateway" }}
+{{- $name := printf "%s-gateway" .Release.Name -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "raftq.labels" $gateway | nindent 4 }}
+spec:
+  replicas: {{ .Values.gateway.replicas }}
+  selector:
+    matchLabels:
+      {{- include "raftq.selector" $gateway | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "raftq.labels" $gateway | nindent 8 }}
+    spec:
+      {{- include "raftq.pod" . | nindent 6 }}
+      containers:
+        - name: gateway
+          {{- include "raftq.container" . | nindent 10 }}
+          args:
+            - gateway
+            - --listen=0.0.0.0:9324
+            - --workers={{ .Values.gateway.workers }}
+            - --allow-host={{ $name }}.{{ .Release.Namespace }}
+            - --allow-host={{ $name }}.{{ .Release.Namespace }}.svc
+            - --allow-host={{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+            {{- with .Values.gateway.publicUrl }}
+            - {{ printf "--public-url=%s" . | quote }}
+            {{- end }}
+            {{- include "raftq.tlsArgs" . | indent 12 }}
+            {{- range .Values.gateway.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            {{- include "raftq.clientEnv" . | nindent 12 }}
+          ports:
+            - {name: sqs, containerPort: 9324}
+          startupProbe:
+            {{- include "raftq.probe" (list . "sqs" "/health/live") | nindent 12 }}
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            {{- include "raftq.probe" (list . "sqs" "/health/live") | nindent 12 }}
+            periodSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            {{- include "raftq.probe" (list . "sqs" "/health/ready") | nindent 12 }}
+            periodSeconds: 5
+          resources: {{ toJson .Values.gateway.resources }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "raftq.labels" $gateway | nindent 4 }}
+spec:
+  type: {{ .Values.gateway.serviceType }}
+  selector:
+    {{- include "raftq.selector" $gateway | nindent 4 }}
+  ports:
+    - {name: sqs, port: 9324, targetPort: sqs}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "raftq.labels" $gateway | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "raftq.selector" $gateway | nindent 6 }}
+{{- end }}

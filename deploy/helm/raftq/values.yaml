@@ -1,0 +1,58 @@
+# docs/operating/containers.md explains how to install, scale and repair the cluster.
+
+image:
+  # No image is published: build deploy/docker/Dockerfile and push it to your registry.
+  repository: raftq
+  # By default the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Before you lower this, run `raftq cluster remove` for each node that goes.
+replicas: 3
+# Replicas of each group in a new cluster: 1, 3 or 5.
+replicationFactor: 3
+electionTimeout: 1s
+# Part of the nodes' stored addresses, like the release name and the namespace.
+clusterDomain: cluster.local
+
+storage:
+  size: 20Gi
+  # By default the cluster's default class.
+  className: ""
+
+auth:
+  # A Secret with the key `password`, for the user admin. Without it the cluster is open.
+  secretName: ""
+
+tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt. It turns on TLS for nodes and gateways.
+  secretName: ""
+
+# "required" gives each node a host of its own. Use "preferred" on a test cluster with fewer hosts.
+antiAffinity: required
+resources:
+  requests:
+    cpu: "1"
+    memory: 1Gi
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+podAnnotations: {}
+# More variables for the nodes, such as {name: RAFTQ_LOG_LEVEL, value: DEBUG}.
+extraEnv: []
+# How long a node may take to open its logs before it is restarted.
+startupSeconds: 1800
+
+gateway:
+  enabled: false
+  replicas: 2
+  workers: 1
+  # The URL that SQS clients use, if they come through an ingress or a load balancer.
+  publicUrl: ""
+  serviceType: ClusterIP
+  resources:
+    requests:
+      cpu: 250m
+      memory: 256Mi
+  extraArgs: []

@@ -1,0 +1,219 @@
+"""Validates the Dockerfile, the Compose file and the Helm chart, and runs the commands they render."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+
+import pytest
+import yaml
+from container_engine import ISOLATE
+
+from raftq.env.tls import certificates
+from raftq.version import VERSION
+
+ROOT = Path(__file__).resolve().parents[2]
+CHART = ROOT / "deploy/helm/raftq"
+DOCKERFILE = ROOT / "deploy/docker/Dockerfile"
+COMPOSE = ROOT / "deploy/docker/compose.yaml"
+SECURED = "auth.secretName=admin,tls.secretName=tls,gateway.enabled=true"
+UNUSUAL = (
+    "replicas=5,antiAffinity=preferred,storage.className=fast,image.pullSecrets[0].name=registry,"
+    "nodeSelector.disk=ssd,tolerations[0].operator=Exists,podAnnotations.team=shop,"
+    "extraEnv[0].name=RAFTQ_RACK,extraEnv[0].value=a,topologySpreadConstraints[0].maxSkew=1,"
+    "topologySpreadConstraints[0].topologyKey=zone,"
+    "topologySpreadConstraints[0].whenUnsatisfiable=DoNotSchedule,gateway.enabled=true,"
+    "gateway.publicUrl=https://queues.example.com,gateway.extraArgs[0]=--region=eu-west-1"
+)
+
+pytestmark = pytest.mark.slow
+
+
+def need(*programs):
+    if missing := [each for each in programs if not shutil.which(each)]:
+        pytest.skip(f"needs {', '.join(missing)}; .ci/run shows how to install it")
+
+
+def output_of(*command):
+    need(command[0])
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+@cache
+def render(values):
+    return output_of("helm", "template", "mq", CHART, "--namespace=shop", f"--set={values}")
+
+
+def objects(values):
+    return {(o["kind"], o["metadata"]["name"]): o for o in yaml.safe_load_all(render(values))}
+
+
+def pod_spec(workload, name, host):
+    """What the kubelet makes of a pod template."""
+    [container] = workload["spec"]["template"]["spec"]["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+
+    def value(variable):
+        if "value" in variable:
+            return variable["value"]
+        if variable["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}:
+            return name
+        assert variable["valueFrom"] == {"secretKeyRef": {"name": "admin", "key": "password"}}
+        return "a password for the tests"
+
+    def url(probe):
+        get = container[probe]["httpGet"]
+        return f"{get['scheme'].lower()}://127.0.0.1:{ports[get['port']]}{get['path']}"
+
+    assert url("startupProbe") == url("livenessProbe")
+    return {
+        "host": host,
+        "args": container["args"],
+        "env": {variable["name"]: value(variable) for variable in container["env"]},
+        "live": url("livenessProbe"),
+        "ready": url("readinessProbe"),
+    }
+
+
+def chart_specs(values=SECURED):
+    found = objects(values)
+    nodes = found["StatefulSet", "mq"]
+    domain = f"{nodes['spec']['serviceName']}.shop.svc.cluster.local"
+    names = [f"mq-{ordinal}" for ordinal in range(nodes["spec"]["replicas"])]
+    specs = {name: pod_spec(nodes, name, f"{name}.{domain}") for name in names}
+    return specs | {"gateway": pod_spec(found["Deployment", "mq-gateway"], "gateway", "gateway")}
+
+
+def compose_services():
+    text = output_of("docker-compose", "--file", COMPOSE, "config", "--format=json")
+    return json.loads(text)["services"]
+
+
+def compose_specs():
+    specs = {}
+    for name, service in compose_services().items():
+        [ready] = re.findall(r"http://[^']+", service["healthcheck"]["test"][-1])
+        specs[name] = {
+            "host": name,
+            "args": service["command"],
+            "env": service["environment"],
+            "live": ready.replace("ready", "live"),
+            "ready": ready,
+        }
+    return specs
+
+
+def play(scenario, directory, *revisions):
+    need("unshare", "nsenter", "ip", "mount")
+    trial = "ip link add type veth; ip link add type bridge; unshare --map-user=10001 true"
+    tried = subprocess.run([*ISOLATE, "sh", "-ec", trial], capture_output=True, check=False)
+    if tried.returncode:
+        pytest.skip(f"needs user and network namespaces: {tried.stderr.decode().strip()}")
+    tls = directory / "etc/raftq/tls"
+    certificates.create(tls, ["*.mq-nodes.shop.svc.cluster.local"], 30)
+    for old, new in {"ca.pem": "ca.crt", "node.pem": "tls.crt", "node.key": "tls.key"}.items():
+        (tls / old).rename(tls / new)
+    (directory / "specs.json").write_text(json.dumps(revisions))
+    script = Path(__file__).with_name("container_scenarios.py")
+    try:
+        subprocess.run([*ISOLATE, sys.executable, script, scenario, directory], check=True)
+    finally:
+        for log in sorted(directory.glob("*.log")):
+            print(f"--- {log.name}\n{log.read_text()}")
+
+
+def test_the_dockerfile_is_valid():
+    assert output_of("dockerfile-utils", "lint", DOCKERFILE) == ""
+
+
+def test_the_image_has_its_sources_and_does_not_run_as_root():
+    text = DOCKERFILE.read_text()
+    copied = " ".join(re.findall(r"^COPY (?!--from)(.+) \S+$", text, re.MULTILINE)).split()
+    ignored = DOCKERFILE.with_suffix(".dockerignore").read_text().split()
+    assert all((ROOT / path).exists() and f"!{path}" in ignored for path in copied)
+    assert re.findall(r"^USER (.+)", text, re.MULTILINE) == ["10001:10001"]
+
+
+def test_the_files_name_this_release():
+    assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == VERSION
+    for path in (DOCKERFILE, COMPOSE, ROOT / "docs/operating/containers.md"):
+        assert set(re.findall(r"raftq:(\d+\.\S+)", path.read_text())) == {VERSION}
+
+
+def test_the_compose_nodes_differ_only_in_name_and_volume():
+    nodes = {name: each for name, each in compose_services().items() if name != "gateway"}
+    for name, service in nodes.items():
+        assert service["command"] == nodes["n1"]["command"]
+        assert f"--seeds={','.join(nodes)}" in service["command"]
+        assert service["environment"] == {"RAFTQ_NAME": name}
+        assert [(v["source"], v["target"]) for v in service["volumes"]] == [
+            (name, "/var/lib/raftq")
+        ]
+        assert "depends_on" not in service
+
+
+def test_the_chart_renders_valid_kubernetes_objects(tmp_path):
+    output_of("helm", "lint", "--strict", CHART)
+    path = tmp_path / "objects.yaml"
+    path.write_text("".join(map(render, ("replicas=3", SECURED, UNUSUAL))))
+    report = output_of("kubernetes-validate", "--strict", path)
+    assert report.count("passed") == len(list(yaml.safe_load_all(path.read_text())))
+
+
+def test_the_chart_refuses_a_misspelt_value():
+    with pytest.raises(subprocess.CalledProcessError):
+        render("tls.secret=tls")
+
+
+def test_nothing_in_the_chart_waits_for_readiness_before_the_cluster_is_founded():
+    found = objects(SECURED)
+    nodes = found["StatefulSet", "mq"]["spec"]
+    service = found["Service", nodes["serviceName"]]["spec"]
+    assert nodes["podManagementPolicy"] == "Parallel"
+    assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+    assert chart_specs()["mq-0"]["live"].endswith("/health/live")
+
+
+def test_each_service_and_budget_selects_the_pods_of_one_workload():
+    found = objects(SECURED)
+    for (kind, name), each in found.items():
+        selector = each["spec"]["selector"].get("matchLabels", each["spec"]["selector"])
+        selected = [
+            key[1]
+            for key in (("StatefulSet", "mq"), ("Deployment", "mq-gateway"))
+            if selector.items() <= found[key]["spec"]["template"]["metadata"]["labels"].items()
+        ]
+        assert selected == [name.removesuffix("-nodes")], (kind, name)
+
+
+@pytest.mark.cluster
+def test_the_chart_survives_new_addresses_and_a_lost_volume(tmp_path):
+    play("new_addresses_and_a_lost_volume", tmp_path, chart_specs())
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        "every_volume_in_turn",
+        "two_lost_volumes",
+        "recovery_from_one_volume",
+        "a_wrong_password",
+        "scaling",
+    ],
+)
+def test_the_chart_at_length(tmp_path, scenario):
+    play(scenario, tmp_path, chart_specs(), chart_specs(f"{SECURED},replicas=5"))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "scenario", ["new_addresses_and_a_lost_volume", "every_volume_in_turn", "two_lost_volumes"]
+)
+def test_the_compose_file_at_length(tmp_path, scenario):
+    play(scenario, tmp_path, compose_specs())
