@@ -8,7 +8,7 @@ partitions with the table (`server/controller/placement_repair.py`).
 from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument
-from raftq.ids import METADATA_GROUP, GroupId
+from raftq.ids import METADATA_GROUP, GroupId, QueueId
 from raftq.metadata import partition_moves
 from raftq.metadata.commands import EndMove, EndRepair, RepairPartition
 from raftq.metadata.records import OUTSIDE, PartitionMove, Repair
@@ -38,8 +38,15 @@ def abandoned(tables: Tables, group: GroupId) -> None:
             for queue, number, source, _ in row.parts:
                 if queue in tables.queues:
                     partition_moves.place(tables, queue, number, source)
+                    _record_as_cancelled(tables, queue, row.move)
         pending = tuple(each for each in row.pending if each != group)
         tables.put_partition_move(replace(row, pending=pending))
+
+
+def _record_as_cancelled(tables: Tables, queue: QueueId, move: int) -> None:
+    past = tables.queue_history[queue]
+    moves = (each._replace(is_switched=False) if each.move == move else each for each in past.moves)
+    tables.queue_history[queue] = replace(past, moves=tuple(moves))
 
 
 def recovered(tables: Tables, group: GroupId) -> None:

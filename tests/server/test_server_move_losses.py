@@ -1,12 +1,16 @@
 """Partition moves while groups die, are abandoned or are recovered by force."""
 
+from functools import partial
 from itertools import product
 
 import pytest
 from moving_world import STEPS, Moving
+from server_moves import call
 
-from raftq.errors import InvalidArgument, MoveFailed, NoQuorum
+from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
 from raftq.ids import GENERATION_OFFSETS
+from raftq.partition_copy import PartitionCopy, copy_partitions
+from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.sampled
 
@@ -68,6 +72,8 @@ def test_abandoning_the_target_loses_the_partition_only_once_it_serves(single, s
     single.release()
     is_lost = step == "activated"
     assert sorted(each["partition"] for each in lost) == ([0, 1] if is_lost else [1])
+    (past,) = single.metadata.queue_history[single.metadata.queue_by_name("q").queue].moves
+    assert past.is_switched == is_lost
     assert next_offset(single) == (GENERATION_OFFSETS if is_lost else 2)
     single.check_one_copy()
     single.check_works(without=[b"2", *(FIRST if is_lost else [])])
@@ -94,6 +100,48 @@ def test_offsets_restart_above_those_from_an_earlier_group(single):
     single.move_until(None)
     assert abandon(single, single.target)["generation"] == 2
     assert next_offset(single) == 2 * GENERATION_OFFSETS
+
+
+def transfer(world, name, begin):
+    """Begin the export or import of a queue with one partition; returns the fields that name it."""
+    queue = world.metadata.queue_by_name(name)
+    started = world.call(call(world.client, begin(name=name, id=queue.queue, note="west")))
+    move = started["move"]["move"]
+    return {"group": queue.groups[0], "move": move, "queue": queue.queue, "partition": 0}
+
+
+def test_offsets_restart_above_those_of_an_imported_queue(single):
+    client = single.client
+    for name, group in (("old", single.source), ("new", single.target)):
+        single.call(client.create_queue(name))
+        single.call(single.admin.move_partition(name, 0, group))
+    abandon(single, single.source)
+    assert single.call(client.send("old", b"x")).offset == GENERATION_OFFSETS
+    sides = transfer(single, "old", ops.BEGIN_EXPORT), transfer(single, "new", ops.BEGIN_IMPORT)
+    single.call(copy_partitions([PartitionCopy(*((partial(call, client), s) for s in sides))]))
+    single.call(call(client, ops.END_MOVE(move=sides[1]["move"], switch=True)))
+    single.until(lambda: single.last_move.is_finished)
+    assert single.metadata.group(single.target).highest_generation == 1
+
+
+@pytest.mark.slow
+def test_an_export_finishes_after_a_recovery_that_lost_its_fence():
+    with Moving(3) as world:
+        world.call(world.client.create_queue("old"))
+        side = transfer(world, "old", ops.BEGIN_EXPORT)
+        for group in (0, side["group"]):
+            world.call(world.admin.transfer(group, "n1"))
+        world.until(lambda: world.digests_agree(side["group"]))
+        world.group("n3", side["group"]).step = lambda _message: None
+        world.call(call(world.client, ops.FENCE_PARTITION(**side)))
+        world.held = {"activated"}
+        world.call(call(world.client, ops.END_MOVE(move=side["move"], switch=True)))
+        world.until(lambda: world.digests_agree(0))
+        world.lose("n1", "n2")
+        world.follow_runbook(["n1", "n2"])
+        assert world.release() == "switched"
+        with pytest.raises(QueueNotFound, match="has moved to west"):
+            world.call(world.client.send("old", b"x"))
 
 
 def test_a_deleted_queue_is_remembered_for_every_log_that_had_it(single):

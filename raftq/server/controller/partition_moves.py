@@ -13,7 +13,14 @@ from typing import Any, Final
 
 from raftq.errors import RaftqError
 from raftq.host import Group
-from raftq.ids import GroupId, Partition, QueueId
+from raftq.ids import (
+    GENERATION_EPOCHS,
+    GENERATION_OFFSETS,
+    MAX_GENERATION,
+    GroupId,
+    Partition,
+    QueueId,
+)
 from raftq.limits import MAX_REASON_BYTES
 from raftq.metadata.commands import EndMove, MoveFollowed
 from raftq.metadata.records import MovedPart, PartitionMove
@@ -23,6 +30,7 @@ from raftq.queue.commands import move
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.totals import totals_digest
 from raftq.queue.replies import MoveStep
+from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import FENCED, GONE, Export
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
@@ -122,6 +130,8 @@ class PartitionMover:
                 commands.append(step(action, is_external=row.is_external))
             elif group.group == source and is_switched:
                 destination = (row.note or "another cluster") if row.is_external else ""
+                if row.is_external and _live(group, queue, partition):
+                    commands.append(step(move.FENCE))  # A forced recovery has lost the fence.
                 commands.append(step(move.DEPART, destination=destination))
             elif group.group == source:
                 reply = MoveStep(FENCED)
@@ -129,7 +139,7 @@ class PartitionMover:
                     (reply,) = await self._apply(group, [step(move.LOAD)])
                 commands.append(step(move.UNFENCE))
         await self._apply(group, commands)
-        await self._calls.propose(MoveFollowed(row.move, group.group))
+        await self._calls.propose(MoveFollowed(row.move, group.group, _generation(group, row)))
         _log.info("partition move followed", move=row.move, group=group.group, decision=row.phase)
 
     async def _apply(self, group: Group, commands: list[move.Move]) -> list[MoveStep]:
@@ -161,6 +171,21 @@ def _totals(group: Group, queue: QueueId, partition: Partition) -> int:
     transit = group.machine.transit(queue, partition)
     export = transit and (transit.export or transit.loaded)
     return totals_digest(export.partition) if isinstance(export, Export) else 0
+
+
+def _live(group: Group, queue: QueueId, number: Partition) -> list[PartitionState]:
+    assert isinstance(group.machine, QueueMachine)
+    return [each for each in group.machine.partitions_of(queue) if each.number == number]
+
+
+def _generation(group: Group, row: PartitionMove) -> int:
+    """The highest of the move's partitions that the group serves. They may be from another cluster."""
+    generations = [
+        max(each.next_offset // GENERATION_OFFSETS, each.epoch // GENERATION_EPOCHS)
+        for part in row.parts
+        for each in _live(group, part.queue, part.partition)
+    ]
+    return min(max(generations, default=0), MAX_GENERATION)
 
 
 def _side(row: PartitionMove, part: MovedPart, group: GroupId) -> ops.InMove:
