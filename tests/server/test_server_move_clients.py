@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from server_moves import finished, groups_of, held_at_fence, move, start_move
+from test_server_dead_groups import FIVE, Damaged
 
 from raftq import AsyncClient
 from raftq.errors import CrossGroupTransaction, TransactionAborted
@@ -213,3 +214,30 @@ def test_leases_are_purged_in_the_new_group(world):
         assert await purging == 2
 
     world.carry_out(scenario)
+
+
+@pytest.mark.slow
+def test_clients_that_missed_a_move_do_not_wait_for_the_old_group_once_it_is_dead():
+    async def prepare(client):
+        await client.create_queue("left")
+        if await groups_of(client, "left") != [world.dead]:
+            await move(client, "left", group=world.dead)
+        for each in stale:
+            await each.receive("left")
+        await move(client, "left", group=world.dead % len(FIVE) + 1)
+
+    async def use():
+        await stale[0].send("left", b"x")
+        async with stale[1].transaction() as transaction:
+            await transaction.send("left", b"x")
+        assert len(await stale[2].receive("left")) == 1
+        (lease,) = await stale[3].lease("left")
+        assert await stale[4].ack_leases("left", [lease.handle]) == ["ok"]
+
+    with Damaged(*FIVE) as world:
+        world.prepare()
+        stale = [connect(world) for _ in range(5)]
+        world.call(prepare(world.client))
+        world.kill_group(12)
+        _, seconds = world.timed(use())
+        assert seconds < 10

@@ -17,7 +17,7 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import Credit
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
-from raftq.client.transport.routing import Router
+from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
 from raftq.errors import NoQuorum, QueueNotFound
 from raftq.ids import GroupId, SessionId
@@ -72,7 +72,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         _credit: Credit | None,
         /,
     ) -> tuple[SessionId, requests.Delivered]:
-        wanted = request(CommandHeader(SessionId(0), 0, 0, 0))
+        wanted, info = request(CommandHeader(SessionId(0), 0, 0, 0)), self._info
         fields = ops.LEASE(
             group=group,
             queue=wanted.queue,
@@ -88,6 +88,10 @@ class _LeaseReceiver(Receiver[BaseMessage]):
             dead = self._router.dead_groups
             if group in dead and not dead.issuperset(self._groups):
                 return None
+            if group in dead:  # It cannot report a move.
+                self._router.suspect_move(info.name, QUEUE_CACHE_US)
+            if self._router.latest(info) is not info:
+                return Moved()
             connection = await self._router.to_leader(group, own.attempt())
             try:
                 return await connection.control(fields, own.attempt())
@@ -254,7 +258,10 @@ class Leasing:
         handles = {position: leases.read(row) for position, row in rows.items()}
         info = await self._router.queue(queue, self.timeout)
         if any(
-            each.queue != info.id or each.partition >= len(info.groups) for each in handles.values()
+            each.queue != info.id
+            or each.partition >= len(info.groups)
+            or info.groups[each.partition] in self._router.dead_groups
+            for each in handles.values()
         ):
             info = await self._router.queue(queue, self.timeout, refresh=True)
         by_group: dict[GroupId, list[int]] = {}

@@ -21,6 +21,7 @@ Rules:
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Generic
 
 from raftq.client.consuming.flow import CREDIT_US, Demand, Flow, Home
@@ -33,7 +34,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.transport.credit import Credit
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline, pause_before
-from raftq.client.transport.routing import Router
+from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
 from raftq.errors import (
     AccessDenied,
@@ -417,7 +418,13 @@ class Receiver(Generic[AnyMessage]):
                 existing=existing, prefetch=prefetch, placement=placement, partitions=self._relayed,
             )  # fmt: skip
 
-        session, reply = await self._fetch(group, request, deadline, credit)
+        deadline.before_retry = (
+            None if self._relayed else partial(self._check_placement, self._info)
+        )
+        try:
+            session, reply = await self._fetch(group, request, deadline, credit)
+        finally:
+            deadline.before_retry = None
         info = self._info
         target = Target(info.name, info.id, self._subscription, group, session, info.is_by_key)
         found: list[AnyMessage] = []
@@ -440,6 +447,12 @@ class Receiver(Generic[AnyMessage]):
         for reason, items in unread.items():
             requeue(self._sessions, {target: items}, reason)
         return found
+
+    def _check_placement(self, planned_with: QueueInfo) -> None:
+        """A group that is unavailable cannot report a move. Raises: Moved."""
+        self._router.suspect_move(planned_with.name, QUEUE_CACHE_US)
+        if self._router.latest(planned_with) is not planned_with:
+            raise Moved
 
     async def _fetch(
         self,

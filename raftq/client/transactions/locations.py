@@ -14,6 +14,8 @@ from raftq.ids import GroupId, QueueId
 
 _REMEMBERED_MAX: Final = 256
 
+Placements = frozenset[tuple[QueueId, int]]
+
 
 class Locations:
     """The queues of one transaction. It makes no request for queues that have never moved."""
@@ -37,7 +39,7 @@ class Locations:
     def has_partition(self, queue: QueueInfo, group: GroupId) -> bool:
         return group in self._router.latest(queue).groups
 
-    def placements(self) -> frozenset[tuple[QueueId, int]]:
+    def placements(self) -> Placements:
         found = ((queue, self._router.moved(name, queue)) for queue, name in self._queues.items())
         return frozenset((queue, info.placement if info else 0) for queue, info in found)
 

@@ -44,10 +44,10 @@ from raftq.client.ports import Outside
 from raftq.client.producing.many import as_bytes
 from raftq.client.producing.receipts import Receipts
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.client.transactions.locations import Locations
+from raftq.client.transactions.locations import Locations, Placements
 from raftq.client.transactions.transaction_buffer import TransactionBuffer, cross_group_error
 from raftq.client.transport.retry import RetryDeadline
-from raftq.client.transport.routing import Router
+from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, EncodedRequest, Sessions
 from raftq.errors import (
     ConnectionFailed,
@@ -342,8 +342,8 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
 
     async def _commit_somewhere(self, deadline: _CommitDeadline) -> None:
         """A transaction that only sends messages without a key can leave a dead group."""
-        await self._locations.align()
         while True:
+            await self._locations.align()
             planned_with = self._locations.placements()
             self._buffer.follow_moves(self._router.latest)
             try:
@@ -351,7 +351,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                     group = self._buffer.group(self._router.dead_groups)
                 else:
                     group = self._locations.group_of(self._first)
-                deadline.can_move = partial(self._can_leave, group)
+                deadline.can_move = partial(self._can_leave, group, planned_with)
                 return await self._commit_in(group, deadline)
             except _GroupDiedError:
                 continue
@@ -362,9 +362,15 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 if self._locations.placements() == planned_with:
                     raise
 
-    def _can_leave(self, group: GroupId) -> bool:
+    def _can_leave(self, group: GroupId, planned_with: Placements) -> bool:
+        if self._first is not None:
+            return False
         dead = self._router.dead_groups
-        return self._first is None and group in dead and not dead >= set(self._buffer.groups())
+        if group in dead:  # It cannot relay to partitions that have left it.
+            for queue in self._buffer.queues():
+                self._router.suspect_move(queue, QUEUE_CACHE_US)
+        has_moved = self._locations.placements() != planned_with
+        return has_moved or (group in dead and not dead >= set(self._buffer.groups()))
 
     async def _commit_in(self, group: GroupId, deadline: RetryDeadline) -> None:
         """Commit to partitions in `group`, through the session that received the messages."""

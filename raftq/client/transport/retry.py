@@ -12,6 +12,7 @@ Rules:
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from raftq.client.ports import SECOND_US, Outside
@@ -46,8 +47,8 @@ class RetryDeadline:
     """The deadline and backoff of one call. Await `after` whenever an attempt fails."""
 
     __slots__ = (
-        "_call_until", "_expired_certificate", "_outside", "_seconds", "_tries", "full", "unknown",
-        "until",
+        "_call_until", "_expired_certificate", "_outside", "_seconds", "_tries", "before_retry",
+        "full", "unknown", "until",
     )  # fmt: skip
 
     def __init__(self, outside: Outside, seconds: float) -> None:
@@ -63,6 +64,8 @@ class RetryDeadline:
         """Whether an attempt may have been applied."""
         self.full: QueueFull | None = None
         """The last attempt's error, if it was QueueFull."""
+        self.before_retry: Callable[[], None] | None = None
+        """Called after each backoff. It may raise to end the retries."""
 
     def part(self, seconds: float) -> "RetryDeadline":
         """Return a deadline for one of several groups that a call tries in turn.
@@ -92,6 +95,8 @@ class RetryDeadline:
         """Back off before the next attempt, or raise the call's final error."""
         pause_us = self.pause_us(error, repeatable=repeatable)
         await asyncio.sleep(pause_us / SECOND_US)
+        if self.before_retry is not None:
+            self.before_retry()
 
     def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
         """Return the backoff before the next attempt.
