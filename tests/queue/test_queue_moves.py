@@ -9,6 +9,7 @@ from queue_site import Site
 from queue_twins import Twins
 from queue_world import SECOND, copy_of
 
+from raftq.batch import encode
 from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.queue import commands
 from raftq.queue.administration import tick
@@ -199,3 +200,14 @@ def test_the_work_of_a_command_does_not_grow_with_the_state(monkeypatch):
     assert {
         name: (small[name], work) for name, work in large.items() if work > 1.6 * small[name]
     } == {}
+
+
+def test_a_guest_receives_only_from_the_partition_that_it_moves_with():
+    site = site_with(partitions=2)
+    site.send(commands.encode_configure(1, 1, 1, site.partition(0).config))
+    site.send(b"\x01", encode([b""], queue=1, partition=1))
+    guest = site.send(move.encode_open_guest(move.OpenGuest(1, 0, 7, 7, 0, 0))).session
+    taker = commands.Taker(guest, 0, 1, 1, 1, "default", 10)
+    assert site.send(commands.encode_deliver([taker])).results[0].deliveries == ()
+    Transfer(1, site.group, Group(2, site.group.clock), 1).run()
+    site.group.restart()

@@ -93,9 +93,11 @@ def moved_away(state: State, queue: int) -> RaftqError | None:
     return next((each.error() for each in state.transits.values() if each.queue == queue), None)
 
 
-def _in_rotation(state: State, taker: Taker) -> list[Partition]:
+def _in_rotation(state: State, taker: Taker, session: Session) -> list[Partition]:
     """The partitions that the taker accepts, starting with the next in the rotation."""
     hosted = state.queues.get(taker.queue, [])
+    if session.guest:  # It leaves with its partition, so it must hold nothing of another.
+        hosted = [each for each in hosted if (each.queue, each.number) == session.guest[2:]]
     if taker.partitions:
         accepted = frozenset(taker.partitions)
         hosted = [partition for partition in hosted if partition.number in accepted]
@@ -111,7 +113,7 @@ def _pick(
 ) -> list[Delivery]:
     messages, message_bytes = taker.max_messages, taker.max_bytes
     deliveries: list[Delivery] = []
-    for partition in _in_rotation(state, taker):
+    for partition in _in_rotation(state, taker, session):
         subscription = partition.subscriptions.get(taker.subscription)
         if subscription is None or not subscription.ready_queue.messages:
             continue
