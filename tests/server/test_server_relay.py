@@ -249,6 +249,8 @@ def test_old_clients_are_told_the_homes(caller, world):
         assert old["partitions"] == caller.queue["partitions"]
         route = {"partition": caller.moving, "group": caller.other, "home": caller.home}
         assert (new["partitions"][caller.moving], new["placement"]) == (route, 1)
+    caller.move(caller.home)
+    assert "placement" not in caller.wire.control(do="metadata", queue="q", fresh=True)["queues"][0]
 
 
 @routes
@@ -332,6 +334,17 @@ def test_a_move_ends_waiting_receives_and_an_old_watch_then_covers_the_new_group
     world.run(0.5)
     caller.publish(b"more")
     assert bodies_of(wire.delivered(credit, seconds=1)) == [b"more"]
+
+
+def test_credit_of_the_new_groups_own_clients_does_not_hold_up_a_relayed_watch(caller, world):
+    wire, queue = caller.wire, caller.queue
+    caller.move(caller.other)
+    credit = wire.ask_receive(wire.open_session(caller.other), queue, wait_us=20 * SECOND)
+    watch = wire.ask_receive(caller.session, queue, **WATCH)
+    world.run(0.1)
+    caller.publish(b"news")
+    assert wire.delivered(watch, seconds=1) == FrameKind.READY
+    assert not credit
 
 
 def test_a_cancelled_watch_ends_in_every_group(caller, world):

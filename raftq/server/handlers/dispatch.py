@@ -221,8 +221,12 @@ class Dispatcher:
         """Choose credit for this many messages; returns how many it does not cover."""
         # One key's messages go to one receive, however many they are.
         is_spread = 1 < messages <= _SPREAD_MAX and not waiters.is_by_key()
-        while messages > 0 and waiters.credits:
-            waiter = next(iter(waiters.credits))
+        left = len(waiters.credits)
+        while messages > 0 and left:
+            waiter, left = next(iter(waiters.credits)), left - 1
+            if waiter.receive.partitions and not waiters.concerns(waiter):
+                waiters.credits.move_to_end(waiter)
+                continue
             share = -(-messages // len(waiters.credits)) if is_spread else messages
             share = min(share, waiter.receive.max_messages)
             messages -= share
@@ -243,7 +247,7 @@ class Dispatcher:
         left = len(waiters.watches)
         while messages > 0 and left and waiters.watches:
             waiter, left = next(iter(waiters.watches)), left - 1
-            if not waiters.concerns(waiter):
+            if waiter.receive.partitions and not waiters.concerns(waiter):
                 waiters.watches.move_to_end(waiter)
                 continue
             messages -= 1 if is_spread else max(waiter.receive.max_messages, 1)

@@ -62,6 +62,8 @@ class TransactionHandler:
             # A guest knows nothing of an attempt that the session itself has in the log.
             is_proposed = (group_id, decoded.session, decoded.number) in self._proposed
             is_here = is_proposed or relayed.is_local()
+            if is_here and request.user_id:
+                self._router.check_owner(request)  # A partition may have returned meanwhile.
             if is_here:
                 self._commit(group, request, decoded, headers)
             return is_here

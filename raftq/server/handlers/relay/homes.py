@@ -13,7 +13,7 @@ from raftq.wire import cbor, transactions
 from raftq.wire import operations as ops
 from raftq.wire.frames import Frame, FrameKind
 
-_HOME: Final = b"home"
+_PLACEMENT: Final = b"placement"
 _METADATA: Final = ops.METADATA.name.encode()
 _REQUEST_BYTES_MAX: Final = 512
 
@@ -31,7 +31,7 @@ def hide_moves(kind: int, parts: tuple[Buffer, ...]) -> tuple[Buffer, ...]:
     if kind == FrameKind.COMMITTED:
         committed = transactions.decode_committed(memoryview(body))
         return tuple(transactions.encode_committed(committed._replace(group=None)))
-    if kind != FrameKind.CONTROLLED or _HOME not in body:
+    if kind != FrameKind.CONTROLLED or _PLACEMENT not in body:
         return parts
     reply = cbor.decode(body, max_bytes=MAX_ANSWER_BYTES)
     for queue in reply["queues"] if "groups" in reply and "queues" in reply else ():

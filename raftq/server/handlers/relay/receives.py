@@ -70,6 +70,8 @@ class RelayedReceives:
             self._serve_here(group, request, receive)
         elif not receive.notify_only and self._is_retry(group, receive):
             self._relay.serve(request, partial(self._repeat, group, request, receive))
+        elif not self._relay.is_moving(group, receive.queue):
+            self._serve_here(group, request, receive)
         else:
             try:
                 self._route(group, request, receive, queue)
