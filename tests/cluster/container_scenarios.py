@@ -82,13 +82,16 @@ def new_addresses_and_a_lost_volume(engine, _revisions):
     engine.publish(*nodes)
     engine.wait(*nodes)
     sent = fill(engine)
-    engine.stop(*nodes)
+    engine.stop(nodes[0])
+    engine.kill(*nodes[1:])
     engine.lose_volume(nodes[0])
     engine.start(*nodes)
-    engine.wait(*nodes)
+    engine.wait(*nodes[1:])
+    # A gateway exits if it cannot log in within its timeout, and this engine restarts nothing.
+    engine.specs["gateway"]["env"]["RAFTQ_TIMEOUT"] = str(WAIT_SECONDS)
     engine.start("gateway")
     receive(engine, sent)
-    engine.wait("gateway")
+    engine.wait(*nodes, "gateway")
 
 
 def every_volume_in_turn(engine, _revisions):
