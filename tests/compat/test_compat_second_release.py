@@ -9,6 +9,7 @@ import compat_services
 import pytest
 from compat_archive import clusters
 from compat_load import is_serving, levels, under_load
+from compat_moves import with_pipelines
 from compat_processes import CURRENT, HERE, WAIT_SECONDS, Nodes, run_script, spawn, wait_for
 from compat_services import DAY, drain, gateway, numbered, sqs, take
 
@@ -166,7 +167,7 @@ def with_released_consumer(url, release):
         drain(client, "jobs", 60 - client.describe_queue("jobs").settled)
 
 
-def test_a_rolling_upgrade_with_a_rollback_loses_nothing(second_release, tmp_path):
+def test_a_rolling_upgrade_with_a_rollback_loses_nothing(release, second_release, tmp_path):
     def restart(name, tree, *options):
         nodes.stop(name)
         nodes.start(name, tree, *options)
@@ -185,6 +186,7 @@ def test_a_rolling_upgrade_with_a_rollback_loses_nothing(second_release, tmp_pat
         wait_for("level 2", lambda: all(levels(nodes, name) == {2} for name in nodes.names))
         with (
             with_backlog(nodes.url),
+            with_pipelines(nodes.url, [release, second_release]) as move_partitions,
             with_sqs_backlog(nodes.url) as check_sqs,
             under_load(nodes.url) as progress,
             with_released_consumer(nodes.url, second_release) as feed,
@@ -198,6 +200,7 @@ def test_a_rolling_upgrade_with_a_rollback_loses_nothing(second_release, tmp_pat
             wait_for("level 3", lambda: all(levels(nodes, name) == {3} for name in nodes.names))
             with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
                 client.update_queue("jobs", semantics="sqs")  # The released consumer goes on.
+            move_partitions("backlog", "held", "jobs", "load")
             feed()
             progress()
         for name in nodes.names:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from itertools import product
 
 import pytest
 from server_moves import finished, groups_of, start_move
@@ -13,7 +14,25 @@ from raftq.wire import operations as ops
 
 KEYS = 6
 MOVES = 5
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))]
+CASES = [(False, "crash", 1), (True, "transfer", 1)] + [
+    pytest.param(*case, marks=pytest.mark.soak)
+    for case in product([False, True], ["crash", "transfer"], range(2, 20))
+]
+
+
+class RestartingWorld(World):
+    def __init__(self, **options):
+        self.configs = {}
+        super().__init__(**options)
+
+    def launch(self, name):
+        """`start` from within a scenario, which cannot wait for it."""
+        process, environment = self.machines[name].start()
+        process.spawn(self._run(name, environment, self.configs[name]))
+
+    async def _run(self, name, environment, config):
+        self.configs[name] = config
+        await super()._run(name, environment, config)
 
 
 async def pipeline(client, is_done):
@@ -47,17 +66,20 @@ async def pipeline(client, is_done):
     return sent, arrived
 
 
-async def disturb(world, client, choose):
+async def disturb(world, client, choose, fault):
     for _ in range(MOVES):
         partition = choose.randrange(4)
         source = (await groups_of(client, "in"))[partition]
         target = choose.choice(sorted({1, 2, 3} - {source}))
         number = await start_move(client, "in", partition, target)
         await asyncio.sleep(choose.random() * 0.03)
-        transfer = ops.TRANSFER_LEADER(
-            group=choose.choice([source, target]), name=choose.choice(world.names)
-        )
-        await client._router.call(transfer, 30)
+        group, node = choose.choice([source, target]), choose.choice(world.names)
+        if fault == "transfer":
+            await client._router.call(ops.TRANSFER_LEADER(group=group, name=node), 30)
+        elif len(world.nodes) == len(world.names):
+            world.kill(node)
+            await asyncio.sleep(0.5)
+            world.launch(node)
         if choose.random() < 0.2:
             await client._router.call(ops.END_MOVE(move=number, switch=False), 30)
         await finished(client, number)
@@ -65,9 +87,10 @@ async def disturb(world, client, choose):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("follows_moves", [False, True])
-def test_every_message_arrives_once_in_the_order_of_its_key(monkeypatch, follows_moves, seed):
+@pytest.mark.parametrize(("follows_moves", "fault", "seed"), CASES)
+def test_every_message_arrives_once_in_the_order_of_its_key(
+    monkeypatch, follows_moves, fault, seed
+):
     async def scenario(admin):
         options = {"partitions": 4, "ordering": "key", "visibility_timeout": 600}
         await admin.create_queue("in", **options)
@@ -75,13 +98,13 @@ def test_every_message_arrives_once_in_the_order_of_its_key(monkeypatch, follows
         if not follows_moves:
             monkeypatch.setattr(pool, "PLACEMENT", "unknown")
         async with AsyncClient("n1:70,n2:70,n3:70", outside=world.client_environment) as client:
-            moving = asyncio.create_task(disturb(world, admin, random.Random(seed)))
+            moving = asyncio.create_task(disturb(world, admin, random.Random(seed), fault))
             sent, arrived = await pipeline(client, moving.done)
             await moving
         assert sorted(arrived, key=lambda each: each % KEYS) == sorted(
             sent, key=lambda each: each % KEYS
         )
 
-    with World(seed=seed) as world:
+    with RestartingWorld(seed=seed) as world:
         world.carry_out(scenario)
         assert world.failures == []
