@@ -31,6 +31,7 @@ Invariants:
    after a GOODBYE, otherwise one second after the socket closes. A broken peer link requeues
    nothing.
 5. A data request costs no task or future: handlers are plain functions that respond by callback.
+   Only requests for partitions that are moving or have moved use tasks (`handlers/relay`).
 """
 
 from raftq.host import Member

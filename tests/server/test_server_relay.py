@@ -1,6 +1,7 @@
 """Sessions keep working in their own group while their partitions move to others."""
 
 import pytest
+import server_moves
 from relay_world import Caller, move
 from secured_world import SecuredWorld
 from server_world import Session, World, bodies_of, read_bodies
@@ -234,6 +235,25 @@ def test_a_transaction_tells_deliveries_of_one_id_apart(caller):
     caller.move(caller.home)
     caller.commit(held)
     assert caller.counts() == (0, 0)
+
+
+def test_a_transaction_receives_more_through_a_group_that_is_not_the_home(caller, world):
+    async def scenario(client):
+        held = await client.receive("q")
+        await server_moves.move(client, "q", caller.moving, caller.third)
+        await client._router.locate("q", 10)
+        async with client.transaction() as transaction:
+            await transaction.ack(held)
+            more = await transaction.receive("q", wait=1)
+            await transaction.ack(more)
+            await transaction.send("q", b"out")
+        assert [each.body for each in held + more] == [b"a", b"b"]
+        assert transaction.receipts[0].group == caller.third
+
+    caller.move(caller.other)
+    caller.publish(b"a", b"b")
+    world.carry_out(scenario)
+    assert caller.counts() == (1, 0)
 
 
 # --- Receiving ----------------------------------------------------------------------------------

@@ -51,8 +51,11 @@ class TransactionHandler:
             self._router.forward(request, group_id)
             return
         homes, machine = self._context.metadata.homes, machine_of(group)
-        queues = (each.queue for each in (*headers, *decoded.acks))
-        if not (machine.has_moves or (homes and any(each in homes for each in queues))):
+        has_moved = bool(homes) and (
+            any(each.queue in homes for each in headers)
+            or any(each.queue in homes for each in decoded.acks)
+        )
+        if not (has_moved or machine.has_moves):
             self._commit(group, request, decoded, headers)
             return
         published = [(header.queue, header.partition) for header in headers]

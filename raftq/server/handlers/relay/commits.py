@@ -107,7 +107,7 @@ class RelayedCommit:
 
     async def _nack(self, target: GroupId, key: Key, guest: SessionId) -> bool:
         commit = self._commit
-        items = [
+        items: list[tuple[str, int, int, int]] = [
             (acks.subscription, item.delivery, item.start, item.stop)
             for acks in commit.acks
             for item in acks.items
