@@ -71,6 +71,7 @@ def acknowledged(
     told, originals = _with_release(rows, let_go), log.where("not imported")
     if loads is None:
         outcomes = _outcomes(told.withColumn("copy_digest", F.lit(None).cast("bigint")), log)
+        told = rows
     else:
         told = _redirected(told, log, loads)
         outcomes = _outcomes(_with_copy(told, log), log)
