@@ -184,7 +184,7 @@ def test_an_audit_by_url_runs_few_tasks_and_reports_no_secret(spark, cluster):
     assert (report.nodes, report.messages, report.copies) == (("n1", "n2", "n3"), 9, 27)
     assert steps == ["reading headers", *AUDITS, "done"]
     audits = {each.name: each for each in report.audits}
-    assert [name for name, each in audits.items() if not each.checked] == ["released"]
+    assert [name for name, each in audits.items() if not each.checked] == ["released", "moves"]
     assert [audits[name].checked for name in NAMES] == [6, 6, 1]
     assert audits["acknowledged"].figures["bodies_compared"] == 9
     assert sum(row["redelivered"] for row in report.activity) == 3
