@@ -230,7 +230,7 @@ def test_the_target_releases_although_it_holds_batches_that_the_source_had_relea
 
 
 def test_an_idle_source_frees_the_space_of_a_partition_that_has_left(site_with):
-    site = site_with(IDLE)
+    site = site_with(IDLE, audit_retention=0)
     site.send(20, 32 * KIB)
     site.move(site.other)
     site.until_freed(site.home)
@@ -239,6 +239,16 @@ def test_an_idle_source_frees_the_space_of_a_partition_that_has_left(site_with):
     site.world.run(11)
     assert site.leader(site.home).log.last_index == last
     assert site.consume() == site.sent
+
+
+def test_the_source_keeps_its_history_for_the_audit_retention(site_with):
+    site = site_with(audit_retention=10)
+    site.send(20, 32 * KIB)
+    site.move(site.other)
+    site.grow_log(site.home)
+    assert [each.log.extent.gone_through for each in site.replicas(site.home)] == [0, 0, 0]
+    site.world.run(10)
+    site.until_freed(site.home)
 
 
 def test_an_idle_target_frees_the_space_of_a_cancelled_import_and_keeps_its_own(site_with):

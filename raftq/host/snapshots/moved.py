@@ -2,7 +2,7 @@
 
 Compaction skips the newest segments and everything after the older snapshot. A group whose only
 busy partition has left would keep those for ever. So if a move leaves more than a full segment
-there, each replica takes snapshots and starts segments early, for a fixed number of passes. The
+there that audits no longer need, each replica takes snapshots and starts segments early, for a fixed number of passes. The
 leader supplies an entry in each of them, because its followers may be a few passes behind.
 """
 
@@ -14,6 +14,7 @@ from raftq.host.tuning import Tuning
 from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros, Offset, Partition, QueueId
 from raftq.machine import Moved, Moving
+from raftq.storage.compaction import DeadRangeFinder
 
 _ROUNDS: Final = 8
 
@@ -38,7 +39,7 @@ class Leftovers:
             self._group.log.compaction.supersede(each.queue, each.partition, each.arrival)
         return self.moved != before
 
-    def unblock(self, now: Micros) -> Iterator[int]:
+    def unblock(self, finder: DeadRangeFinder, now: Micros) -> Iterator[int]:
         """The first steps of a compaction pass that begins at `now`."""
         is_due = now >= self._next_round if self.rounds else bool(self.moved)
         if not is_due:
@@ -46,9 +47,9 @@ class Leftovers:
         left = {(each.queue, each.partition) for each in self.moved if each.has_left}
 
         def has_left(
-            queue: QueueId, partition: Partition, start: Offset, stop: Offset, _last: Index, /
+            queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
         ) -> list[tuple[int, int]]:
-            return [(start, stop)] if (queue, partition) in left else []
+            return finder(queue, partition, start, stop, last) if (queue, partition) in left else []
 
         blocked = yield from self._group.log.compaction.find_blocked(has_left)
         if not self.rounds and blocked.dead_bytes >= self._sizes.segment_bytes_max:

@@ -134,7 +134,7 @@ class Retention:
         finder = self._dead_range_finder()
         self._pass = itertools.chain(
             self._reclaimer.unblock(finder, now),
-            self._leftovers.unblock(now),
+            self._leftovers.unblock(finder, now),
             log.compaction.passes(finder, after=will_go),
         )
 

@@ -9,7 +9,8 @@ Rules:
 3. Raising a log's floor discards the ready and delayed messages below it, and those in flight when they are
    requeued. From feature level 3, a sweep continues if they are too many for one command.
    Dead letters stay. One redriven below the floor is deliverable until the floor rises again.
-4. A partition that is fenced or arriving keeps all its batches. One that has left keeps none.
+4. A partition that is fenced or arriving keeps all its batches. One that has left needs none, and
+   keeps them for audits as if they were settled, so that its move does not end the history of the group.
 5. A hold keeps the stored messages from its offset on, except those below a log's floor. It only
    postpones their removal from disk: delivery, limits and new subscriptions do not see it.
 """
@@ -22,6 +23,7 @@ from raftq.ids import Partition as PartitionNumber
 from raftq.limits import AUDIT_BYTES_PER_PARTITION
 from raftq.machine import Applied, Bound, Kept, Meta, Moved
 from raftq.queue.commands.holds import SetHold
+from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.commands.retention import Expire, Outcome, ReleasedRange, ReleaseHistory
 from raftq.queue.consuming.settle import RETENTION
 from raftq.queue.effects import Effect, Result
@@ -56,12 +58,14 @@ def _held_from(partition: Partition, limit: int) -> int:
 
 
 def kept(state: State) -> tuple[Kept, ...]:
-    moving = [_kept_whole(each) for each in state.transits.values() if each.phase != GONE]
-    return (*map(_kept, state.partitions.values()), *moving)
+    moving = [each for each in state.transits.values() if each.phase != GONE or each.audit_us]
+    return (*map(_kept, state.partitions.values()), *map(_kept_in_transit, moving))
 
 
-def _kept_whole(transit: Transit) -> Kept:
-    return Kept(transit.queue, transit.number, Offset(0), Micros(0), 0, None, None)
+def _kept_in_transit(transit: Transit) -> Kept:
+    needed_from = Offset(OFFSET_MAX if transit.phase == GONE else 0)
+    audit = (Micros(transit.audit_us), AUDIT_BYTES_PER_PARTITION)
+    return Kept(transit.queue, transit.number, needed_from, *audit, None, None)
 
 
 def moved(state: State) -> tuple[Moved, ...]:
@@ -117,7 +121,8 @@ def summary(
 ) -> ReleaseHistory:
     """Build the command that releases the entries up to `through`, from the current state."""
     assert len(chain) == CHAIN_BYTES, "a chain value has 16 bytes"
-    ranges = tuple(_range(state, bound) for bound in sorted(bounds))
+    here = [bound for bound in sorted(bounds) if bound[:2] not in state.transits]
+    ranges = tuple(_range(state, bound) for bound in here)
     return ReleaseHistory(*state.shared.released, through, chain, ranges)
 
 

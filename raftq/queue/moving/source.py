@@ -99,6 +99,8 @@ def depart(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     if transit is not None and (transit.move, transit.phase) == (command.move, FENCED):
         record = Transit(*key, command.move, GONE, transit.arrival)
         record.since, record.destination = meta.log_time, command.destination
+        assert transit.export is not None, "a fenced partition has its export"
+        record.audit_us = transit.export.partition.config.audit_retention_us
         state.put_transit(record)
     return Applied(MoveStep(GONE))
 

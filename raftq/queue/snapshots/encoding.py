@@ -46,7 +46,16 @@ _BYTES_PER_SPAN: Final = 4_096
 _ROW_BYTES: Final = 24
 _END, _SHARED, _PARTITION, _SESSION = range(4)
 _TRANSIT: Final = 5
-_TRANSIT_NUMBERS: Final = ("since", "destination", "copied", "stream", "size", "shift", "loaded_at")
+_TRANSIT_NUMBERS: Final = (
+    "since",
+    "audit_us",
+    "destination",
+    "copied",
+    "stream",
+    "size",
+    "shift",
+    "loaded_at",
+)
 
 DERIVED: Final[dict[type, set[str]]] = {
     Shared: {"digest"},

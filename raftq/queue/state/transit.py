@@ -45,6 +45,7 @@ class Transit:
 
     __slots__ = (
         "arrival",
+        "audit_us",
         "copied",
         "destination",
         "digest",
@@ -77,6 +78,8 @@ class Transit:
         """The log time at which it was fenced, began to arrive or left."""
         self.destination = ""
         """The cluster to which it has gone, if that is another."""
+        self.audit_us = 0
+        """Once it has left, its batches are kept as if they were settled: for this `audit_retention`."""
         self.export: Export | None = None
         """While it is fenced. Nothing in it changes."""
         self.offsets = RangeSet()

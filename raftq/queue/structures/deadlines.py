@@ -9,7 +9,7 @@ Rules:
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from itertools import repeat
 from typing import Final, NamedTuple
@@ -63,7 +63,7 @@ class Deadlines:
             self._old, self._heap, self._moved = self._heap, [], set()
             self._move_some()
 
-    def push_all(self, rows: list[tuple[int, int, int, int, int, str]]) -> None:
+    def push_all(self, rows: Sequence[tuple[int, int, int, int, int, str]]) -> None:
         """`push` for the fields of many deadlines, without a Python call for each."""
         deque(map(heappush, repeat(self._heap), map(tuple.__new__, repeat(Deadline), rows)), 0)
         self._clear_at += len(rows)

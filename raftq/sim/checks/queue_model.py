@@ -144,7 +144,7 @@ class QueueModel:
 
     def _drop(self, _: Meta, command: commands.Drop, reply: object) -> None:
         where = (command.queue, command.partition)
-        if not isinstance(reply, DropWaits) and self.partitions.pop(where, None):
+        if not isinstance(reply, DropWaits) and self.partitions.pop(where, None) is not None:
             del self._homes.partitions[where]
 
     def _publish(self, meta: Meta, stamp_header: bytes, body: Buffer, reply: object) -> None:
