@@ -247,8 +247,9 @@ def test_the_source_keeps_its_history_for_the_audit_retention(site_with):
     site.move(site.other)
     site.grow_log(site.home)
     assert [each.log.extent.gone_through for each in site.replicas(site.home)] == [0, 0, 0]
-    site.world.run(10)
-    site.until_freed(site.home)
+    site.world.until(
+        lambda: not any(each.log.offsets(*site.key) for each in site.replicas(site.home)), 60
+    )
 
 
 def test_an_idle_target_frees_the_space_of_a_cancelled_import_and_keeps_its_own(site_with):

@@ -6,7 +6,7 @@ there that audits no longer need, each replica takes snapshots and starts segmen
 leader supplies an entry in each of them, because its followers may be a few passes behind.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftq.host.snapshots.reclaim import SpaceReclaimer
@@ -48,7 +48,7 @@ class Leftovers:
 
         def has_left(
             queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
-        ) -> list[tuple[int, int]]:
+        ) -> Sequence[tuple[int, int]]:
             return finder(queue, partition, start, stop, last) if (queue, partition) in left else []
 
         blocked = yield from self._group.log.compaction.find_blocked(has_left)
