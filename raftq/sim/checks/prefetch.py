@@ -10,14 +10,18 @@ from collections.abc import Sequence
 
 from raftq.client.message import BaseMessage
 from raftq.client.transport.session import Sessions
-from raftq.ids import GroupId, QueueId, SessionId
+from raftq.ids import GroupId, Partition, QueueId, SessionId
 from raftq.machine import Commands
 from raftq.queue.commands import Deliver, Taker
 from raftq.queue.commands.layout import DELIVER
 from raftq.queue.commands.reader import decode
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivered, TakerResult
+from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.replication import ViolationError
+
+_Key = tuple[GroupId, SessionId, Partition, int]
+"""A delivery, with the group and session that took it."""
 
 
 class PrefetchLimit:
@@ -32,7 +36,7 @@ class PrefetchLimit:
         }
         self._failures_before = self._failures()
         self._has_suspect = False
-        self._in_flight: dict[GroupId, dict[tuple[SessionId, int], set[int]]] = {}
+        self._in_flight: dict[_Key, set[int]] = {}
         """The unacknowledged offsets of each delivery. A retry repeats a delivery."""
 
     def _failures(self) -> int:
@@ -41,11 +45,16 @@ class PrefetchLimit:
     def acknowledged(self, message: BaseMessage) -> None:
         """Call this before the application acknowledges the message."""
         target = message.source.target
-        deliveries = self._in_flight.get(target.group, {})
-        deliveries.get((target.session, message.source.delivery), set()).discard(message.offset)
+        key = (target.group, target.session, message.partition, message.source.delivery)
+        self._in_flight.get(key, set()).discard(message.offset)
 
     def applied(
-        self, group: GroupId, machine: QueueMachine, entry: Commands, replies: Sequence[object]
+        self,
+        group: GroupId,
+        machine: QueueMachine,
+        entry: Commands,
+        replies: Sequence[object],
+        homes: Homes,
     ) -> None:
         """Check an entry, once. Raises: ViolationError."""
         for (header, _), reply in zip(entry, replies, strict=True):
@@ -54,12 +63,17 @@ class PrefetchLimit:
                 assert isinstance(command, Deliver)
                 for taker, result in zip(command.takers, reply.results, strict=True):
                     self._delivered(group, taker, result)
-        self._in_flight[group] = {
-            (session, delivery): offsets
-            for (session, delivery), offsets in self._in_flight.get(group, {}).items()
-            if delivery in machine.held_by(session)
-        }
-        count = sum(len(each) for found in self._in_flight.values() for each in found.values())
+        for key in list(self._in_flight):
+            taken_in, session, number, delivery = key
+            partition = homes.partitions[self._queue, number]
+            state = partition.deliveries[delivery]
+            if state.session != session:  # It has moved.
+                is_held = bool(state.held) and partition.is_live(delivery)
+            else:
+                is_held = taken_in != group or delivery in machine.held_by(session)
+            if not is_held:
+                del self._in_flight[key]
+        count = sum(map(len, self._in_flight.values()))
         is_exempt = self._has_suspect or self._failures() > self._failures_before
         if count > self._prefetch and not is_exempt:
             raise ViolationError(
@@ -73,5 +87,5 @@ class PrefetchLimit:
             for each in result.deliveries:
                 self._has_suspect |= any(each.suspicions)
                 offsets = {at for start, stop, _ in each.ranges for at in range(start, stop)}
-                deliveries = self._in_flight.setdefault(group, {})
-                deliveries.setdefault((taker.session, each.delivery), offsets)
+                key = (group, taker.session, each.partition, each.delivery)
+                self._in_flight.setdefault(key, offsets)

@@ -119,7 +119,7 @@ class Monitor:
                 model.command(meta, header, body, reply)
             model.after_entry(machine, meta, EPOCH + self._loop.now)
             for limit in self.prefetch_limits.values():
-                limit.applied(group.group, machine, commands(entry), replies)
+                limit.applied(group.group, machine, commands(entry), replies, self.homes)
 
     def model_of(self, queue: QueueId, partition: Partition) -> QueueModel | None:
         """The model of the group that hosts the partition; None while it is not in service."""
