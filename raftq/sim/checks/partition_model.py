@@ -110,23 +110,29 @@ class PartitionModel:
         """Whether no tick has expired the delivery yet."""
         return self.deliveries[delivery].deadline > self.ticked
 
-    def shift(self, micros: int) -> None:
-        """Convert its times to those of another group."""
+    def shift(self, micros: int, now: int) -> None:
+        """Convert its times to those of another group, whose log time may still be a little behind."""
 
         def shifted(time: int) -> int:
             return time + micros if 0 < time < NEVER else time
 
-        self.ticked = shifted(self.ticked)
+        def timer(time: int) -> int:
+            """One that has fired stays in the past."""
+            return min(time, 1) if time <= self.ticked else shifted(time)
+
         self._published = list(map(shifted, self._published))
         self._ids = {known: (first, shifted(at)) for known, (first, at) in self._ids.items()}
-        for times in self.dues, self.expiries, self._own_expiries, self._arrivals:
+        for times in self._own_expiries, self._arrivals:
             times.update({offset: shifted(time) for offset, time in times.items()})
+        for times in self.dues, self.expiries:
+            times.update({offset: timer(time) for offset, time in times.items()})
         for delivery in self.deliveries.values():
-            delivery.deadline = shifted(delivery.deadline)
+            delivery.deadline = timer(delivery.deadline)
         for subscription in self.subscriptions.values():
             subscription.used = shifted(subscription.used)
             for message in subscription.messages.values():
-                message.due = shifted(message.due)
+                message.due = timer(message.due)
+        self.ticked = min(shifted(self.ticked), now)
 
     def waiting(self) -> Iterator[tuple[int, int]]:
         """The due time and offset of the messages that no tick has woken yet."""

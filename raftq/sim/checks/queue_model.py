@@ -468,7 +468,7 @@ class QueueModel:
 
     # --- Moves --------------------------------------------------------------------------------
 
-    def _move(self, _: Meta, command: move.Move, reply: Any) -> None:
+    def _move(self, meta: Meta, command: move.Move, reply: Any) -> None:
         where = (command.queue, command.partition)
         if command.action == move.FENCE and reply.phase == FENCED and where in self.partitions:
             self._homes.fenced(command)
@@ -479,7 +479,8 @@ class QueueModel:
                     state.session = self._homes.guest(command.origin, state.session, where)
         elif reply.phase == OPEN and where not in self.partitions:
             partition = self.partitions[where] = self._homes.opened(command)
-            partition.shift(self._shifts[where] if command.action == move.ACTIVATE else 0)
+            if command.action == move.ACTIVATE:
+                partition.shift(self._shifts[where], meta.log_time)
             self._moved[where] = True
             for due, offset in partition.waiting():
                 self._lateness.add(due, where, offset)
