@@ -188,6 +188,39 @@ def test_messages_of_two_sessions_abort_a_transaction_and_return(world):
     world.carry_out(scenario)
 
 
+@pytest.mark.parametrize("is_told", [False, True])
+def test_a_move_that_separates_received_messages_aborts_their_transaction_once(world, is_told):
+    async def forward(other, between):
+        async with other.transaction() as transaction:
+            found = await transaction.receive(source, max_messages=2)
+            await between()
+            for message in found:
+                await transaction.send(sink, message.body, key=message.key)
+                await message.ack()
+
+    async def scenario(client):
+        async def separate():
+            await move(client, source, 0)
+            for name in (source, sink) if is_told else ():
+                await other._router.locate(name, 5)
+
+        await client.create_queue(source, partitions=2, delivery_limit=1)
+        await client.create_queue(sink, partitions=2, colocate_with=source)
+        first, second = await groups_of(client, source)
+        if first != second:
+            await move(client, source, 1, first)
+        await client.send_many(source, KEYS, keys=KEYS)
+        async with connect(world) as other:
+            with pytest.raises(TransactionAborted, match="a move has put the partitions"):
+                await forward(other, separate)
+            for _ in KEYS:
+                await forward(other, lambda: asyncio.sleep(0))
+        assert (await ready(client, source), await ready(client, sink)) == ([0, 0], [1, 1])
+
+    source, sink = f"parted-{is_told}", f"parted-{is_told}-out"
+    world.carry_out(scenario)
+
+
 def test_partitions_in_different_groups_are_still_refused_after_a_move(world):
     async def scenario(client):
         source, sink = await colocated(client, "apart")

@@ -483,3 +483,6 @@ def test_guests_and_their_deliveries_belong_to_the_sessions_user():
         assert ann.settle(before) == ann.settle(after) == ()
         ann.commit(ann.receive())
         assert ann.counts() == (0, 0)
+        admin.control(do="set_quota", user="ann", sessions=1)
+        world.run(0.5)
+        assert ann.wire.open_session(ann.other), "a guest does not count against the quota"

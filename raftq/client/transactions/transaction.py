@@ -355,12 +355,28 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 return await self._commit_in(group, deadline)
             except _GroupDiedError:
                 continue
-            except CrossGroupTransaction:
+            except TransactionAborted as error:
+                if len({each.partition for each in self._acked}) > 1:
+                    await self._locations.refresh()
+                self._check_not_separated(error)
+                raise
+            except CrossGroupTransaction as error:
                 if deadline.unknown:
                     raise
                 await self._locations.refresh()
                 if self._locations.placements() == planned_with:
+                    self._check_not_separated(error)
                     raise
+
+    def _check_not_separated(self, error: RaftqError) -> None:
+        """Raises: TransactionAborted if a move has separated messages that one group delivered."""
+        messages = self._received | self._acked
+        if len(set(map(self._locations.group_of, messages))) > 1:
+            raise TransactionAborted(
+                "a move has put the partitions of this transaction's messages into different groups. "
+                "Nothing of the transaction was applied: receive again and retry",
+                failed=tuple(each.receipt for each in self._acked),
+            ) from error
 
     def _can_leave(self, group: GroupId, planned_with: Placements) -> bool:
         if self._first is not None:

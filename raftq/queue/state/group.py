@@ -246,7 +246,7 @@ class State:
     def _index_session(self, session: Session) -> None:
         self.watch_session(session)
         self.watch_release(session)
-        self.session_holdings.add(session.owner, session.id, session.used)
+        self.session_holdings.add(session.charged_user, session.id, session.used)
         if session.guest:
             self.guests.setdefault(session.guest[:2], {})[session.id] = session
 
@@ -263,12 +263,12 @@ class State:
             del same[session.id]
             if not same:
                 del self.guests[session.guest[:2]]
-        self.session_holdings.remove(session.owner, session.id)
+        self.session_holdings.remove(session.charged_user, session.id)
 
     def set_session_owner(self, session: Session, owner: int) -> None:
-        self.session_holdings.remove(session.owner, session.id)
+        self.session_holdings.remove(session.charged_user, session.id)
         session.owner = owner
-        self.session_holdings.add(owner, session.id, session.used)
+        self.session_holdings.add(session.charged_user, session.id, session.used)
 
     def _session_used(self, number: int) -> int | None:
         session = self.sessions.get(number)

@@ -78,6 +78,11 @@ class Session:
         self.digest = b""
 
     @property
+    def charged_user(self) -> int:
+        """The user whose share it counts against. A guest is free: its own group counts the real session."""
+        return 0 if self.guest else self.owner
+
+    @property
     def holds_any(self) -> bool:
         return bool(self.held or self.stored)
 
