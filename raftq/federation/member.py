@@ -295,12 +295,12 @@ class Member(ClusterClient):
 
     async def arrival(self, name: str, queue: QueueId) -> Arrival | None:
         """Where the queue with this id is now, if it is here or has only been moved exactly."""
-        if queue not in self._moves and (
-            info := await queue_with_id(self._router, name, queue, self.timeout)
-        ):
-            return Arrival(self.name, self._router, info)
-        place = await self.moved_to(name, queue)
-        return await place[0].arrival(name, place[1]) if place else None
+        if place := await self.moved_to(name, queue):
+            return await place[0].arrival(name, place[1])
+        info = await queue_with_id(self._router, name, queue, self.timeout)
+        if info is None and (place := await self.moved_to(name, queue)):  # It left meanwhile.
+            return await place[0].arrival(name, place[1])
+        return Arrival(self.name, self._router, info) if info else None
 
     def tolerant(self, consumer: Settler) -> Settler:
         """A settler for a consumer's messages that does not wait for this cluster while it is down."""

@@ -7,7 +7,6 @@ numbers: the partition recognizes a duplicate, stores the next batch, and refuse
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftq.batch import Headers, read_header, with_queue
@@ -21,7 +20,7 @@ from raftq.client.producing.producer import BUFFER_BYTES, Producer, Results
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import QueueNotFound, RaftqError, SequenceGap
+from raftq.errors import ProducerFenced, QueueNotFound, RaftqError, SequenceGap
 from raftq.ids import Partition, QueueId
 
 
@@ -50,7 +49,7 @@ class _Resent(OutgoingBatch):
 
     def __init__(self, failed: OutgoingBatch, data: bytes, until: int) -> None:
         super().__init__(until=until, shared=failed.shared)
-        self.bodies, self.time = [b""] * failed.count, failed.time
+        self.bodies, self.time = [b""] * read_header(data).count, failed.time
         self._original = data
 
     def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:  # noqa: ARG002
@@ -126,7 +125,7 @@ class PartProducer(Producer):
         async with self._confirming:
             while isinstance(failed.error, QueueNotFound) and self._unconfirmed:
                 batch, data = next(iter(self._unconfirmed.items()))
-                if batch.published is None:
+                if batch.published is None and batch not in self._confirmed:
                     try:
                         if receipts := await self._resend(batch, data):
                             self._confirmed[batch] = receipts
@@ -137,9 +136,22 @@ class PartProducer(Producer):
 
     async def _resend(self, failed: OutgoingBatch, data: bytes) -> MovedReceipts | None:
         """None if the batch is not stored there. Raises: RaftqError if that remains unknown."""
-        arrival = await self._locate(self.queue, self.queue_id)
-        if arrival is None:
-            return None
+        tried = None
+        while arrival := await self._locate(self.queue, self.queue_id):
+            if tried == (place := (arrival.cluster, arrival.queue.id)):
+                return None  # It was deleted there, or its messages were copied.
+            tried = place
+            try:
+                return await self._resend_to(arrival, failed, data)
+            except QueueNotFound:  # It may have moved again.
+                continue
+            except (SequenceGap, ProducerFenced):  # An earlier batch's gap has ended the epoch.
+                return None
+        return None
+
+    async def _resend_to(
+        self, arrival: Arrival, failed: OutgoingBatch, data: bytes
+    ) -> MovedReceipts:
         header, seconds = read_header(data), self._seconds
         identity = Identity(arrival.router, arrival.queue, header.partition, None)
         identity.resume(header.producer, header.epoch, header.sequence)
@@ -153,10 +165,6 @@ class PartProducer(Producer):
             await batch.wait(self._loop)
         finally:
             outbox.close()
-        if batch.error is not None and batch.error.retriable:
-            raise batch.error
-        with suppress(RaftqError):
-            receipts = MovedReceipts([batch.result()])
-            receipts.cluster = arrival.cluster
-            return receipts
-        return None
+        receipts = MovedReceipts([batch.result()])
+        receipts.cluster = arrival.cluster
+        return receipts
