@@ -77,6 +77,7 @@ nav:
       - Upgrade a cluster: operating/upgrade.md
       - Grow and shrink a cluster: operating/scaling.md
       - Move partitions: operating/partition-moves.md
+      - Back up and restore: operating/backup.md
       - Use several clusters: operating/federation.md
       - Replace a node: operating/replace-a-node.md
       - Recover from quorum loss: operating/recover-a-majority.md
@@ -123,4 +124,5 @@ nav:
       - 0017 Let acks share the next log entry: decisions/0017-lazy-acks.md
       - 0018 Save and load large state in steps: decisions/0018-snapshots-in-steps.md
       - 0019 Partition moves: decisions/0019-partition-moves.md
+      - 0020 Online backup: decisions/0020-online-backup.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -11,6 +11,7 @@ from typer.core import TyperGroup
 from raftq import __version__
 from raftq.cli import (
     audit,
+    backup,
     bench,
     bench_features,
     bench_move,
@@ -159,6 +160,7 @@ app.add_typer(dead.app, name="dead")
 app.add_typer(cluster.app, name="cluster")
 app.add_typer(federation.app, name="federation")
 app.command("mirror")(mirror.mirror)
+app.add_typer(backup.app, name="backup")
 app.add_typer(tls.app, name="tls")
 app.add_typer(users.app, name="user")
 app.add_typer(users.quotas, name="quota")

@@ -91,6 +91,17 @@ UrlOption = Annotated[
         metavar="URL",
     ),
 ]
+ToOption = Annotated[
+    str,
+    typer.Option(
+        "--to",
+        "--url",
+        envvar="RAFTQ_URL",
+        callback=_check_url,
+        help="The cluster to write to: raftq://HOST:PORT[,HOST:PORT...], or raftqs:// for TLS.",
+        metavar="URL",
+    ),
+]
 TimeoutOption = Annotated[
     float,
     typer.Option(

@@ -98,6 +98,7 @@ class NodeCollector(Collector):
         yield from self._groups()
         yield self._dead_groups()
         yield from self._moves()
+        yield self._backup_age()
         yield self._refused_requests()
         yield from self._latencies()
 
@@ -126,6 +127,15 @@ class NodeCollector(Collector):
                 is_dead = self._node.health.dead(group.group) is not None
                 family.add_metric([str(group.group)], is_dead)
         return family
+
+    def _backup_age(self) -> Metric:
+        metadata, now = self._node.metadata.machine, self._node.environment.clock.wall()
+        cut_at = 0 if metadata is None else metadata.backup.cut_at
+        return GaugeMetricFamily(
+            "raftq_backup_age_seconds",
+            "Time since the cut of the last complete backup, or +Inf; aggregate with min.",
+            value=max(now - cut_at, 0) / SECOND if cut_at else float("inf"),
+        )
 
     def _moves(self) -> Iterator[Metric]:
         node = self._node

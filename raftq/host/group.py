@@ -13,6 +13,7 @@ the proposer's callback.
 from asyncio import AbstractEventLoop
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftq.env import Environment
@@ -25,6 +26,7 @@ from raftq.host.leader.ticks import Ticks
 from raftq.host.leader.transfer import LeadershipTransfer
 from raftq.host.proposals.acks import APPLIED, Done, LogPosition
 from raftq.host.proposals.coalesced import CoalescedProposals
+from raftq.host.proposals.held import HeldProposals
 from raftq.host.proposals.pending import Proposal, Proposals, Redirect, Trailer
 from raftq.host.proposals.reads import Reads
 from raftq.host.repair.coordinator import RepairCoordinator
@@ -205,6 +207,7 @@ class Group:
         self._hooks = hooks
         self._timing = tuning.timing
         self._proposals = Proposals()
+        self.held = HeldProposals()
         self._after: deque[tuple[WriteSeq, tuple[Message, ...]]] = deque()
         self.persisted = log.state.last_write
         """Every write up to this one is synced."""
@@ -335,6 +338,10 @@ class Group:
         if not self.leading or self.quarantined or self.stopped:
             done(self.redirect(), None)
             return
+        if self.held.owner is not None and self.held.defers(header):
+            again = partial(self.propose, reserve=reserve, timeout=timeout, rest=rest, when=when)
+            self.held.add(partial(again, header, body, done))
+            return
         now = self._clock.monotonic()
         give_up_at = NEVER if timeout is None else Micros(now + timeout)
         proposal = Proposal(header, body, done, give_up_at, rest, when)
@@ -356,7 +363,8 @@ class Group:
     def propose_lazily(self, header: bytes, done: Done, *, within: Micros) -> None:
         """As `propose` with `reserve`, but wait up to `within` microseconds to share an entry."""
         is_leaving = self.raft.transfer_to != NOBODY or self._transferee is not None
-        if not self.leading or self.stopped or self._proposals.is_pending or is_leaving:
+        is_ordinary = self._proposals.is_pending or is_leaving or self.held.owner is not None
+        if not self.leading or self.stopped or is_ordinary:
             self.propose(header, b"", done, reserve=True)
             return
         until = Micros(self._clock.monotonic() + within)
@@ -682,6 +690,7 @@ class Group:
         self._proposed_at.clear()
         self._reads.fail(self.redirect)
         self._proposals.fail(unknown=self.redirect(applied=True), not_applied=self.redirect())
+        self.held.release()
 
     def quarantine(self, reason: str) -> None:
         """Stop taking part in the group, keep all data, and report the reason."""

@@ -20,6 +20,7 @@ from raftq.machine import Buffer
 from raftq.metadata import plain
 from raftq.metadata.records import Departure, QueueHistory
 from raftq.placement.federation import ClusterName, Destination, Layout, PublicUrl
+from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
 KIND: Final = b"\x01"
 
@@ -604,6 +605,31 @@ class CloseQueue(_MoveCommand, frozen=True, tag="close_queue"):
     destination: Destination | None = None
 
 
+class _BackupCommand(_Command, frozen=True):
+    """Base of the commands of backups and restores."""
+
+    def required_level(self) -> int:
+        return 3
+
+
+class LeaseBackup(_BackupCommand, frozen=True, tag="lease_backup"):
+    """Take or renew the lease of a backup, or end it with an `until` of 0."""
+
+    run: Version
+    now: Amount
+    until: Amount
+    cut_at: Amount
+
+
+class RestoreUser(_BackupCommand, frozen=True, tag="restore_user"):
+    """Create a user with its credentials and quota, unless it exists. It gets a new id."""
+
+    account: Account
+    tokens: tuple[TokenRow, ...]
+    access_keys: tuple[AccessKeyRow, ...]
+    quota: QuotaRow | None
+
+
 Command = (
     RegisterNode
     | CreateGroup
@@ -656,6 +682,8 @@ Command = (
     | EndMove
     | MoveFollowed
     | CloseQueue
+    | LeaseBackup
+    | RestoreUser
 )
 
 

@@ -21,6 +21,7 @@ from raftq.ids import (
 )
 from raftq.machine import Admitted, Applied, Buffer, Commands, Later, Meta, Verdict, one_by_one
 from raftq.metadata import (
+    backups,
     commands,
     departures,
     feature_level,
@@ -41,6 +42,7 @@ from raftq.metadata import (
 )
 from raftq.metadata.draft import Draft
 from raftq.metadata.records import (
+    Backup,
     Group,
     Node,
     PartitionMove,
@@ -88,6 +90,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.PartitionRefused: queues.refused,
     commands.CreateSystemQueue: queues.create,
     **users.HANDLERS,
+    **backups.HANDLERS,
     **federation.HANDLERS,
     **departures.HANDLERS,
     **history.HANDLERS,
@@ -258,6 +261,10 @@ class MetadataMachine:
     def is_secured(self) -> bool:
         """Whether clients must log in. A secured cluster never becomes open again."""
         return bool(self._tables.security.seed)
+
+    @property
+    def backup(self) -> Backup:
+        return self._tables.backup
 
     @property
     def settings(self) -> Settings:

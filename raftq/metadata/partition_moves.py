@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.ids import GroupId, Index, Partition, QueueId
-from raftq.metadata import departures
+from raftq.metadata import backups, departures
 from raftq.metadata.commands import (
     DeleteQueue,
     EndMove,
@@ -173,6 +173,8 @@ def before_delete(tables: Tables, queue: Queue, command: DeleteQueue) -> None:
 
 
 def _start(tables: Tables, at_least: int, parts: list[MovedPart], note: str) -> MoveReply:
+    if parts[0].source != OUTSIDE:
+        backups.check_none_running(tables, at_least)
     rows = tables.partition_moves
     finished = [number for number in sorted(rows) if rows[number].is_finished]
     if len(rows) - len(finished) >= MAX_UNFINISHED:

@@ -83,6 +83,17 @@ class Rebalance(Struct, frozen=True, array_like=True):
     """Why it leaves the cluster less even than planned."""
 
 
+class Backup(Struct, frozen=True, array_like=True):
+    """A table of one row. Times are microseconds since 1970."""
+
+    key: int = 0
+    run: int = 0
+    until: int = 0
+    """The end of the lease of the backup `run`; 0 once that has ended."""
+    cut_at: int = 0
+    """The time of the last complete backup; 0 if there is none."""
+
+
 class Repair(Struct, frozen=True, array_like=True):
     """A table of one row, present while a forced recovery may have left partitions misplaced."""
 

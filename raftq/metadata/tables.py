@@ -23,6 +23,7 @@ from raftq.limits import FEATURE_LEVEL, MAX_CBOR_DEPTH
 from raftq.metadata import plain
 from raftq.metadata.records import (
     Backfill,
+    Backup,
     Group,
     Node,
     PartitionMove,
@@ -76,6 +77,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "queue_history": QueueHistory,
     "history_backfill": Backfill,
     "partition_moves": PartitionMove,
+    "backups": Backup,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
@@ -127,6 +129,7 @@ class Tables:
         self.queue_history: dict[QueueId, QueueHistory] = {}
         self.history_backfill: dict[int, Backfill] = {}
         self.partition_moves: dict[int, PartitionMove] = {}
+        self.backups: dict[int, Backup] = {}
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []
@@ -169,6 +172,10 @@ class Tables:
 
     def put_settings(self, settings: Settings) -> None:
         self.cluster_settings[settings.key] = settings
+        self.version += 1
+
+    def put_backup(self, backup: Backup) -> None:
+        self.backups[backup.key] = backup
         self.version += 1
 
     def security_changed(self, state: SecurityState | None = None) -> None:
@@ -220,6 +227,10 @@ class Tables:
     @property
     def settings(self) -> Settings:
         return self.cluster_settings.get(0) or Settings()
+
+    @property
+    def backup(self) -> Backup:
+        return self.backups.get(0) or Backup()
 
     @property
     def relocation(self) -> str:

@@ -141,6 +141,30 @@ def _set_quota(tables: Tables, command: commands.SetQuota) -> None:
     tables.security_changed()
 
 
+def restore(tables: Tables, command: commands.RestoreUser) -> None:
+    """Credentials whose ids are in use are left out. Raises: InvalidArgument."""
+    name, state = check_user_name(command.account.name), tables.security
+    if name in tables.accounts:
+        return
+    if len(tables.accounts) >= MAX_USERS:
+        raise InvalidArgument(f"a cluster has at most {MAX_USERS} users")
+    made = [each[:] for kind, on in command.account.grants for each in make_grants((kind,), on)]
+    if len(made) > MAX_GRANTS:
+        raise InvalidArgument(f"a user has at most {MAX_GRANTS} grants")
+    for known, rows in (tables.tokens, command.tokens), (tables.access_keys, command.access_keys):
+        if len(rows) > min(MAX_CREDENTIALS_PER_USER, MAX_CREDENTIALS - len(known)):
+            raise InvalidArgument(f"user {name!r} has too many credentials for this cluster")
+    grants = tuple(sorted(dict.fromkeys(made)))
+    tables.accounts[name] = replace(command.account, id=state.next_user, grants=grants)
+    for token in command.tokens:
+        tables.tokens.setdefault(token.id, replace(token, user=name))
+    for key in command.access_keys:
+        tables.access_keys.setdefault(key.id, replace(key, user=name))
+    if command.quota is not None:
+        tables.quotas[f"user:{name}"] = replace(command.quota, subject=f"user:{name}")
+    tables.security_changed(replace(state, next_user=state.next_user + 1))
+
+
 def no_such_user(name: str) -> InvalidArgument:
     return InvalidArgument(f"no user is called {name!r}; see `raftq user list`")
 

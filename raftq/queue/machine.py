@@ -27,7 +27,7 @@ from raftq.queue.consuming import leases, receive_limit, session_commands, settl
 from raftq.queue.consuming.deliver import begin_command, deliver, held_deliveries
 from raftq.queue.effects import Effect, Result
 from raftq.queue.journal import Change
-from raftq.queue.moving import dispatch, guests, loading, target
+from raftq.queue.moving import backups, dispatch, guests, loading, target
 from raftq.queue.producing import apply_budget
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.producing.publish import publish, publish_plain
@@ -296,6 +296,10 @@ class QueueMachine:
     def deleted_with(self, queue: QueueId) -> Mapping[str, int]:
         """Unacknowledged messages that were deleted with subscriptions of the queue, by reason."""
         return self._state.shared.deleted.get(queue, {})
+
+    def capture(self, partition: PartitionState, now: int) -> Iterator[bytes]:
+        """The partition's state for a backup."""
+        return backups.capture(self._state.shared, partition, now)
 
     def partitions_of(self, queue: QueueId) -> Sequence[PartitionState]:
         """The queue's partitions in this group, for reading only."""

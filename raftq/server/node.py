@@ -52,6 +52,8 @@ from raftq.server.admin.scaling import ScalingOperations
 from raftq.server.admin.sessions import SessionOperations
 from raftq.server.admin.status import StatusOperations
 from raftq.server.admin.why import WhyOperation
+from raftq.server.backup.catalog import BackupCatalog
+from raftq.server.backup.cuts import BackupCuts
 from raftq.server.context import Address, NodeConfig, NodeContext
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.disk_pressure import DiskPressure
@@ -233,6 +235,10 @@ class Node:
         self.partition_mover = PartitionMover(context, router)
         self.partition_export = PartitionExport(context, router, operations)
         self.partition_import = PartitionImport(context, router, operations, self.stats.rows)
+        self.backup_cuts = BackupCuts(context, router, operations)
+        self.backup_catalog = BackupCatalog(
+            context, router, operations, self.metadata_proposer, self.access.master_keys
+        )
         control, mover = self.move_control, self.partition_mover
         PartitionMoveOperations(context, router, operations, self.metadata_proposer, control, mover)
 
@@ -368,6 +374,8 @@ class Node:
             self.read_handler,
             self.log_export,
             self.partition_export,
+            self.backup_cuts,
+            self.backup_catalog,
             self.join,
             self.metadata_proposer,
             self.disconnect_handler,
@@ -397,6 +405,7 @@ class Node:
     def deposed(self, group: Group) -> None:
         self.receive_handler.deposed(group)
         self.read_handler.deposed(group)
+        self.backup_cuts.deposed(group)
         self.router.awaiting_move.review()
         self.metadata_proposer.deposed(group)
         self.dead_letter_forwarder.deposed(group)

@@ -27,6 +27,7 @@ def test_the_commands_that_scripts_rely_on_are_there():
         user create, user delete, user list, user whoami, user passwd, user grant, user revoke, quota set, quota list, usage,
         user token create, user token list, user token revoke, user access-key create, user access-key list, user access-key delete,
         federation add, federation remove, federation status, federation drain, federation move, federation create, federation delete, mirror,
+        backup create, backup list, backup verify, backup prune, backup restore,
         dead list, dead peek, dead redrive, dead purge, worker, tls init, tls renew
     """
     names = {tuple(name.split()) for name in expected.split(",")}

@@ -38,6 +38,7 @@ from raftq.metadata import (
 )
 from raftq.metadata.machine import _HANDLERS
 from raftq.placement.federation import Destination
+from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
 GOLDEN = Path(__file__).parent.parent / "golden" / "metadata"
 CONFIG = {"partitions": 3, "delivery_limit": 9, "protected": True, "label:grün": "ja"}
@@ -117,6 +118,13 @@ COMMANDS = {
     "remove_federation_cluster": commands.RemoveFederationCluster(name="a"),
     "abandon_group": commands.AbandonGroup(group=2, generation=1, highest=9, nodes=("n2", "n1")),
     "put_federation_queue": commands.PutFederationQueue(name="orders", revision=1),
+    "lease_backup": commands.LeaseBackup(run=7, now=1, until=9, cut_at=0),
+    "restore_user": commands.RestoreUser(
+        account=Account("app", 3, "v", (("send", "orders*"),)),
+        tokens=(TokenRow("t", "app", "v", 9),),
+        access_keys=(AccessKeyRow("k", "app", "m", 4),),
+        quota=QuotaRow("user:app", 1, 2, 3),
+    ),
 }
 
 

@@ -169,7 +169,7 @@ def test_access_keys_survive_a_replaced_node_and_their_secret_is_in_no_log(world
     for secret in (
         key.secret.encode(),
         PASSWORD.encode(),
-        *node.access._master_keys._keys.values(),
+        *node.access.master_keys._keys.values(),
     ):
         assert secret not in snapshot
     with pytest.raises(RaftqError, match="not a log file"):

@@ -14,11 +14,14 @@ from typing import (
 )
 
 import pytest
+from backup_world import new_repository
 from relay_world import move
 from secured_world import PASSWORD, SecuredWorld
 from server_world import PEER_PORT
 
 from raftq import batch
+from raftq.backup.create import create
+from raftq.backup.restore import restore
 from raftq.errors import TransactionAborted
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -228,6 +231,14 @@ def use_moves(world, wire):
     world.run(1)
 
 
+async def use_backups(client):
+    await client.create_user("carol")
+    repository = new_repository()
+    manifest = await create(client, repository)
+    await client.delete_user("carol")
+    await restore(client, repository, manifest, skip_existing=True)
+
+
 def use_guests(wire):
     queue = wire.create("c", partitions=4)
     groups = [each["group"] for each in queue["partitions"]]
@@ -289,6 +300,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         world.run(2)  # Nodes report their load.
         wire.control(do="status")
         use_groups(world, wire, queue)
+        world.call(use_backups)
         use_moves(world, wire)
         use_guests(wire)
         use_cluster(world, wire)

@@ -17,6 +17,7 @@ Rules:
 2. No compaction pass starts while the log has holes or lacks its snapshot.
 3. Work is throttled, and done in slices of a few milliseconds.
 4. On a nearly full disk, history is dropped whatever its age, before publishes have to be refused.
+5. A backup pauses all three on the leader, unless the disk is full.
 """
 
 import itertools
@@ -68,6 +69,8 @@ class Retention:
         self._pass: Iterator[int] | None = None
         self._bound = group.log.compaction.bound
         self._is_proposing = False
+        self.paused_by: object | None = None
+        """Its owner must check that it is still set: a full disk clears it."""
         self._young: dict[Micros, Index | None] = {}
         """Caches `_first_young` for this pass, because it reads from disk."""
 
@@ -80,6 +83,10 @@ class Retention:
         released, chain = self._machine.released
         if compaction.base.index < released <= compaction.bound:
             compaction.release(released, chain)
+        if self.paused_by is not None and not group.log.is_full:
+            self.deadline = Micros(now + SECOND)
+            return
+        self.paused_by = None
         if group.log.is_pressed and self._pass is None:
             self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
             self.deadline = min(self.deadline, self._next_pass)

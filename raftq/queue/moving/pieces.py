@@ -85,6 +85,14 @@ def follows(piece: Buffer) -> int:
     return int(_HEAD.unpack_from(piece)[3])
 
 
+def placed_after(piece: bytes, after: int) -> bytes:
+    """A verified piece with another value for `follows`."""
+    _, version, count, _ = _HEAD.unpack_from(piece)
+    end = _HEAD.size + count * _ROW.size
+    table = _HEAD.pack(_MAGIC, version, count, after) + piece[_HEAD.size : end]
+    return table + _CHECKSUM.pack(xxh3_64_intdigest(table)) + piece[end + _CHECKSUM.size :]
+
+
 def as_commands(
     batches: Sequence[tuple[CopiedBatch, batch.Header]], queue: QueueId, arrival: int, shift: int
 ) -> list[tuple[bytes, Buffer]]:

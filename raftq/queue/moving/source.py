@@ -34,12 +34,12 @@ def fence(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         return Applied(Busy(text, retry_after=RETRY_SOON_SECONDS))
     transit = Transit(*key, command.move, FENCED, partition.arrival)
     transit.since = meta.log_time
-    transit.export = _detach(state, partition, command.origin, meta.log_time)
+    transit.export = detach(state, partition, command.origin, meta.log_time)
     state.put_transit(transit)
     return Applied(MoveStep(FENCED), (Fenced(*key),))
 
 
-def _detach(state: State, partition: Partition, origin: int, now: int) -> Export:
+def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
     """Remove the partition and its guests from the state. Other sessions' deliveries get guests."""
     key, shared = (partition.queue, partition.number), state.shared
     state.touch(partition)

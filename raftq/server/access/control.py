@@ -37,8 +37,8 @@ class AccessControl:
         policy = self._policy = Policy(context)
         lease, trail = MetadataLease(context, router, operations), AuditTrail(context, calls)
         self._securing = Securing(context, router, operations, calls, policy, lease, trail)
-        self._master_keys = MasterKeys(context, operations, calls)
-        UserOperations(context, operations, calls, policy, lease, self._securing, self._master_keys)
+        self.master_keys = MasterKeys(context, operations, calls)
+        UserOperations(context, operations, calls, policy, lease, self._securing, self.master_keys)
         self.services = Services(
             context,
             router,
@@ -95,11 +95,11 @@ class AccessControl:
         if self._policy.is_secured and now >= self._master_keys_at:
             self._master_keys_at = now + _MASTER_KEYS_MICROS
             rows = self._policy.directory.access_keys.values()
-            if any(row.master not in self._master_keys for row in rows):
+            if any(row.master not in self.master_keys for row in rows):
                 self._calls.spawn(self._fetch_master_keys())
 
     async def _fetch_master_keys(self) -> None:
-        await self._master_keys.exchange()
+        await self.master_keys.exchange()
 
     def _warn(self) -> None:
         warning = None

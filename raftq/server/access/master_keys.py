@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import Final
 
 from raftq.env.entropy import secure_bytes
-from raftq.errors import Busy, Corrupted, RaftqError, StorageFull
+from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError, StorageFull
 from raftq.observability.logs import logger
 from raftq.security.records import AccessKeyRow
 from raftq.server.context import NodeContext
@@ -25,6 +25,10 @@ from raftq.wire import operations as ops
 _log = logger("raftq.server")
 
 FILE: Final = "master-keys"
+
+
+def _fingerprint(key: bytes) -> str:
+    return sha256(key).hexdigest()[:32]
 
 
 class MasterKeys:
@@ -72,11 +76,22 @@ class MasterKeys:
         """The fingerprint of a key that a majority has stored. Raises: Busy, StorageFull."""
         if not self._keys:
             key = secure_bytes(32)
-            self._store({sha256(key).hexdigest()[:32]: key})
+            self._store({_fingerprint(key): key})
         fingerprint = min(self._keys)
         if 2 * await self.exchange() <= len(self._context.host.identity.members):
             raise Busy("creating an access key needs a majority of the nodes")
         return fingerprint
+
+    def select(self, fingerprints: list[str]) -> dict[str, bytes]:
+        """Those of the keys that this node has, for a backup."""
+        return {each: self._keys[each] for each in fingerprints if each in self._keys}
+
+    async def add(self, keys: dict[str, bytes]) -> None:
+        """Store keys from a backup on a majority. Raises: Busy, InvalidArgument, StorageFull."""
+        if any(_fingerprint(key) != fingerprint for fingerprint, key in keys.items()):
+            raise InvalidArgument("a master key does not match its fingerprint")
+        self._store(keys)
+        await self.durable()
 
     async def secret(self, row: AccessKeyRow) -> str:
         """Raises: Busy."""

@@ -28,18 +28,18 @@ from raftq.wire import operations as ops
 _PIECE_BATCHES: Final = 1_000
 _READ_BYTES: Final = 128 * KIB
 """The first read of a piece. It bounds the number of batches, which may be tiny."""
-_BUDGET_DIVISOR: Final = 2
+BUDGET_DIVISOR: Final = 2
 """A move may use twice the rate of a replica that catches up: at least 64 MiB/s."""
 _STATE_BYTES: Final = 256 * KIB
 _STATE_STEPS: Final = 16
 
 
-class _StateStream:
-    """One encoding of a fenced partition, which can be read once, in order."""
+class StateReader:
+    """Reads a partition's encoded state once, in order, with bounded work per call."""
 
-    def __init__(self, number: int, export: Export) -> None:
-        self.number, self.export, self.position = number, export, 0
-        self._pieces: Iterator[bytes] = state_stream.encode(export)
+    def __init__(self, encoded: Iterator[bytes]) -> None:
+        self.position = 0
+        self._pieces = encoded
         self._buffer = bytearray()
         self._has_ended = False
 
@@ -57,6 +57,14 @@ class _StateStream:
         del self._buffer[:_STATE_BYTES]
         self.position += len(data)
         return data, self._has_ended and not self._buffer
+
+
+class _StateStream(StateReader):
+    """One encoding of a fenced partition."""
+
+    def __init__(self, number: int, export: Export) -> None:
+        super().__init__(state_stream.encode(export))
+        self.number, self.export = number, export
 
 
 class PartitionExport:
@@ -99,9 +107,9 @@ class PartitionExport:
             retry = self._context.loop.call_later(seconds, self._retry, request)
             self._timers[request] = retry
             return
-        found, stop = _read_piece(group, partition, start, end)
+        found, stop = read_piece(group, partition, start, end)
         data = pieces.encode(found, fields["start"]) if found else b""
-        self._share.spent(len(data) // _BUDGET_DIVISOR)
+        self._share.spent(len(data) // BUDGET_DIVISOR)
         now = group.raft.log_time()
         request.answer_map({"data": data, "stop": stop, "end": end, "log_time": now})
 
@@ -159,7 +167,7 @@ def _live(group: Group, fields: ops.InMove) -> PartitionState:
     raise no_partition(queue, number)
 
 
-def _read_piece(
+def read_piece(
     group: Group, partition: PartitionState, start: int, end: int
 ) -> tuple[list[pieces.CopiedBatch], int]:
     """The first batches in [start, end) that fill a request, and the offset after them.

@@ -183,6 +183,12 @@ class DeadLetterForwarder:
             self.deposed(group)
 
 
+def producer_of(source: Source) -> ProducerId:
+    """The producer that forwards the source's dead letters."""
+    name = "/".join(map(str, source)).encode()
+    return ProducerId(xxh3_64_intdigest(name, seed=_PRODUCER_SEED) or 1)
+
+
 class _Producer(NamedTuple):
     """The state of the forwarding producer on the target partition."""
 
@@ -215,8 +221,7 @@ class _SubscriptionForwarder:
         self._router = router
         self._group = group
         self._machine = group.machine
-        name = "/".join(map(str, source)).encode()
-        self._producer_id = ProducerId(xxh3_64_intdigest(name, seed=_PRODUCER_SEED) or 1)
+        self._producer_id = producer_of(source)
         self._producer: _Producer | None = None
         """None while the next sequence number is unknown."""
         self._batch_limit = _LETTERS_MAX

@@ -7,6 +7,7 @@
     users         users, credentials and quotas
     federation    the registry of a federation, and what moves and mirrors need
     moves         moving partitions, and the stream that carries them
+    backups       the cut of a running cluster, and its users
     guests        what a moved partition's group does for its former groups
     logs          logs and snapshots in chunks
     internal      operations between nodes
@@ -27,6 +28,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.errors import ProtocolError
+from raftq.wire.operations.backups import *
 from raftq.wire.operations.cluster import *
 from raftq.wire.operations.declaration import *
 from raftq.wire.operations.declaration import Operation

@@ -1,0 +1,9 @@
+"""Backs up a running cluster, and restores queues into one; see docs/decisions/0020-online-backup.md.
+
+store        where a backup's files are kept
+repository   objects, manifests and locks in a store
+cluster      the requests that a backup and a restore send
+cut          takes one consistent cut of all groups
+saving       stores one partition's batches and state
+create, verify, prune, restore   the commands
+"""

@@ -1,0 +1,108 @@
+"""A manifest lists everything that one backup needs. Times are microseconds since 1970.
+
+Its file is a line with the SHA-256 of the rest, which is JSON.
+"""
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from raftq.errors import Corrupted, UnsupportedVersion
+
+_FORMAT: Final = 1
+
+Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+"""The name of an object: the SHA-256 of its bytes."""
+
+
+class Piece(Struct, frozen=True, array_like=True):
+    """An object with batches; see `raftq.queue.moving.pieces`. `ranges` are their offsets."""
+
+    ranges: Annotated[list[tuple[int, int]], Meta(min_length=1)]
+    size: int
+    digest: Digest
+
+    @property
+    def stop(self) -> int:
+        return self.ranges[-1][1]
+
+
+class SavedPartition(Struct):
+    """`state` are the objects of its captured state, in order."""
+
+    log_time: int
+    pieces: list[Piece]
+    state: list[Digest]
+    state_bytes: int
+    arrived: list[str]
+    """The subscriptions whose dead letters in flight are in this backup's dead-letter queue."""
+
+
+class SavedQueue(Struct):
+    """`config` is the stored configuration."""
+
+    id: int
+    name: str
+    config: dict[str, Any]
+    partitions: list[SavedPartition]
+
+    @property
+    def size(self) -> int:
+        return sum(each.state_bytes + sum(p.size for p in each.pieces) for each in self.partitions)
+
+
+class _Versioned(Struct, kw_only=True):
+    format: int = _FORMAT
+
+
+class Manifest(_Versioned):
+    """`users` is the object with the users, their credentials and master keys, and the quotas."""
+
+    cluster: str
+    cut_at: int
+    is_secured: bool
+    settings: dict[str, Any]
+    users: Digest
+    queues: list[SavedQueue]
+
+    @property
+    def name(self) -> str:
+        """The backup's id. Ids sort by time."""
+        time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=self.cut_at)
+        return time.strftime("%Y%m%dT%H%M%S.%fZ")
+
+    @property
+    def size(self) -> int:
+        return sum(each.size for each in self.queues)
+
+    def objects(self) -> Iterator[str]:
+        yield self.users
+        for queue in self.queues:
+            for partition in queue.partitions:
+                yield from (piece.digest for piece in partition.pieces)
+                yield from partition.state
+
+
+def encode(manifest: Manifest) -> bytes:
+    body = msgspec.json.encode(manifest)
+    return sha256(body).hexdigest().encode() + b"\n" + body
+
+
+def decode(name: str, data: bytes) -> Manifest:
+    """Raises: Corrupted, UnsupportedVersion."""
+    checksum, _, body = data.partition(b"\n")
+    if checksum != sha256(body).hexdigest().encode():
+        raise Corrupted(f"the manifest of backup {name} does not match its checksum")
+    try:
+        if (version := msgspec.json.decode(body, type=_Versioned).format) != _FORMAT:
+            raise UnsupportedVersion(f"backup {name} has format {version}; upgrade raftq")
+        found = msgspec.json.decode(body, type=Manifest)
+    except msgspec.DecodeError as error:
+        raise Corrupted(f"the manifest of backup {name} cannot be read: {error}") from error
+    if found.name != name:
+        raise Corrupted(f"the manifest of backup {name} is that of {found.name}")
+    return found

@@ -1,0 +1,279 @@
+"""Restores queues from a backup into a running cluster.
+
+Each queue is created with a label that names the backup, imported, given its own configuration, and
+switched. A repeated restore recognizes its unfinished queues by that label or by their import.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, cast
+
+from raftq.backup import users
+from raftq.backup.cluster import Cluster, Progress, no_progress, together
+from raftq.backup.manifest import Manifest, SavedQueue
+from raftq.backup.repository import Repository
+from raftq.backup.source import SavedSource
+from raftq.backup.verify import verify
+from raftq.client.client import AsyncClient
+from raftq.errors import (
+    InvalidArgument,
+    MoveFailed,
+    QueueExists,
+    QueueNotEmpty,
+    QueueNotFound,
+    Timeout,
+)
+from raftq.federation.copying import options_of
+from raftq.partition_copy import PartitionCopy, copy_partitions
+from raftq.security.permissions import SYSTEM_QUEUES
+from raftq.wire import operations as ops
+
+_LABEL: Final = "raftq-restore"
+_QUEUES_AT_ONCE: Final = 500
+"""A cluster runs at most 1,000 moves."""
+_POLL_SECONDS: Final = 0.05
+_LINKS: Final = ("colocate_with", "dead_letter_queue")
+
+
+@dataclass
+class Restored:
+    """What a restore did. `queues` maps the names in the backup to the new ones."""
+
+    backup: str
+    queues: dict[str, str] = field(default_factory=dict)
+    skipped: list[str] = field(default_factory=list)
+    users: list[str] = field(default_factory=list)
+    settings: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+@dataclass
+class _Target:
+    """One queue that is being restored."""
+
+    saved: SavedQueue
+    name: str
+    note: str
+    queue: ops.QueueDefinition | None
+    move: ops.MoveStatus | None
+
+
+async def restore(
+    client: AsyncClient,
+    repository: Repository,
+    manifest: Manifest,
+    *,
+    names: Mapping[str, str] | None = None,
+    with_users: bool = True,
+    skip_existing: bool = False,
+    progress: Progress = no_progress,
+) -> Restored:
+    """Restore the queues in `names` under their new names; by default all, with users and settings.
+
+    Raises: RaftqError, OSError. Nothing has changed after Corrupted or QueueExists.
+    """
+    cluster, is_whole = Cluster(client), names is None
+    if names is None:
+        names = {each.name: each.name for each in manifest.queues if each.name not in SYSTEM_QUEUES}
+    if missing := names.keys() - {each.name for each in manifest.queues}:
+        raise QueueNotFound(f"backup {manifest.name} has no queue {min(missing)!r}")
+    if len(set(names.values())) < len(names):
+        raise InvalidArgument("two queues cannot be restored under one name")
+    catalog, _ = await cluster.catalog()
+    if is_whole and with_users and manifest.is_secured and not catalog["is_secured"]:
+        raise InvalidArgument(
+            "the backup is of a secured cluster, and this one is open; create its administrator "
+            "first, or restore with --no-users"
+        )
+    run = _Run(cluster, repository, manifest, names, progress)
+    targets = await run.plan(skip_existing=skip_existing)
+    verify(repository, manifest, [each.saved for each in targets], progress)
+    await run.create(targets)
+    if with_users and catalog["is_secured"]:
+        created = {each.saved.name: each.name for each in targets}
+        await users.restore_quotas(cluster, repository, manifest, created)
+    await run.fill(targets)
+    if is_whole:
+        run.result.settings = await users.restore_settings(cluster, manifest, catalog)
+    if is_whole and with_users:
+        run.result.users = await users.restore_users(cluster, repository, manifest)
+    return run.result
+
+
+class _Run:
+    def __init__(
+        self,
+        cluster: Cluster,
+        repository: Repository,
+        manifest: Manifest,
+        names: Mapping[str, str],
+        progress: Progress,
+    ) -> None:
+        self._cluster = cluster
+        self._repository = repository
+        self._manifest = manifest
+        self._names = names
+        self._progress = progress
+        self._done = self._total = 0
+        self.result = Restored(manifest.name)
+
+    async def _find(self, name: str) -> ops.QueueDefinition | None:
+        try:
+            found = (await self._cluster.call(ops.METADATA(queue=name, fresh=True)))["queues"]
+        except QueueNotFound:
+            return None
+        return found[0] if found else None
+
+    async def _moves(self) -> list[ops.MoveStatus]:
+        return (await self._cluster.call(ops.PARTITION_MOVES()))["moves"]
+
+    async def plan(self, *, skip_existing: bool) -> list[_Target]:
+        """In the order of their ids, so that a queue follows the one it is colocated with."""
+        running = {
+            (move["parts"][0]["queue"], move["note"]): move
+            for move in await self._moves()
+            if move["phase"] == "copying"
+        }
+        targets = []
+        for saved in sorted(self._manifest.queues, key=lambda each: each.id):
+            if (name := self._names.get(saved.name)) is None:
+                continue
+            note = f"backup {self._manifest.name}, queue {saved.id}"
+            queue = await self._find(name)
+            move = running.get((queue["id"], note)) if queue else None
+            if queue is None or move or dict(queue["config"]).get(f"label:{_LABEL}") == note:
+                targets.append(_Target(saved, name, note, queue, move))
+            elif skip_existing:
+                self.result.skipped.append(name)
+            else:
+                raise QueueExists(
+                    f"queue {name!r} exists, and a restore overwrites nothing; delete it, give "
+                    "another name with --as, or leave it out with --skip-existing"
+                )
+        return targets
+
+    async def create(self, targets: list[_Target]) -> None:
+        """Imports begin as early as they can: nothing can be colocated with a queue in an import."""
+        bases = {each.saved.config.get("colocate_with") for each in targets}
+        for count, target in enumerate(targets):
+            self._progress("creating queues", count, len(targets))
+            target.queue = target.queue or await self._create(target)
+            if count < _QUEUES_AT_ONCE and target.saved.name not in bases:
+                await self._begin(target)
+
+    async def fill(self, targets: list[_Target]) -> None:
+        self._total = sum(each.saved.size for each in targets)
+        for first in range(0, len(targets), _QUEUES_AT_ONCE):
+            some = targets[first : first + _QUEUES_AT_ONCE]
+            copies = [copy for each in some for copy in await self._copies(each)]
+            await copy_partitions(copies)
+            for target in some:
+                await self._configure(target)
+            await self._switch(some)
+
+    def _link(self, target: _Target, option: str) -> dict[str, str]:
+        """The option that names another queue, if it is set, with that queue's new name."""
+        other = target.saved.config.get(option)
+        return {option: self._names.get(other, other)} if other else {}
+
+    def _warn(self, target: _Target, option: str, error: Exception) -> None:
+        self.result.warnings.append(f"queue {target.name!r} is restored without {option}: {error}")
+
+    async def _create(self, target: _Target) -> ops.QueueDefinition:
+        """Until it is complete it can be deleted, and needs no dead-letter queue."""
+        config = {k: v for k, v in target.saved.config.items() if k not in (*_LINKS, "protected")}
+        options: dict[str, Any] = options_of(config) | {"labels": {_LABEL: target.note}}
+        colocation: dict[str, Any] = self._link(target, "colocate_with")
+        try:
+            await self._cluster.client.create_queue(target.name, **options, **colocation)
+        except (InvalidArgument, QueueNotFound) as error:
+            if not colocation:
+                raise
+            await self._cluster.client.create_queue(target.name, **options)
+            self._warn(target, "colocate_with", error)
+        if (queue := await self._find(target.name)) is None:
+            raise QueueNotFound(f"queue {target.name!r} was deleted during the restore")
+        return queue
+
+    async def _begin(self, target: _Target) -> ops.MoveStatus:
+        """From here on the queue takes no messages."""
+        assert target.queue is not None, "it was created"
+        if target.move is None:
+            request = ops.BEGIN_IMPORT(name=target.name, id=target.queue["id"], note=target.note)
+            target.move = (await self._cluster.call(request))["move"]
+        if len(target.move["parts"]) != len(target.saved.partitions):
+            raise MoveFailed(f"queue {target.name!r} has grown; delete it with --force, and repeat")
+        try:
+            for part in target.move["parts"]:
+                side = _side(target.move, part)
+                await self._cluster.call(
+                    ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **side)
+                )
+        except QueueNotEmpty as error:
+            await self._cluster.call(ops.END_MOVE(move=target.move["move"], switch=False))
+            raise QueueNotEmpty(
+                f"a client has sent to queue {target.name!r} before it was restored; stop the "
+                "senders, consume and delete that queue, and repeat the restore"
+            ) from error
+        return target.move
+
+    async def _copies(self, target: _Target) -> list[PartitionCopy]:
+        move, copies = await self._begin(target), []
+        for part in move["parts"]:
+            stream = self._cluster.outside.entropy.bits(62)
+            source = SavedSource(self._repository, target.saved, part["partition"], stream)
+            side = _side(move, part)
+            copies.append(PartitionCopy((source, side), (self._cluster.call, side), self._copied))
+        return copies
+
+    def _copied(self, size: int) -> None:
+        self._done += size
+        self._progress("restoring", self._done, self._total)
+
+    async def _configure(self, target: _Target) -> None:
+        assert target.queue is not None, "it was created"
+        number, config = target.queue["id"], dict(target.saved.config)
+        for option in _LINKS:
+            config.pop(option, None)
+        if base := target.queue["config"].get("colocate_with"):
+            config["colocate_with"] = base
+
+        async def configure(more: dict[str, str]) -> None:
+            whole = cast("ops.StoredConfig", config | more)
+            await self._cluster.call(ops.CONFIGURE_IMPORT(id=number, config=whole))
+
+        forwarding = self._link(target, "dead_letter_queue")
+        try:
+            await configure(forwarding)
+        except InvalidArgument as error:
+            if not forwarding:
+                raise
+            await configure({})
+            self._warn(target, "dead_letter_queue", error)
+
+    async def _switch(self, targets: list[_Target]) -> None:
+        """Raises: MoveFailed, Timeout."""
+        numbers = {each.move["move"]: each for each in targets if each.move}
+        ends = [self._cluster.call(ops.END_MOVE(move=number, switch=True)) for number in numbers]
+        for reply in await together(ends):
+            move = reply["move"]
+            target = numbers[move["move"]]
+            if move["phase"] != "switched":
+                raise MoveFailed(f"the restore of {target.name!r} was cancelled: {move['note']}")
+            self.result.queues[target.saved.name] = target.name
+        waited = 0.0
+        while any(each["move"] in numbers and not each["finished"] for each in await self._moves()):
+            if waited >= self._cluster.client.timeout:
+                raise Timeout("the queues are restored, but a group has yet to open them")
+            await asyncio.sleep(_POLL_SECONDS)
+            waited += _POLL_SECONDS
+
+
+def _side(move: ops.MoveStatus, part: ops.MovedPartition) -> ops.InMove:
+    return {
+        "group": part["target"],
+        "move": move["move"],
+        "queue": part["queue"],
+        "partition": part["partition"],
+    }

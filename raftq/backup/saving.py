@@ -1,0 +1,118 @@
+"""Stores one partition's batches and state, and decides which earlier pieces it can keep."""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftq.backup.cluster import Cluster
+from raftq.backup.cut import CutPartition, Key
+from raftq.backup.manifest import Piece, SavedPartition
+from raftq.backup.repository import Repository
+from raftq.backup.verify import importable, ranges_of
+from raftq.errors import Corrupted
+from raftq.ids import GroupId, Partition, QueueId
+from raftq.queue.moving import pieces
+from raftq.wire import operations as ops
+
+_END: Final = 1 << 63
+
+
+class PartitionSaver:
+    """`pieces` begin as those of the previous backup, and are not trusted until they were compared."""
+
+    def __init__(
+        self, cluster: Cluster, repository: Repository, key: Key, earlier: list[Piece]
+    ) -> None:
+        self._cluster = cluster
+        self._repository = repository
+        self._queue, self._number = QueueId(key[0]), Partition(key[1])
+        self._pieces = earlier
+        self._leader: tuple[GroupId, int] | None = None
+        """The group and term whose log the pieces are known to agree with."""
+
+    async def _read(self, group: GroupId, cut: int, start: int, stop: int) -> ops.BackedUpBatches:
+        request = ops.BACKUP_BATCHES(
+            group=group, cut=cut, queue=self._queue, partition=self._number, start=start, stop=stop
+        )
+        return await self._cluster.call(request)
+
+    @property
+    def _stop(self) -> int:
+        return self._pieces[-1].stop if self._pieces else 0
+
+    async def copy(self, group: GroupId, cut: int, on_piece: Callable[[], None]) -> None:
+        """Store the batches up to the cut; with a `cut` of 0, those that the partition has now."""
+        end = _END
+        while True:
+            reply = await self._read(group, cut, self._stop, end)
+            end = min(end, reply["end"])
+            is_known = self._leader == (group, reply["term"])
+            if not is_known and self._pieces:
+                await self._compare(group, cut, reply)
+                continue
+            self._leader = (group, reply["term"])
+            if data := reply["data"]:
+                ranges = ranges_of(data, self._number)
+                self._pieces.append(Piece(ranges, len(data), self._repository.put(data)))
+                on_piece()
+            if reply["stop"] >= end:
+                return
+
+    async def _compare(self, group: GroupId, cut: int, now: ops.BackedUpBatches) -> None:
+        """Keep the pieces only if this log continues them. A recovery can reuse offsets and queue ids.
+
+        Two logs that have the same batch at the same offset and time agree on all batches before it.
+        """
+        self._pieces = [each for each in self._pieces if each.stop > now["released"]]
+        if self._stop > now["end"]:
+            self._pieces = []
+        while self._pieces:
+            last = self._pieces[-1]
+            position, retained = last.ranges[0][0], []
+            while position < last.stop:
+                reply = await self._read(group, cut, position, last.stop)
+                if reply["term"] != now["term"]:
+                    return
+                retained += pieces.decode(reply["data"], self._number) if reply["data"] else []
+                position = reply["stop"] if reply["data"] else last.stop
+            if not retained:
+                self._pieces.pop()
+                continue
+            try:
+                stored = pieces.decode(self._repository.get(last.digest), self._number)
+            except Corrupted:
+                stored = []
+            known = {(*each[:2], header.checksum) for each, header in stored}
+            if not all((*each[:2], header.checksum) in known for each, header in retained):
+                self._pieces = []
+            elif retained[-1][0].base_offset != stored[-1][0].base_offset:
+                self._pieces.pop()  # Its last batches could not be compared.
+            break
+        self._leader = (group, now["term"])
+
+    async def finish(self, at: CutPartition, cut: int) -> SavedPartition:
+        """Store what the cut has captured, and check that it is complete. Raises: Corrupted."""
+        if self._leader != (at.group, at.term) or self._stop < at.end:
+            if at.released < at.end:
+                await self.copy(at.group, cut, lambda: None)
+            else:
+                self._pieces = []
+        state, size, is_done = [], 0, False
+        while not is_done:
+            request = ops.BACKUP_STATE(
+                group=at.group, cut=cut, queue=self._queue, partition=self._number, position=size
+            )
+            reply = await self._cluster.call(request)
+            if reply["data"]:
+                state.append(self._repository.put(reply["data"]))
+            size, is_done = size + len(reply["data"]), reply["done"]
+        needed = [each for each in self._pieces if each.stop > at.released]
+        saved = SavedPartition(at.log_time, needed, state, size, at.arrived)
+        try:
+            importable(self._repository, (self._queue, self._number), saved)
+        except Corrupted:
+            # A recovery has undone acks, so messages that earlier pieces left out are needed again.
+            self._pieces = []
+            await self.copy(at.group, cut, lambda: None)
+            saved.pieces = list(self._pieces)
+            importable(self._repository, (self._queue, self._number), saved)
+        return saved

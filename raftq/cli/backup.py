@@ -1,0 +1,245 @@
+"""`raftq backup`: create, list, verify, prune and restore backups of a running cluster."""
+
+from collections.abc import Callable
+from dataclasses import asdict
+from typing import Annotated, Any
+
+import typer
+
+from raftq.backup import create as creating
+from raftq.backup import prune as pruning
+from raftq.backup import restore as restoring
+from raftq.backup import verify as verifying
+from raftq.backup.manifest import Manifest
+from raftq.backup.repository import Repository
+from raftq.cli.connect import with_client
+from raftq.cli.declared import App
+from raftq.cli.options import (
+    DEFAULT_SERVERS,
+    JsonOption,
+    Servers,
+    TimeoutOption,
+    ToOption,
+    given_directory,
+)
+from raftq.cli.output import iso, print_json, print_result, print_table, print_text, print_warning
+from raftq.cli.progress import Progress
+from raftq.client.client import AsyncClient
+from raftq.client.ports import real_outside
+from raftq.env.directory_store import DirectoryStore
+from raftq.errors import Corrupted
+from raftq.limits import MIB, SECOND
+
+app = App(no_args_is_help=True, help="Back up a running cluster, and restore queues into one.")
+
+Destination = Annotated[str, typer.Argument(metavar="DEST", help="The directory of the backups.")]
+BackupOption = Annotated[
+    str | None,
+    typer.Option(
+        "--backup", metavar="ID", help="One from `raftq backup list`; default: the newest."
+    ),
+]
+
+
+def _repository(destination: str) -> Repository:
+    if "://" in destination:
+        raise typer.BadParameter("DEST must be a directory")
+    return Repository(DirectoryStore(given_directory(destination)))
+
+
+def _shown(
+    bar: Progress, written: Callable[[], int] = lambda: 0
+) -> Callable[[str, int, int], None]:
+    """Shows each phase in percent."""
+    current = ""
+
+    def show(phase: str, done: int, total: int) -> None:
+        nonlocal current
+        if phase != current:
+            current = phase
+            bar.phase(phase, total=100)
+        bar.advance(100 * done // max(total, 1), f"{_mib(written())} written" if written() else "")
+
+    return show
+
+
+def _mib(size: int) -> str:
+    return f"{size / MIB:.1f} MiB"
+
+
+def _facts(manifest: Manifest) -> dict[str, Any]:
+    return {
+        "backup": manifest.name,
+        "time": iso(manifest.cut_at / SECOND),
+        "cluster": manifest.cluster,
+        "queues": [each.name for each in manifest.queues],
+        "bytes": manifest.size,
+    }
+
+
+def _summary(manifest: Manifest) -> str:
+    count = len(manifest.queues)
+    return f"{count} queue{'' if count == 1 else 's'}, {_mib(manifest.size)}"
+
+
+@app.command()
+def create(
+    destination: Destination,
+    full: Annotated[
+        bool, typer.Option("--full", help="Copy all messages again, which repairs damaged files.")
+    ] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Back up all queues at one consistent cut, with the users and settings, while clients keep running.
+
+    Later runs copy only new messages. It needs the admin permission. The backup contains credentials, and
+    only its owner can read it.
+
+    ```
+    raftq backup create /backups/raftq
+    raftq backup create /backups/raftq --url raftqs://admin@n1:7400 --json
+    ```
+    """
+    repository = _repository(destination)
+
+    async def work(client: AsyncClient) -> Manifest:
+        with Progress() as bar:
+            progress = _shown(bar, lambda: repository.written_bytes)
+            return await creating.create(client, repository, is_full=full, progress=progress)
+
+    manifest, written = with_client(servers, work), repository.written_bytes
+    text = f"created backup {manifest.name}: {_summary(manifest)}; wrote {_mib(written)}"
+    print_result(as_json, text, **_facts(manifest), written_bytes=written)
+
+
+@app.command("list")
+def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
+    """List the complete backups, oldest first. With --json, one line per backup.
+
+    ```
+    raftq backup list /backups/raftq
+    raftq backup list /backups/raftq --json | jq .queues
+    ```
+    """
+    repository, found = _repository(destination), []
+    for name in repository.backups():
+        try:
+            found.append(_facts(repository.manifest(name)))
+        except Corrupted as error:
+            print_warning(str(error), as_json=as_json)
+    if as_json:
+        for each in found:
+            print_json(each)
+    elif found:
+        rows = [(f["backup"], f["time"], len(f["queues"]), _mib(f["bytes"])) for f in found]
+        print_table(("backup", "time", "queues", "size"), rows)
+    else:
+        print_text(f"{destination} has no complete backup")
+
+
+@app.command()
+def verify(
+    destination: Destination, backup: BackupOption = None, as_json: JsonOption = False
+) -> None:
+    """Read a whole backup, and check that it can be restored. It needs no cluster.
+
+    Exit status: 1 if it is damaged or incomplete, or if there is none.
+
+    ```
+    raftq backup verify /backups/raftq
+    ```
+    """
+    repository = _repository(destination)
+    manifest = repository.manifest(backup)
+    with Progress() as bar:
+        verifying.verify(repository, manifest, progress=_shown(bar))
+    text = f"backup {manifest.name} is intact: {_summary(manifest)}"
+    print_result(as_json, text, **_facts(manifest))
+
+
+@app.command()
+def prune(
+    destination: Destination,
+    keep: Annotated[int, typer.Option(min=1, help="How many of the newest backups to keep.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Delete nothing.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete older backups, and whatever interrupted ones have left behind.
+
+    ```
+    raftq backup prune /backups/raftq --keep 7 --dry-run
+    raftq backup verify /backups/raftq && raftq backup prune /backups/raftq --keep 7
+    ```
+    """
+    result = pruning.prune(_repository(destination), keep, real_outside(), dry_run=dry_run)
+    text = (
+        f"{'would delete' if dry_run else 'deleted'} {len(result.deleted)} of "
+        f"{len(result.deleted) + len(result.kept)} backups, and {result.objects} unused files"
+    )
+    print_result(as_json, text, **result._asdict(), dry_run=dry_run)
+
+
+@app.command()
+def restore(
+    destination: Destination,
+    url: ToOption = DEFAULT_SERVERS.url,
+    backup: BackupOption = None,
+    queue: Annotated[
+        list[str] | None, typer.Option(help="Restore only this queue; may be repeated.")
+    ] = None,
+    new_names: Annotated[
+        list[str] | None,
+        typer.Option("--as", metavar="NAME", help="The new name of each --queue, in order."),
+    ] = None,
+    users: Annotated[
+        bool, typer.Option(help="Restore quotas and, without --queue, the users that do not exist.")
+    ] = True,
+    skip_existing: Annotated[
+        bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")
+    ] = False,
+    timeout: TimeoutOption = DEFAULT_SERVERS.timeout,
+    as_json: JsonOption = False,
+) -> None:
+    """Verify a backup, and restore its queues into a running cluster of any size. It overwrites nothing.
+
+    Timers resume where they were at the cut. After an interruption, repeat it with --skip-existing.
+
+    ```
+    raftq backup restore /backups/raftq --to raftq://new1:7400
+    raftq backup restore /backups/raftq --queue orders --as orders-restored
+    ```
+    """
+    if new_names and len(new_names) != len(queue or ()):
+        raise typer.BadParameter("give one --as for each --queue")
+    if queue and len(set(queue)) < len(queue):
+        raise typer.BadParameter("a --queue is given twice")
+    names = dict(zip(queue, new_names or queue, strict=True)) if queue else None
+    repository = _repository(destination)
+    manifest = repository.manifest(backup)
+
+    async def work(client: AsyncClient) -> restoring.Restored:
+        with Progress() as bar:
+            return await restoring.restore(
+                client,
+                repository,
+                manifest,
+                names=names,
+                with_users=users,
+                skip_existing=skip_existing,
+                progress=_shown(bar),
+            )
+
+    result = with_client(Servers(url, timeout), work)
+    for warning in result.warnings:
+        print_warning(warning, as_json=as_json)
+    lists = {
+        "queues": [old if old == new else f"{old} as {new}" for old, new in result.queues.items()],
+        "users": result.users,
+        "settings": result.settings,
+        "skipped": result.skipped,
+    }
+    print_result(as_json, f"restored backup {result.backup}", **asdict(result))
+    for kind, found in lists.items():
+        if found and not as_json:
+            print_text(f"{kind}: {', '.join(found)}")

@@ -1,0 +1,65 @@
+"""A directory as a `raftq.backup.store.Store`."""
+
+import os
+import tempfile
+from pathlib import Path
+
+
+class DirectoryStore:
+    """A directory. Only its owner can read what is written, because a backup contains credentials.
+
+    An interrupted write leaves a file whose name begins with a dot.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __str__(self) -> str:
+        return str(self._path)
+
+    def names(self, folder: str) -> list[str]:
+        try:
+            return sorted(each.name for each in (self._path / folder).iterdir())
+        except FileNotFoundError:
+            return []
+
+    def read(self, name: str) -> bytes:
+        return (self._path / name).read_bytes()
+
+    def write(self, name: str, data: bytes) -> None:
+        path = self._path / name
+        _create_directory(path.parent)
+        descriptor, temporary = tempfile.mkstemp(prefix=".", dir=path.parent)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(descriptor)
+            Path(temporary).replace(path)
+        except BaseException:
+            Path(temporary).unlink(missing_ok=True)
+            raise
+        _sync(path.parent)
+
+    def delete(self, name: str) -> None:
+        path = self._path / name
+        try:
+            path.unlink()
+        except FileNotFoundError:
+            return
+        _sync(path.parent)
+
+
+def _create_directory(path: Path) -> None:
+    if not path.is_dir():
+        _create_directory(path.parent)
+        path.mkdir(mode=0o700, exist_ok=True)
+        _sync(path.parent)
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

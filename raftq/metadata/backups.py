@@ -1,0 +1,31 @@
+"""The lease of a running backup, and the command that restores a user."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftq.errors import Busy
+from raftq.metadata import commands, users
+from raftq.metadata.tables import Tables
+
+
+def _lease(tables: Tables, command: commands.LeaseBackup) -> None:
+    row = tables.backup
+    if row.run != command.run and command.until:
+        check_none_running(tables, command.now)
+    if row.run == command.run or command.until:
+        row = replace(row, run=command.run, until=command.until)
+    tables.put_backup(replace(row, cut_at=max(row.cut_at, command.cut_at)))
+
+
+def check_none_running(tables: Tables, now: int) -> None:
+    """Raises: Busy."""
+    if now < tables.backup.until:
+        raise Busy("a backup is running; retry when it has finished", retry_after=1)
+
+
+HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
+    commands.LeaseBackup: _lease,
+    commands.RestoreUser: users.restore,
+}

@@ -1,0 +1,80 @@
+"""A partition's state in a backup: an export that is taken without a fence, and has no sessions."""
+
+from collections.abc import Collection, Iterator
+from itertools import chain
+from typing import Final
+
+from raftq.errors import RaftqError
+from raftq.ids import Index, Micros, QueueId, SessionId, Term
+from raftq.ids import Partition as PartitionNumber
+from raftq.machine import Meta
+from raftq.queue.administration.operations import forward
+from raftq.queue.commands.forward import Forward
+from raftq.queue.consuming.settle import RELEASED, Ending, Held, requeue, time_out
+from raftq.queue.moving import loading, source, state_stream
+from raftq.queue.snapshots.chunks import CHUNKED_LEVEL
+from raftq.queue.state.group import Shared, State
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.state.transit import VERIFIED, Export, Transit
+from raftq.queue.structures.ranges import RangeSet
+
+_ALL: Final = 1 << 62
+
+
+def capture(shared: Shared, partition: Partition, now: int) -> Iterator[bytes]:
+    """The stream of the state at this call, however the partition changes while it is read."""
+    export = Export(partition, [], {}, shared.next_delivery, b"", {}, now, shared.unfinished_tick)
+    stream = state_stream.encode(export)
+    return chain((next(stream),), stream)
+
+
+def importable(
+    key: tuple[int, int], parts: list[bytes], offsets: RangeSet, arrived: Collection[str]
+) -> Iterator[bytes]:
+    """Turn a captured state into one that an import accepts, with no delivery or shipment in flight.
+
+    Args:
+        key: The partition's queue id and number.
+        parts: The captured stream.
+        offsets: Those of the batches that were saved with it.
+        arrived: The subscriptions whose dead letters in flight are in the target's captured state.
+
+    Raises: Corrupted if the state is damaged or needs other batches; UnsupportedVersion.
+    """
+    transit = Transit(QueueId(key[0]), PartitionNumber(key[1]), 1, VERIFIED, 1)
+    transit.parts, transit.offsets = parts, offsets
+    export = loading.result(transit)
+    if isinstance(export, RaftqError):
+        raise export
+    partition, now, state = export.partition, export.fenced_at, State()
+    meta = Meta(Index(0), Term(0), Micros(now), 0)
+    state.shared.level = CHUNKED_LEVEL
+    for subscription in partition.subscriptions.values():
+        for holder in sorted(subscription.in_flight.holders()):
+            if holder and holder not in state.sessions:
+                state.open_session(SessionId(holder), now)
+    state.put_transit(transit)
+    loading.install(state, transit, now)
+    partition.lease_keys = []  # Handles from after the cut name deliveries that it will use again.
+    for name, subscription in partition.subscriptions.items():
+        if shipment := subscription.dead.shipment:
+            following = shipment._replace(sequence=shipment.sequence + (name in arrived))
+            forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
+        _requeue_all(state, meta, partition, subscription)
+    return state_stream.encode(source.detach(state, partition, 0, now))
+
+
+def _requeue_all(
+    state: State, meta: Meta, partition: Partition, subscription: Subscription
+) -> None:
+    """As when their consumers close: no failure is counted, unless the delivery had timed out."""
+    in_flight, ending = subscription.in_flight, Ending(RELEASED, "", counts=False)
+    state.touch(partition)
+    for delivery in sorted([number for number, _ in in_flight.heads()]):
+        with in_flight.first_spans(delivery, _ALL) as flight:
+            if flight.deadline:
+                spans, flight.held = flight.held, []
+                requeue(state, meta, partition, subscription, flight, delivery, spans, ending)
+            else:
+                time_out(state, meta, Held(partition, subscription, flight), delivery)

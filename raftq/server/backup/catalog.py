@@ -1,0 +1,166 @@
+"""The backup operations that read or change the metadata."""
+
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.limits import KIB
+from raftq.metadata import MetadataMachine, commands
+from raftq.metadata.records import OUTSIDE, Settings
+from raftq.security import scram
+from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
+from raftq.server.access.master_keys import MasterKeys
+from raftq.server.admin.metadata_proposer import MetadataProposer
+from raftq.server.context import NodeContext
+from raftq.server.routing.answering import answer_map
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.operations import Operations
+from raftq.server.routing.request import Reply, Request
+from raftq.server.routing.router import Router
+from raftq.wire import operations as ops
+
+_PAGE_BYTES: Final = 512 * KIB
+
+
+class _User(Struct):
+    """A user as a backup stores it."""
+
+    account: Account
+    tokens: list[TokenRow]
+    access_keys: list[AccessKeyRow]
+    quota: QuotaRow | None
+    master_keys: dict[str, bytes]
+
+
+class BackupCatalog:
+    """All operations run on the leader of group 0."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        operations: Operations,
+        proposer: MetadataProposer,
+        master_keys: MasterKeys,
+    ) -> None:
+        self._context = context
+        self._router = router
+        self._proposer = proposer
+        self._master_keys = master_keys
+        self._calls = Calls(context, router)
+        operations.register(ops.BACKUP_LEASE, proposer.when_current(self._lease))
+        operations.register(ops.BACKUP_CATALOG, proposer.when_current(self._catalog))
+        operations.register(ops.BACKUP_USERS, proposer.when_current(self._users))
+        operations.register(ops.RESTORE_USER, proposer.when_current(self._restore_user))
+
+    def stop(self) -> None:
+        self._calls.stop()
+
+    def _serve(self, request: Request[Reply], work: Callable[[], Awaitable[Reply]]) -> None:
+        async def serve() -> None:
+            try:
+                request.answer_map(await work())
+            except RaftqError as error:
+                request.fail(error)
+
+        self._calls.spawn(serve())
+
+    def _lease(self, request: Request[ops.Empty], fields: ops.LeaseBackup) -> None:
+        now = max(self._context.environment.clock.wall(), 1)
+        until = now + ops.BACKUP_LEASE_MICROS if fields["is_running"] else 0
+        header = commands.encode(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))
+        self._proposer.propose(request, header, answer_map(request, lambda _: {}))
+
+    def _page(self, value: object, position: int) -> ops.CatalogPage:
+        data = msgspec.json.encode(value)
+        return {
+            "data": data[position : position + _PAGE_BYTES],
+            "size": len(data),
+            "digest": sha256(data).digest(),
+            "now": self._context.environment.clock.wall(),
+        }
+
+    def _catalog(self, request: Request[ops.CatalogPage], fields: ops.GetCatalog) -> None:
+        catalog = _catalog_of(self._router.metadata(), self._context.host.identity.cluster)
+        request.answer_map(self._page(catalog, fields["position"]))
+
+    def _users(self, request: Request[ops.CatalogPage], fields: ops.GetCatalog) -> None:
+        async def read() -> ops.CatalogPage:
+            directory, keys = self._router.metadata().directory, self._master_keys
+            if any(row.master not in keys for row in directory.access_keys.values()):
+                await keys.exchange()
+            users = {
+                name: _User(account, [], [], directory.quotas.get(f"user:{name}"), {})
+                for name, account in sorted(directory.accounts.items())
+            }
+            for _, token in sorted(directory.tokens.items()):
+                users[token.user].tokens.append(token)
+            for _, row in sorted(directory.access_keys.items()):
+                users[row.user].access_keys.append(row)
+                users[row.user].master_keys |= keys.select([row.master])
+            quotas: dict[str, dict[str, Any]] = {
+                subject.removeprefix("queue:"): {
+                    name: limit
+                    for name, limit in asdict(row).items()
+                    if limit and name != "subject"
+                }
+                for subject, row in sorted(directory.quotas.items())
+                if subject.startswith("queue:")
+            }
+            return self._page({"users": users, "queue_quotas": quotas}, fields["position"])
+
+        self._serve(request, read)
+
+    def _restore_user(self, request: Request[ops.Empty], fields: ops.RestoreUser) -> None:
+        try:
+            user = msgspec.json.decode(fields["data"], type=_User)
+        except msgspec.DecodeError as error:
+            raise InvalidArgument("the data is not a user from a backup") from error
+        if user.account.name != fields["user"]:
+            raise InvalidArgument(f"the data is not that of user {fields['user']!r}")
+        for verifier in filter(None, (user.account.verifier, *(t.verifier for t in user.tokens))):
+            scram.parse_verifier(verifier)
+        credentials = tuple(user.tokens), tuple(user.access_keys)
+        command = commands.RestoreUser(user.account, *credentials, user.quota)
+
+        async def restore() -> ops.Empty:
+            if user.account.name not in self._router.metadata().directory.accounts:
+                if user.master_keys:
+                    await self._master_keys.add(user.master_keys)
+                await self._calls.propose(command)
+            return {}
+
+        self._serve(request, restore)
+
+
+def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
+    """Without the queues that are being deleted or imported, or have left for another cluster."""
+    obstacle = ""
+    left_out = {row.queue for row in metadata.departures.values() if row.has_left and row.move}
+    for row in metadata.partition_moves():
+        if row.phase == "copying" and row.parts[0].source == OUTSIDE:
+            left_out.add(row.parts[0].queue)
+        elif not row.is_finished:
+            obstacle = f"move {row.move} has not finished; see `raftq queue moves`"
+    queues: list[ops.CatalogQueue] = []
+    for each in metadata.queues():
+        if each.state != "deleting" and each.queue not in left_out:
+            groups = list(each.groups)
+            queues.append(
+                {"id": each.queue, "name": each.name, "config": each.config, "groups": groups}
+            )
+            if each.adding:
+                obstacle = f"queue {each.name!r} is growing"
+    defaults = asdict(Settings())
+    return {
+        "cluster": f"{cluster:032x}",
+        "is_secured": metadata.is_secured,
+        "obstacle": obstacle,
+        "queues": queues,
+        "settings": {k: v for k, v in asdict(metadata.settings).items() if v != defaults[k]},
+    }

@@ -1,0 +1,153 @@
+"""Operations that back up a running cluster and restore its users. They need feature level 3.
+
+A *cut* exists only in the memory of a group's leader. Once it is lost, requests that name it fail with
+SessionExpired.
+"""
+
+from typing import Annotated, Any, TypedDict
+
+from raftq.ids import GroupId, QueueId
+from raftq.limits import SECOND
+from raftq.wire.operations.declaration import (
+    Empty,
+    Field,
+    GroupNumber,
+    Operation,
+    PartitionNumber,
+    QueueNumber,
+    Timestamp,
+)
+
+BACKUP_LEASE_MICROS = 30 * SECOND
+BACKUP_HOLD_MICROS_MAX = 10 * SECOND
+BACKUP_CAPTURES_MAX = 100
+
+
+class LeaseBackup(TypedDict):
+    run: Annotated[int, Field(low=1, high=1 << 62)]
+    is_running: bool
+    cut_at: Timestamp
+
+
+BACKUP_LEASE = Operation(
+    "backup_lease", LeaseBackup, Empty, "admin", "metadata leader", audit="first read"
+)
+"""Keeps moves and other backups from starting for 30 seconds, or ends that. `run` is a random number.
+`cut_at` is the time of a backup that is now complete, or 0."""
+
+GetCatalog = TypedDict("GetCatalog", {"position": int})
+CatalogPage = TypedDict("CatalogPage", {"data": bytes, "size": int, "digest": bytes, "now": int})
+
+
+class CatalogQueue(TypedDict):
+    id: QueueId
+    name: str
+    config: dict[str, Any]
+    groups: list[GroupId]
+
+
+class Catalog(TypedDict):
+    """`obstacle` says why no cut can be taken now. `settings` has those that differ from their defaults."""
+
+    cluster: str
+    is_secured: bool
+    obstacle: str
+    queues: list[CatalogQueue]
+    settings: dict[str, Any]
+
+
+BACKUP_CATALOG = Operation(
+    "backup_catalog", GetCatalog, CatalogPage, "admin", "metadata leader", audit="first read"
+)
+"""A page of the queue definitions and settings, as JSON. Start again if the `digest` changes."""
+
+BACKUP_USERS = Operation("backup_users", GetCatalog, CatalogPage, "admin", "metadata leader")
+"""Likewise the users, with their password verifiers, credentials and master keys, and the queues' quotas."""
+
+RestoreUser = TypedDict("RestoreUser", {"user": str, "data": bytes})
+RESTORE_USER = Operation("restore_user", RestoreUser, Empty, "admin", "metadata leader")
+"""Creates a user from its JSON in `backup_users`. If the user exists, nothing changes."""
+
+
+class HoldGroup(TypedDict):
+    group: GroupNumber
+    hold_us: Annotated[int, Field(low=1, high=BACKUP_HOLD_MICROS_MAX)]
+
+
+_SHIPMENT = "queue, partition, subscription, to_queue, to_partition, producer, sequence"
+ShipmentRow = Annotated[tuple[int, int, str, int, int, int, int], _SHIPMENT]
+HeldGroup = TypedDict("HeldGroup", {"cut": int, "shipments": list[ShipmentRow]})
+BACKUP_HOLD = Operation(
+    "backup_hold", HoldGroup, HeldGroup, "admin", "group leader", audit="first read"
+)
+"""Begins a cut: pauses retention, and defers acks and most other commands for at most `hold_us`.
+`shipments` are the batches of dead letters in flight."""
+
+InCut = TypedDict("InCut", {"group": GroupNumber, "cut": int})
+
+
+class CapturePartitions(InCut):
+    partitions: Annotated[list[list[int]], Field(high=BACKUP_CAPTURES_MAX)]
+    producers: list[list[int]]
+
+
+class CapturedPartitions(TypedDict):
+    bounds: list[Annotated[tuple[int, int], "released, next_offset"]]
+    sequences: list[int]
+    log_time: int
+    term: int
+
+
+BACKUP_CAPTURE = Operation(
+    "backup_capture",
+    CapturePartitions,
+    CapturedPartitions,
+    "admin",
+    "group leader",
+    audit="first read",
+)
+"""Captures partitions, given as pairs of queue id and number. Each of the `producers` is a position in that
+list and a producer id, whose next sequence number is returned."""
+
+BACKUP_RELEASE = Operation(
+    "backup_release", InCut, Empty, "admin", "group leader", audit="first read"
+)
+"""Ends the hold, and keeps the cut for another 30 seconds. Fails if the hold had ended by itself."""
+
+BACKUP_END = Operation("backup_end", InCut, Empty, "admin", "group leader", audit="first read")
+"""Frees the cut, if it exists."""
+
+
+class OfCutPartition(InCut):
+    queue: QueueNumber
+    partition: PartitionNumber
+
+
+class BackupBatches(OfCutPartition):
+    start: int
+    stop: int
+
+
+class BackedUpBatches(TypedDict):
+    data: bytes
+    stop: int
+    released: int
+    end: int
+    term: int
+
+
+BACKUP_BATCHES = Operation(
+    "backup_batches", BackupBatches, BackedUpBatches, "admin", "group leader", audit="first read"
+)
+"""As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition."""
+
+
+class BackupState(OfCutPartition):
+    position: int
+
+
+BackedUpState = TypedDict("BackedUpState", {"data": bytes, "done": bool})
+BACKUP_STATE = Operation(
+    "backup_state", BackupState, BackedUpState, "admin", "group leader", audit="first read"
+)
+"""The next bytes of a captured state, perhaps none. Only the last request can be repeated."""

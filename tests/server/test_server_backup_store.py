@@ -1,0 +1,192 @@
+"""Incremental, damaged, interrupted and pruned backups."""
+
+import asyncio
+import random
+import stat
+
+import pytest
+from backup_world import back_up, drain, in_new_cluster, new_repository, run
+from server_world import World
+
+from raftq.backup.create import create
+from raftq.backup.prune import prune
+from raftq.backup.repository import LOCK_MICROS
+from raftq.backup.restore import restore
+from raftq.backup.verify import verify
+from raftq.env.directory_store import DirectoryStore
+from raftq.errors import Busy, ClusterMismatch, Corrupted, InvalidArgument
+from raftq.limits import KIB
+
+
+def body(number):
+    return random.Random(number).randbytes(32 * KIB)
+
+
+@pytest.fixture
+def node():
+    with World("n1") as world:
+        run(world, lambda client: client.create_queue("q"))
+        yield world
+
+
+def send(world, numbers):
+    async def work(client):
+        for number in numbers:
+            await client.send("q", body(number))
+
+    run(world, work)
+
+
+def restored(repository):
+    return in_new_cluster(repository, lambda client: drain(client, "q"))
+
+
+def test_a_later_backup_writes_only_new_messages(node):
+    repository = new_repository()
+    send(node, range(70))
+    first = back_up(node, repository)
+    assert len(first.queues[0].partitions[0].pieces) == 3
+    send(node, [70])
+
+    async def consume(client):
+        for _ in range(40):
+            await client.ack(await client.receive("q", max_messages=1))
+
+    run(node, consume)
+    repository.written_bytes = 0
+    back_up(node, repository)
+    assert 32 * KIB < repository.written_bytes < 36 * KIB
+    assert prune(repository, 1, node.client_environment).deleted == [first.name]
+    assert repository.objects() == set(repository.manifest().objects())
+    assert restored(repository) == list(map(body, range(40, 71)))
+
+
+@pytest.mark.parametrize("later", [2, 3, 4], ids=["fewer", "as many", "more"])
+def test_reused_offsets_are_copied_again(later):
+    """The same seed gives the same cluster and queue ids, as after restoring the nodes' directories."""
+    repository = new_repository()
+    for pause, numbers in (0, range(3)), (5, range(10, 10 + later)):
+        with World("n1") as world:
+            run(world, lambda client: client.create_queue("q"))
+            world.run(pause)
+            send(world, numbers)
+            back_up(world, repository)
+    assert restored(repository) == list(map(body, numbers))
+
+
+def test_messages_that_are_needed_again_are_copied_again(node):
+    repository = new_repository()
+    send(node, range(40))
+    earlier = back_up(node, repository)
+    del earlier.queues[0].partitions[0].pieces[0]  # As if they had been acknowledged then.
+    repository.commit(earlier)
+    with pytest.raises(Corrupted, match="lacks messages"):
+        verify(repository, earlier)
+    back_up(node, repository)
+    assert restored(repository) == list(map(body, range(40)))
+
+
+def test_a_store_belongs_to_one_cluster(node):
+    repository = new_repository()
+    back_up(node, repository)
+    with World("n1", seed=2) as other, pytest.raises(ClusterMismatch):
+        back_up(other, repository)
+
+
+def test_any_damaged_or_missing_file_is_refused_before_a_queue_exists(node):
+    repository = new_repository()
+    send(node, range(40))
+    back_up(node, repository)
+    files = repository.store.files
+
+    async def attempts(client):
+        for name, data in list(files.items()):
+            for damaged in data[:-1], data[:-1] + bytes([data[-1] ^ 1]), None:
+                files[name] = damaged
+                if damaged is None:
+                    del files[name]
+                with pytest.raises(
+                    (Corrupted, InvalidArgument), match=r"checksum|missing|no compl"
+                ):
+                    await restore(client, repository, repository.manifest(), names={"q": "copy"})
+            files[name] = data
+        return [each.name for each in await client.list_queues()]
+
+    assert len(files) == 5
+    assert run(node, attempts) == ["q"]
+
+
+def test_a_full_backup_repairs_damage(node):
+    repository = new_repository()
+    send(node, range(40))
+    first = back_up(node, repository)
+    repository.store.files[f"objects/{first.queues[0].partitions[0].pieces[0].digest}"] = b""
+    verify(repository, back_up(node, repository, is_full=True))
+    verify(repository, first)
+
+
+def test_a_backup_that_fails_at_any_write_is_not_listed(node, monkeypatch):
+    repository = new_repository()
+    send(node, [0])
+    write = repository.store.write
+
+    async def attempt(client, allowed):
+        writes = iter(range(allowed))
+
+        def failing(name, data):
+            if next(writes, None) is None:
+                raise OSError("no space left")
+            write(name, data)
+
+        monkeypatch.setattr(repository.store, "write", failing)
+        await create(client, repository)
+
+    for allowed in range(6):
+        with pytest.raises(OSError, match="no space"):
+            run(node, lambda client, allowed=allowed: attempt(client, allowed))
+        assert repository.backups() == repository.store.names("locks") == []
+        assert not node.nodes["n1"].metadata.machine.backup.cut_at
+    run(node, lambda client: attempt(client, 6))
+    assert node.nodes["n1"].metadata.machine.backup.cut_at == repository.manifest().cut_at
+
+
+def test_prune_and_create_exclude_each_other(node):
+    repository, now = new_repository(), node.client_environment.clock.wall
+    back_up(node, repository)
+    with repository.locked("prune", now, 1), pytest.raises(Busy, match="prune"):
+        back_up(node, repository)
+    with repository.locked("create", now, 1), pytest.raises(Busy, match="create"):
+        prune(repository, 1, node.client_environment)
+    with repository.locked("create", lambda: now() - LOCK_MICROS, 1):
+        assert prune(repository, 1, node.client_environment).kept
+
+
+def test_prune_deletes_nothing_if_a_kept_backup_is_incomplete(node):
+    repository = new_repository()
+    back_up(node, repository)
+    send(node, [0])
+    newest = back_up(node, repository)
+    repository.store.delete(f"objects/{newest.queues[0].partitions[0].pieces[0].digest}")
+    before = dict(repository.store.files)
+    with pytest.raises(Corrupted):
+        prune(repository, 1, node.client_environment)
+    assert repository.store.files == before
+
+
+def test_two_backups_of_a_cluster_take_turns(node):
+    first, second = new_repository(), new_repository()
+    send(node, [0])
+    run(node, lambda client: asyncio.gather(create(client, first), create(client, second)))
+    assert restored(first) == restored(second) == [body(0)]
+
+
+def test_a_directory_is_private_to_its_owner(tmp_path):
+    store = DirectoryStore(tmp_path / "new" / "backups")
+    assert store.names("objects") == []
+    store.write("objects/a", b"1")
+    store.write("objects/a", b"2")
+    assert (store.names("objects"), store.read("objects/a")) == (["a"], b"2")
+    assert {stat.S_IMODE(each.stat().st_mode) for each in tmp_path.rglob("*")} == {0o600, 0o700}
+    store.delete("objects/a")
+    store.delete("objects/a")
+    assert store.names("objects") == []
