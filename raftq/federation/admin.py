@@ -30,6 +30,7 @@ from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.registry import Registry
 from raftq.federation.sending import moving_error
 from raftq.federation.stalled_moves import is_paused
+from raftq.federation.tenancy import check_quotas
 from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
 from raftq.wire import operations as ops
 
@@ -257,6 +258,8 @@ class FederationAdministration:
         await check_move(
             queue.name, sources, target, is_merge=is_merge, is_exact=is_exact, redrive=redrive
         )
+        if not is_merge:
+            await check_quotas(sources[0], target, queue.name)
         config = (await sources[0].get_queue(queue.name)).config
         await extend_dead_letter_queue(self._registry, config, [to])
 

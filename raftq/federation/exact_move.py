@@ -26,6 +26,7 @@ from raftq.federation.move_ending import attempt_of, copy_config, import_of, mar
 from raftq.federation.origin import record_origin
 from raftq.federation.queues import extend_dead_letter_queue
 from raftq.federation.registry import Registry
+from raftq.federation.tenancy import create_part
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.placement.federation import Move, QueueRecord
 from raftq.redaction import printable
@@ -170,7 +171,7 @@ class ExactMove:
         await extend_dead_letter_queue(self._registry, old.config, [target.name])
         options = options_of(marked(old.config, self._queue.revision))
         with suppress(QueueExists):  # The configuration may have changed since an earlier run.
-            await target.create_queue(name, **options)
+            await create_part(self._source, target, name, options)
         new = await target.current_queue(name)
         if attempt_of(new) != self._queue.revision:
             raise QueueExists(f"cluster {target.name!r} has a queue {name!r} of its own")

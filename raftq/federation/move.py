@@ -33,6 +33,7 @@ from raftq.federation.member import Member
 from raftq.federation.origin import ORIGIN_PREFIX
 from raftq.federation.publish_options import OptionHistory
 from raftq.federation.registry import STALE_SECONDS, Registry
+from raftq.federation.tenancy import copy_quota, create_part
 from raftq.ids import QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.wire import operations as ops
@@ -102,6 +103,8 @@ class PartMove:
             await self._wait_for_consumers()
             for _ in range(2):  # The second pass takes what arrived during the first.
                 await self._copy()
+            if not self._is_merge:  # Only now, or it would slow the copy down.
+                await copy_quota(source, target, self._name)
         await self._switch()
         new = await adopt_copy(target, self._name)
         layout = self._queue.layout.replacing(source.name, target.name, new)
@@ -123,7 +126,7 @@ class PartMove:
     async def _create_target(self) -> None:
         """With only a placeholder subscription: the real ones start where the copy reaches them."""
         config = (await self._source.get_queue(self._name)).config
-        await self._target.create_queue(self._name, **options_of(config))
+        await create_part(self._source, self._target, self._name, options_of(config))
         await self._target.subscribe(self._name, _GUARD)
         await self._target.unsubscribe(self._name, DEFAULT_SUBSCRIPTION)
 

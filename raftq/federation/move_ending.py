@@ -21,6 +21,7 @@ from raftq.errors import (
 from raftq.federation.member import Member, log
 from raftq.federation.queues import extend_dead_letter_queue
 from raftq.federation.registry import Registry
+from raftq.federation.tenancy import copy_quota
 from raftq.ids import QueueId
 from raftq.placement.federation import MOVE_LABEL, Move, QueueRecord
 from raftq.redaction import printable
@@ -169,6 +170,8 @@ async def finish(
     if imported is not None:
         if imported["phase"] == "copying":
             await _complete_config(registry, None if old is None else source, target, name)
+            if old is not None:
+                await copy_quota(source, target, name)
         await _end(target, imported["move"], switch=True)
     if old is not None:
         with suppress(QueueNotFound):

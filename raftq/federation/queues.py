@@ -31,6 +31,7 @@ from raftq.federation.health import least_utilized
 from raftq.federation.member import Member
 from raftq.federation.registry import REFRESH_SECONDS, Registry
 from raftq.federation.sending import moving_error
+from raftq.federation.tenancy import create_part
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
@@ -104,11 +105,12 @@ async def extend_dead_letter_queue(
     for member in [registry.member(each) for each in clusters if each not in queue.layout.parts]:
         if queue.layout.move:
             raise moving_error(name, queue.layout)
-        model = await registry.member(queue.layout.slots[0]).describe_queue(name)
+        first = registry.member(queue.layout.slots[0])
+        model = await first.describe_queue(name)
         await extend_dead_letter_queue(registry, model.config, [member.name])
-        part = await member.run(member.create_queue(name, **options_of(model.config)))
+        part = await member.run(create_part(first, member, name, options_of(model.config)))
         await gather(member.subscribe(name, each) for each in model.subscriptions)
-        queue = await registry.update(queue, parts=queue.layout.parts | {member.name: part.id})
+        queue = await registry.update(queue, parts=queue.layout.parts | {member.name: part})
 
 
 class QueueAdministration:

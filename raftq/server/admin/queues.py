@@ -7,7 +7,7 @@ from typing import cast
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from raftq.errors import Busy, InvalidArgument, QueueNotEmpty, RaftqError
+from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotEmpty, RaftqError
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
 from raftq.metadata import (
@@ -77,7 +77,7 @@ class QueueOperations:
         page = take_page(rows, lambda row: len(cbor.encode(row)), PAGE_BYTES)
         request.answer_map({"queues": page, "next": page[-1]["id"] if next(rows, None) else None})
 
-    def _create_queue(self, request: Request[ops.Configured], fields: ops.ConfigureQueue) -> None:
+    def _create_queue(self, request: Request[ops.Configured], fields: ops.NewQueue) -> None:
         config = QueueConfig.from_user(fields["config"]).to_map()
         name = control.check_queue_name(fields["name"])
         if self._router.leading(METADATA_GROUP) is None:
@@ -86,6 +86,12 @@ class QueueOperations:
         if self._router.metadata().queue_by_name(name) is None:
             colocation.check_neighbor(self._router.metadata(), request.principal, config)
         creator = creator_of(request, self._router.metadata())
+        if (named := fields.get("creator")) is not None:
+            if creator and not request.principal.may("admin"):
+                raise AccessDenied("naming the creator of a queue needs the admin permission")
+            if not creator or named not in self._router.metadata().directory.accounts:
+                raise InvalidArgument(f"a creator needs feature level 3 and a user {named!r}")
+            creator = named
 
         def propose(avoid: Avoid | UnsetType) -> None:
             user = self._forwarding_user(request, fields)

@@ -18,6 +18,7 @@ from raftq.wire.operations.declaration import (
     QueueName,
     SubscriptionName,
     Timestamp,
+    Word,
 )
 
 Position = Annotated[list[int], "partition, offset"]
@@ -90,9 +91,16 @@ class QueueDefinition(TypedDict):
 
 ConfigureQueue = TypedDict("ConfigureQueue", {"name": QueueName, "config": dict[str, Any]})
 Configured = TypedDict("Configured", {"queue": QueueDefinition})
-CREATE_QUEUE = Operation("create_queue", ConfigureQueue, Configured, "manage", "metadata leader")
+
+
+class NewQueue(ConfigureQueue):
+    creator: NotRequired[Word | None]
+
+
+CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metadata leader")
 """`config` holds the [options of a queue](guide/queues.md), with durations in seconds. Naming a
-`dead_letter_queue` also needs the send permission on that queue."""
+`dead_letter_queue` also needs the send permission on that queue. From feature level 3 an administrator
+may name another user as the `creator`."""
 UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader")
 """Changes the options in `config` and keeps the others."""
 

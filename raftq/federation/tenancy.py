@@ -1,0 +1,75 @@
+"""Gives a part in another cluster the creator and the quota of the original. Only an administrator can."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from raftq.client.administration.users import Quota
+from raftq.client.options import read_queue_options
+from raftq.errors import InvalidArgument
+from raftq.federation.member import Member, log
+from raftq.ids import QueueId
+from raftq.wire import operations as ops
+
+
+async def _is_admin(member: Member) -> bool:
+    """False in an open cluster, which has neither creators nor quotas."""
+    user = await member.whoami()
+    return user.name is not None and user.may("admin")
+
+
+async def _can_record(target: Member, creator: str) -> bool:
+    if not await _is_admin(target) or ((await target.status()).get("feature_level") or 1) < 3:
+        return False
+    return any(each.name == creator for each in await target.list_users())
+
+
+async def check_quotas(source: Member, target: Member, name: str) -> None:
+    """Raises: InvalidArgument if moving the part would lift a quota."""
+    if not await _is_admin(source):
+        return
+    creator = (await source.get_queue(name)).creator
+    for quota in await source.list_quotas():
+        if quota.queue == name and not await _is_admin(target):
+            raise InvalidArgument(
+                f"queue {name!r} would lose its quota; secure cluster {target.name!r} and move it "
+                "as an administrator of both clusters, or lift the quota"
+            )
+        is_limited = quota.user == creator and (quota.queues or quota.stored_bytes)
+        if creator and is_limited and not await _can_record(target, creator):
+            raise InvalidArgument(
+                f"queue {name!r} would no longer count against the quota of user {creator!r}; "
+                f"cluster {target.name!r} needs feature level 3 and that user, and you must be "
+                "its administrator"
+            )
+
+
+async def create_part(
+    source: Member, target: Member, name: str, options: Mapping[str, Any]
+) -> QueueId:
+    """Create the queue on `target`, in the name of its creator on `source` if possible."""
+    creator = (await source.get_queue(name)).creator
+    if creator and creator != (await target.whoami()).name:
+        if await _can_record(target, creator):
+            config = read_queue_options(options)
+            request = ops.CREATE_QUEUE(name=name, config=config, creator=creator)
+            return (await target.call(request))["queue"]["id"]
+        log.warning("queue %r does not keep its creator %r on %r", name, creator, target.name)
+    return QueueId((await target.create_queue(name, **options)).id)
+
+
+async def copy_quota(source: Member, target: Member, name: str) -> None:
+    """Also lifts a quota that the target has kept from an earlier queue of this name."""
+    if await _is_admin(source) and await _is_admin(target):
+        quota, present = await _quota_of(source, name), await _quota_of(target, name)
+        if quota != present:
+            await target.set_quota(
+                queue=name,
+                messages_per_second=quota.messages_per_second,
+                bytes_per_second=quota.bytes_per_second,
+                connections=quota.connections,
+            )
+
+
+async def _quota_of(member: Member, name: str) -> Quota:
+    found = (each for each in await member.list_quotas() if each.queue == name)
+    return next(found, Quota(queue=name))
