@@ -10,6 +10,7 @@ from backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, r
 from server_moves import call, groups_of, move, start_move
 from server_world import World
 
+from raftq.backup.cluster import Cluster
 from raftq.backup.create import create
 from raftq.backup.cut import Cut
 from raftq.backup.restore import restore
@@ -251,3 +252,53 @@ def test_backups_under_moves_and_leader_changes_lose_nothing(seed):
 
     with World(groups=2, seed=seed, tuning=EAGER) as world:
         run(world, scenario)
+
+
+def test_a_sender_that_waits_for_room_does_not_block_the_cut(cluster):
+    repository = new_repository()
+
+    async def scenario(client):
+        await client.create_queue("q", max_messages=2)
+        await client.send_many("q", BODIES[:2])
+        waiting = asyncio.create_task(client.send("q", BODIES[2]))
+        await asyncio.sleep(0.1)
+        await create(client, repository)
+        assert not waiting.done()
+        await client.ack(await client.receive("q"))
+        await waiting
+
+    run(cluster, scenario)
+    assert in_new_cluster(repository, lambda client: drain(client, "q")) == BODIES[:2]
+
+
+def test_a_transaction_is_in_the_cut_whole_or_not_at_all(cluster, monkeypatch):
+    repository, send = new_repository(), Cluster.call
+
+    async def slow(self, request, *args):
+        await asyncio.sleep(0.1 if request["do"] == ops.BACKUP_CAPTURE.name else 0)
+        return await send(self, request, *args)
+
+    async def transact(client):
+        while True:
+            for message in await client.receive("a", max_messages=1, wait=1):
+                async with client.transaction() as transaction:
+                    await transaction.ack(message)
+                    await transaction.send("b", message.body)
+                await asyncio.sleep(0.02)
+
+    async def scenario(client):
+        await client.create_queue("b")
+        await client.create_queue("a", colocate_with="b")
+        await client.send_many("a", BODIES)
+        worker = asyncio.create_task(transact(client))
+        await asyncio.sleep(0.1)
+        await create(client, repository)
+        worker.cancel()
+
+    monkeypatch.setattr(Cluster, "call", slow)
+    monkeypatch.setattr(ops, "BACKUP_CAPTURES_MAX", 1)
+    run(cluster, scenario)
+    first, second = in_new_cluster(repository, both)
+    assert first
+    assert second
+    assert second + first == BODIES
