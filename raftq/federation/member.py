@@ -12,6 +12,7 @@ import msgspec
 
 from raftq.client.consuming.following import FollowingSettling, queue_with_id
 from raftq.client.consuming.leases import Lease
+from raftq.client.consuming.receive import Receiver
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, Nack, Settler, WrapSettler
 from raftq.client.partitions import PartitionClient
@@ -122,6 +123,8 @@ class Member(ClusterClient):
         )
         self._moves: dict[QueueId, Destination] = {}
         """The exact moves that this client has learned of, by the queue's id here."""
+        self.received_from: dict[QueueId, str] = {}
+        """The names of the queues whose messages this client may hold."""
         self._kind, self._wrap_settler = on_cluster(kind, record.name), wrap
         self.name = record.name
         self.record = record
@@ -275,6 +278,26 @@ class Member(ClusterClient):
         except ProtocolError:  # Release 0.2.0 lacks the operation.
             return Departure()
         return msgspec.convert(reply, Departure)
+
+    async def _receiver(
+        self, queue: str, subscription: str, settler: Settler, *, refresh: bool = False
+    ) -> tuple[Receiver[Any], QueueInfo]:
+        receiver, info = await super()._receiver(queue, subscription, settler, refresh=refresh)
+        self.received_from[info.id] = queue
+        return receiver, info
+
+    def session_ids(self) -> list[list[int]]:
+        """Pairs of a group and a session that this client has or had in it."""
+        return [
+            [group, number]
+            for group, session in self._sessions.by_group.items()
+            for number in (session.id, *sorted(session.former_ids))
+            if number
+        ]
+
+    def knows_move(self, queue: QueueId) -> bool:
+        """Whether `moved_to` needs no request to this cluster."""
+        return queue in self._moves
 
     async def moved_to(self, name: str, queue: QueueId) -> "tuple[Member, QueueId] | None":
         """After an exact move of the queue with this id: the member that took it, and its id there."""

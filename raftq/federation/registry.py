@@ -17,6 +17,7 @@ from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.member import ClusterClient, Member
 from raftq.federation.message import FederatedMessage
+from raftq.federation.releasing import release_moved
 from raftq.placement.federation import (
     ClusterRecord,
     Destination,
@@ -269,6 +270,8 @@ class Registry:
             task.cancel()
         for ended in [ended for task, ended in self._moves.items() if task.cancelling()]:
             await ended.wait()
+        if flush or goodbye:
+            await release_moved(list(self._members.values()), goodbye=goodbye)
         self._is_closed = True
         tasks = [task for task, _ in self._refreshing.values()] + list(self._watches.values())
         for task in tasks:

@@ -213,6 +213,8 @@ def use_moves(world, wire):
     assert control(do="queue_departure", name=source["name"], id=source["id"])["has_left"]
     control(do="close_queue", name=source["name"], id=source["id"])
     control(do="configure_import", id=target["id"], config={})
+    held = {"cluster": "1" * 32, "sessions": [[1, 1]], "goodbye": True}
+    control(do="release_imported", group=group, name="b", id=target["id"], **held)
     sides = []
     for queue, do in (source, "begin_export"), (target, "begin_import"):
         move = control(do=do, name=queue["name"], id=queue["id"], note="elsewhere")["move"]

@@ -95,6 +95,23 @@ CONFIGURE_IMPORT = Operation("configure_import", ConfigureImport, Empty, "admin"
 """Replaces the stored configuration of a queue that is being imported. Otherwise it does nothing."""
 
 
+class ReleaseImported(TypedDict):
+    group: GroupNumber
+    name: QueueName
+    id: QueueNumber
+    cluster: Annotated[str, Field(low=32, high=32)]
+    sessions: Annotated[list[Annotated[list[int], "group, session"]], Field(high=10_000)]
+    goodbye: bool
+
+
+ImportedReleased = TypedDict("ImportedReleased", {"partitions": int})
+RELEASE_IMPORTED = Operation(
+    "release_imported", ReleaseImported, ImportedReleased, "receive", "group leader"
+)
+"""Requeues the messages that `sessions` received in the `cluster` from which the queue has come, as a
+disconnect does. `partitions` counts those of the queue that are in service in this group."""
+
+
 class EndMove(TypedDict):
     move: MoveNumber
     switch: bool

@@ -1,5 +1,6 @@
 """The operations on guest sessions that a partition's present group serves for its former ones."""
 
+from functools import partial
 from typing import Final
 
 from raftq.errors import Busy, InvalidArgument, RaftqError
@@ -9,6 +10,7 @@ from raftq.queue import commands
 from raftq.queue.commands.move import OpenGuest, encode_open_guest
 from raftq.queue.replies import SessionOpened
 from raftq.server.handlers.delivered_batches import OpenBatches, stored
+from raftq.server.handlers.relay.imported import release_imported
 from raftq.server.handlers.relay.sending import Relay, machine_of
 from raftq.server.routing.answering import answer_map, answer_with
 from raftq.server.routing.operations import Operations
@@ -21,7 +23,7 @@ _NO_ITEM: Final = ("default", 0, 0, 1)
 
 
 class GuestOperations:
-    """Handles `open_guest`, `survey_guests`, `abort_as_guest` and `release_guests`."""
+    """Handles `open_guest`, `survey_guests`, `abort_as_guest`, `release_guests` and `release_imported`."""
 
     def __init__(self, relay: Relay, operations: Operations) -> None:
         self._relay = relay
@@ -31,6 +33,7 @@ class GuestOperations:
         operations.register(ops.SURVEY_GUESTS, self._survey)
         operations.register(ops.ABORT_AS_GUEST, self._abort)
         operations.register(ops.RELEASE_GUESTS, self._release)
+        operations.register(ops.RELEASE_IMPORTED, partial(release_imported, relay))
 
     def _open(self, request: Request[ops.GuestOpened], fields: ops.OpenGuest) -> None:
         if (group := self._router.lead_or_forward(request, fields["group"])) is None:

@@ -1,0 +1,70 @@
+"""Requeues, when a client closes, the messages that it still holds of queues that have moved exactly.
+
+Disconnecting does that only in the cluster that delivered them.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftq.client.partitions import gather
+from raftq.errors import Busy, QueueNotFound, RaftqError
+from raftq.federation.member import Member
+from raftq.ids import QueueId
+from raftq.wire import operations as ops
+
+_SECONDS_MAX: Final = 5.0
+"""How long this may delay the closing. Afterwards the visibility timeout requeues the messages."""
+_RETRY_SECONDS: Final = 0.1
+
+
+async def release_moved(members: list[Member], *, goodbye: bool) -> None:
+    """Without `goodbye` the deliveries fail as they do after a crash."""
+    await gather(
+        _release(member, name, queue, goodbye=goodbye)
+        for member in members
+        if member.session_ids()
+        for queue, name in member.received_from.items()
+    )
+
+
+async def _release(member: Member, name: str, queue: QueueId, *, goodbye: bool) -> None:
+    with suppress(RaftqError, TimeoutError):
+        async with asyncio.timeout(min(member.timeout, _SECONDS_MAX)):
+            while True:
+                with suppress(Busy, QueueNotFound):  # It is moving again.
+                    if await _attempt(member, name, queue, goodbye=goodbye):
+                        return
+                await asyncio.sleep(_RETRY_SECONDS)
+
+
+async def _attempt(member: Member, name: str, queue: QueueId, *, goodbye: bool) -> bool:
+    """False while the queue is fenced: its deliveries belong to neither cluster's sessions then."""
+    holder, number = member, queue
+    while True:
+        if not holder.knows_move(number):
+            found = await holder.run(holder.departure(name, number, probe=True))
+            if found.is_fenced:
+                return False
+            if not found.has_left:
+                break
+        if (place := await holder.moved_to(name, number)) is None:
+            return True
+        holder, number = place
+    if (holder, number) == (member, queue):
+        return True
+    try:
+        info = await holder.run(holder.current_queue(name))
+    except QueueNotFound:
+        return await holder.moved_to(name, number) is None
+    requests = [
+        ops.RELEASE_IMPORTED(
+            group=group, name=name, id=number, cluster=member.record.id,
+            sessions=member.session_ids(), goodbye=goodbye,
+        )
+        for group in info.by_group()
+    ]  # fmt: skip
+    if info.id != number:
+        return await holder.moved_to(name, number) is None
+    replies = await gather(holder.run(holder.call_group(each, _SECONDS_MAX)) for each in requests)
+    return sum(each["partitions"] for each in replies) >= len(info.groups)
