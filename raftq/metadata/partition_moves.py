@@ -39,9 +39,13 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
     if number >= len(queue.groups):
         raise InvalidArgument(f"queue {queue.name!r} has {len(queue.groups)} partitions")
     source, target = queue.groups[number], tables.groups.get(command.target)
+    if target is not None and target.is_dedicated:
+        raise InvalidArgument(
+            f"group {command.target} belongs to a dedicated queue; choose another"
+        )
     if target is None or not target.is_on_ring:
         raise InvalidArgument(
-            f"group {command.target} does not exist, or is reserved; `raftq cluster status` lists the groups"
+            f"group {command.target} is not a queue group; `raftq cluster status` lists them"
         )
     if tables.groups[source].is_dedicated:
         raise InvalidArgument(f"queue {queue.name!r} has dedicated groups, which it cannot leave")

@@ -310,6 +310,12 @@ class QueueMachine:
         """The key that signs lease handles; empty before the first lease."""
         return self._state.shared.lease_key
 
+    def signing_key(self, queue: QueueId, partition: Partition) -> bytes:
+        """The partition's first key in this cluster, so that a move does not change its handles."""
+        found = self._state.partitions.get((queue, partition))
+        former = found.lease_keys if found else ()
+        return next((key for key in former if len(key) == loading.LEASE_KEY_BYTES), self.lease_key)
+
     def lease_keys(self, queue: QueueId, partition: Partition) -> list[bytes]:
         """The keys that may have signed the partition's handles."""
         found = self._state.partitions.get((queue, partition))

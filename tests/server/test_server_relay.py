@@ -429,6 +429,9 @@ def test_any_group_settles_a_moved_lease(caller, route, through):
     caller.publish(b"staying", partition=caller.staying)
     handles = lease(caller, caller.home, "r")
     travel(caller, route)
+    again = lease(caller, caller.home, "r")
+    assert again
+    assert set(again) <= set(handles)
     forged = handles[0][:-1] + bytes([handles[0][-1] ^ 1])
     rows = b"".join(leases.ROW.pack(each, leases.ACK) for each in (forged, *handles))
     reply = lease_call(caller, "settle_leases", getattr(caller, through), leases=rows)

@@ -21,7 +21,7 @@ from raftq.queue.state.transit import Export, Transit
 from raftq.queue.structures.chunks import Steps, batches, run
 
 LOAD_STEPS: Final = 24
-_LEASE_KEY_BYTES: Final = 16
+LEASE_KEY_BYTES: Final = 16
 _LEASE_KEYS_MAX: Final = 16
 """A lease outlives this many moves to groups with other keys."""
 
@@ -93,8 +93,8 @@ def _with_bound_keys(export: Export) -> Export:
     """Append the queue's old id to its cluster's lease keys, which also sign for other queues there."""
     partition = export.partition
     suffix = partition.queue.to_bytes(4, "little")
-    keys = filter(None, (export.lease_key, *partition.lease_keys))
-    partition.lease_keys = [key + suffix if len(key) == _LEASE_KEY_BYTES else key for key in keys]
+    keys = filter(None, (*partition.lease_keys, export.lease_key))
+    partition.lease_keys = [key + suffix if len(key) == LEASE_KEY_BYTES else key for key in keys]
     return export._replace(lease_key=b"")
 
 
@@ -121,8 +121,8 @@ def install(state: State, transit: Transit, now: int) -> tuple[Effect, ...]:
     shared.unfinished_tick = max(shared.unfinished_tick, min(export.unfinished_tick, now))
     for reason, messages in export.deleted.items():
         state.count_deleted(partition.queue, reason, messages)
-    keys = dict.fromkeys(filter(None, (export.lease_key, *partition.lease_keys)))
-    partition.lease_keys = list(keys)[:_LEASE_KEYS_MAX]
+    keys = dict.fromkeys(filter(None, (*partition.lease_keys, export.lease_key)))
+    partition.lease_keys = list(keys)[-_LEASE_KEYS_MAX:]
     partition.arrival, partition.last_move = transit.arrival, transit.move
     if transit.replaced:
         partition.configure(*transit.replaced, sealed=False)

@@ -143,7 +143,7 @@ class Partition:
         self.last_move = 0
         """The id of its last move that has ended in this group."""
         self.lease_keys: list[bytes] = []
-        """The keys of its former groups, which have signed handles; newest first."""
+        """The keys of its former groups, which have signed handles; oldest first."""
         self.subscriptions: dict[str, Subscription] = {}
         self.available: tuple[Available, ...] = ()
         """The effects of a publish: one for each subscription."""

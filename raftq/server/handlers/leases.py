@@ -98,10 +98,11 @@ class LeaseOperations:
 
     def _leased(self, group: Group, command: TakeLeases, reply: object) -> ops.Leased:
         assert isinstance(reply, Leased)
-        queue, name, key = command.queue, command.subscription, _machine(group).lease_key
+        queue, name, machine = command.queue, command.subscription, _machine(group)
         rows, deliveries = [], []
         runs: dict[Partition, list[Range]] = {}
         for partition, delivery, offset, count, deadline, first in reply.leases:
+            key = machine.signing_key(queue, partition)
             handle = leases.sign(leases.Handle(queue, partition, delivery, offset), name, key)
             rows.append(leases.ROW.pack(handle, first))
             one = requests.Range(Offset(offset), Offset(offset + 1), count)
