@@ -34,7 +34,7 @@ from raftq.spark.history import History, read_history
 from raftq.spark.logs import Logs
 from raftq.spark.plan import PORTION_ENTRIES, Planned, by_group, portions
 from raftq.spark.report import AUDITS, FINDINGS_MAX, AuditSummary, Finding
-from raftq.spark.tables import ENTRIES, MESSAGES, REPLICAS, arrow_schema, schema_of
+from raftq.spark.tables import ENTRIES, MESSAGES, REPLICAS, arrow_schema, schema_of, with_copies
 from raftq.spark.tasks import Tasks, task_errors, task_frame
 
 HEADERS: Final = (
@@ -114,7 +114,7 @@ def questions(
 def _headers(
     spark: SparkSession, tasks: Tasks, planned: Sequence[Planned], choice: Choice
 ) -> DataFrame:
-    schema = schema_of(ENTRIES, HEADERS)
+    schema = with_copies(schema_of(ENTRIES, HEADERS))
     scan = TableScan(ENTRIES, arrow_schema(schema), choice=choice)
     work = [partial(scan.read, portion) for portion in portions(planned)]
     if tasks.spark is not None:

@@ -86,8 +86,12 @@ _IN_ENTRY: Final[dict[str, DataType]] = {
     "body_released": BooleanType(),
     **_DIGESTS,
     "error": StringType(),
-    **_COPY,
 }
+
+
+def _structs(fields: dict[str, DataType]) -> ArrayType:
+    return ArrayType(StructType([StructField(*item) for item in fields.items()]))
+
 
 _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
     REPLICAS: {
@@ -117,7 +121,7 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
         "chain_ok": BooleanType(),
         "segment": LongType(),
         "position": LongType(),
-        "batches": ArrayType(StructType([StructField(*item) for item in _IN_ENTRY.items()])),
+        "batches": _structs(_IN_ENTRY),
         **_LAST,
     },
     BATCHES: {
@@ -198,6 +202,12 @@ def schema_of(table: str, columns: Sequence[str] | None = None) -> StructType:
         )
     types = _COLUMNS[table]
     return StructType([StructField(name, types[name]) for name in columns])
+
+
+def with_copies(schema: StructType) -> StructType:
+    """A schema of `entries` whose nested batches also say which copy they are, for the audits."""
+    wider = StructField("batches", _structs(_IN_ENTRY | _COPY))
+    return StructType([wider if field.name == wider.name else field for field in schema])
 
 
 def arrow_schema(schema: StructType) -> pa.Schema:

@@ -25,6 +25,9 @@ class Locations:
         self._seconds = seconds
         self._queues: dict[QueueId, str] = {}
 
+    def __bool__(self) -> bool:
+        return bool(self._queues)
+
     def add(self, name: str, queue: QueueId) -> None:
         self._queues[queue] = name
 

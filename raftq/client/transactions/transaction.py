@@ -128,7 +128,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         return self._receipts
 
     async def __aenter__(self) -> Self:
-        if self._is_open or self._receivers or self._first is not None or self._buffer:
+        if self._is_open or self._receivers or self._locations or self._buffer:
             raise InvalidArgument("a transaction can be entered only once; begin another one")
         self._is_open = True
         return self
@@ -161,6 +161,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             self._spans.clear()
             self._received.clear()
             self._acked.clear()
+            self._first = None  # A message refers to its transaction, and is not garbage collected.
 
     # --- Receiving, sending and acknowledging ------------------------------------------------
 

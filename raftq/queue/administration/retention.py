@@ -131,7 +131,7 @@ def _range(state: State, bound: Bound) -> ReleasedRange:
     partition = state.partitions.get((bound.queue, bound.partition))
     before = partition.released if partition else 0
     # A move may have copied batches that the source released before it was fenced.
-    offset = Offset(max(bound.offset, before))
+    offset = Offset(max(bound.offset, before)) if partition and partition.arrival else bound.offset
     outcomes = _outcomes(partition, offset) if partition else ()
     return ReleasedRange(bound.queue, bound.partition, Offset(before), offset, outcomes)
 
