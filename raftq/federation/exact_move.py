@@ -16,7 +16,14 @@ from typing import Any, Final
 import msgspec
 
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import Busy, QueueExists, QueueNotFound, RaftqError, UnsupportedVersion
+from raftq.errors import (
+    Busy,
+    InvalidArgument,
+    QueueExists,
+    QueueNotFound,
+    RaftqError,
+    UnsupportedVersion,
+)
 from raftq.federation import move_ending
 from raftq.federation.copying import options_of
 from raftq.federation.holds import list_holds
@@ -63,6 +70,7 @@ class ExactMove:
         self._target = registry.member(queue.layout.move.target)
         self._progress = progress
         self._copies: list[PartitionCopy] = []
+        self._has_copy = False
         self._is_fencing = False
         self._state_streams = Counter[int]()
 
@@ -77,9 +85,17 @@ class ExactMove:
         try:
             decided = await self._decide(await self._copy())
         except (RaftqError, asyncio.CancelledError) as error:
-            ended = await self._give_up()
+            try:
+                is_deleted = await self._was_copy_deleted(error)
+            finally:
+                ended = await self._give_up()
             if isinstance(error, RaftqError) and ended and self._has_moved(ended):
                 return ended  # Another mover was first, or the decision's response was lost.
+            if is_deleted:
+                raise Busy(
+                    f"the copy of queue {self._name!r} on cluster {self._target.name!r} was deleted, "
+                    "which has cancelled the move; repeat it"
+                ) from error
             raise
         self._report("switching")
         try:
@@ -90,6 +106,13 @@ class ExactMove:
         if not self._has_moved(ended):
             raise self._cancelled()
         return ended
+
+    async def _was_copy_deleted(self, error: BaseException) -> bool:
+        if self._has_copy and isinstance(error, QueueNotFound | InvalidArgument):
+            with suppress(RaftqError):
+                target = self._target
+                return await target.run(move_ending.find_queue(target, self._name)) is None
+        return False
 
     def _has_moved(self, queue: QueueRecord) -> bool:
         return (
@@ -130,6 +153,7 @@ class ExactMove:
         if not (await source.departure(name, old.id)).move and await list_holds(source, name):
             await record_origin(source, old)
         new = await self._create_target(old)
+        self._has_copy = True
         destination = target.destination(new.id, self._queue.revision)
         note = f"cluster {target.name!r}"
         request = ops.BEGIN_EXPORT(

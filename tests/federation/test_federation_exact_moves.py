@@ -240,6 +240,32 @@ def test_direct_clients_are_told_where_the_queue_went(merges):
 
 
 @simulated
+async def test_sends_to_a_moved_queue_do_not_go_to_the_clients_dead_letter_queue(world, client):
+    await client.create_queue("q", clusters=["a"])
+    async with world.direct("a", dead_letter_queue="stray") as a:
+        await a.create_queue("stray")
+        await a.send("q", b"0")
+        await client.move_queue("q", "b")
+        for call in (a.send("q", b"1"), a.send_many("q", [b"2"])):
+            with pytest.raises(raftq.QueueNotFound, match="moved to cluster 'b'"):
+                await call
+        assert await take_all(a, "stray") == []
+
+
+@simulated
+async def test_a_deleted_copy_is_reported_with_its_cluster(world, client):
+    await client.create_queue("q", clusters=["a"])
+    await client.send("q", b"0")
+    async with world.direct("b") as b:
+        with (
+            before(PartitionCopy, "fence", lambda: b.delete_queue("q", force=True)),
+            pytest.raises(raftq.Busy, match="on cluster 'b' was deleted"),
+        ):
+            await client.move_queue("q", "b")
+    assert bodies(await take_all(client)) == [b"0"]
+
+
+@simulated
 async def test_the_old_part_refuses_everything_until_it_is_deleted(world, client):
     await client.create_queue("q", clusters=["a"], protected=True)
     async with world.direct("a") as a, a.consumer("q") as waiting:

@@ -99,7 +99,7 @@ class ReleaseImported(TypedDict):
     group: GroupNumber
     name: QueueName
     id: QueueNumber
-    cluster: Annotated[str, Field(low=32, high=32)]
+    cluster: Annotated[str, Field(high=32)]
     sessions: Annotated[list[Annotated[list[int], "group, session"]], Field(high=10_000)]
     goodbye: bool
 
