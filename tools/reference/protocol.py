@@ -19,8 +19,10 @@ from typing import (
 
 from raftq.wire import operations as ops
 from raftq.wire.operations import (
+    backups,
     cluster,
     federation,
+    guests,
     internal,
     logs,
     moves,
@@ -38,8 +40,10 @@ SECTIONS = {
     "User operations": users,
     "Federation operations": federation,
     "Move operations": moves,
+    "Backup operations": backups,
     "Log operations": logs,
     "Operations between nodes": internal,
+    "Operations between nodes, for moved partitions": guests,
 }
 SCALARS = {**ops.SHAPES, float: "number", NoneType: "null", Any: "any"}
 
