@@ -173,6 +173,9 @@ class _Run:
                 each["name"],
                 each["config"],
                 [saved[each["id"], number] for number in range(len(each["groups"]))],
+                list(each["groups"]),
+                each["family"],
+                each["reach"],
             )
             for each in catalog["queues"]
         ]

@@ -49,6 +49,10 @@ class SavedQueue(Struct):
     name: str
     config: dict[str, Any]
     partitions: list[SavedPartition]
+    groups: list[int] = []
+    family: int = 0
+    """With `reach`, its row in `raftq.metadata.transactions`; 0 if it has none."""
+    reach: int = 0
 
     @property
     def size(self) -> int:

@@ -12,10 +12,12 @@ from typing import Any, Final, cast
 from raftq.backup import users
 from raftq.backup.cluster import Cluster, Progress, no_progress, together
 from raftq.backup.manifest import Manifest, SavedQueue
+from raftq.backup.placement import Placement
 from raftq.backup.repository import Repository
 from raftq.backup.source import SavedSource
 from raftq.backup.verify import verify
 from raftq.client.client import AsyncClient
+from raftq.client.options import read_queue_options
 from raftq.errors import (
     InvalidArgument,
     MoveFailed,
@@ -115,6 +117,7 @@ class _Run:
         self._manifest = manifest
         self._names = names
         self._progress = progress
+        self._placement = Placement(manifest.queues)
         self._done = self._total = 0
         self.result = Restored(manifest.name)
 
@@ -156,11 +159,29 @@ class _Run:
     async def create(self, targets: list[_Target]) -> None:
         """Imports begin as early as they can: nothing can be colocated with a queue in an import."""
         bases = {each.saved.config.get("colocate_with") for each in targets}
+        await self._find_related(targets)
         for count, target in enumerate(targets):
             self._progress("creating queues", count, len(targets))
             target.queue = target.queue or await self._create(target)
+            if not self._placement.add(target.saved, target.queue):
+                self.result.warnings.append(
+                    f"queue {target.name!r} could not be placed with the queues that transactions "
+                    "used it with; move it to their groups with `raftq queue move`"
+                )
             if count < _QUEUES_AT_ONCE and target.saved.name not in bases:
                 await self._begin(target)
+
+    async def _find_related(self, targets: list[_Target]) -> None:
+        """New queues are placed with the related ones that exist, restored or not."""
+        taken = set(self._names.values()) - self._names.keys()
+        related = {
+            each[0].id: each for t in targets if (each := self._placement.related.get(t.saved.id))
+        }
+        for queues in related.values():
+            for saved in queues:
+                name = self._names.get(saved.name, saved.name)
+                if saved.name not in taken and (queue := await self._find(name)):
+                    self._placement.add(saved, queue)
 
     async def fill(self, targets: list[_Target]) -> None:
         self._total = sum(each.saved.size for each in targets)
@@ -185,12 +206,19 @@ class _Run:
         config = {k: v for k, v in target.saved.config.items() if k not in (*_LINKS, "protected")}
         options: dict[str, Any] = options_of(config) | {"labels": {_LABEL: target.note}}
         colocation: dict[str, Any] = self._link(target, "colocate_with")
+
+        async def create(given: dict[str, Any]) -> None:
+            ties = self._placement.ties(target.saved)
+            await self._cluster.call(
+                ops.CREATE_QUEUE(name=target.name, config=read_queue_options(given), ties=ties)
+            )
+
         try:
-            await self._cluster.client.create_queue(target.name, **options, **colocation)
+            await create(options | colocation)
         except (InvalidArgument, QueueNotFound) as error:
             if not colocation:
                 raise
-            await self._cluster.client.create_queue(target.name, **options)
+            await create(options)
             self._warn(target, "colocate_with", error)
         if (queue := await self._find(target.name)) is None:
             raise QueueNotFound(f"queue {target.name!r} was deleted during the restore")

@@ -281,6 +281,19 @@ class Avoid(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that are down, which get no replica of a new dedicated group."""
 
 
+class Ties(Struct, frozen=True, forbid_unknown_fields=True):
+    """How transactions used a queue that is being restored. `sets` and `groups` are by partition."""
+
+    sets: Annotated[tuple[Amount, ...], Meta(max_length=MAX_PARTITIONS)]
+    """Partitions with the same number here are placed in one group."""
+    groups: Annotated[tuple[Amount, ...], Meta(max_length=MAX_PARTITIONS)]
+    """The group to use if it takes new partitions; 0 for any."""
+    used_with: Amount
+    """The id of a queue whose family it joins, or 0."""
+    reach: Annotated[int, Meta(ge=0, le=3)]
+    """0 if only `colocate_with` ties it to a family."""
+
+
 def _level_of(config: dict[str, Any]) -> int:
     """The feature level that a queue's options need."""
     if "semantics" in config:
@@ -300,8 +313,11 @@ class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True)
     """The id of the user who named the `dead_letter_queue` in this request."""
     creator: Label = ""
     """The name of the requesting user; empty in an open cluster."""
+    ties: Ties | None = None
 
     def required_level(self) -> int:
+        if self.ties is not None:
+            return 3
         if isinstance(self.avoid, Avoid) or isinstance(self.forwarding_user, int) or self.creator:
             return 3
         return _level_of(self.config)

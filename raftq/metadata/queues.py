@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
-from raftq.metadata import departures, forwarding, partition_moves, plain, shares
+from raftq.metadata import departures, forwarding, partition_moves, plain, shares, transactions
 from raftq.metadata.commands import (
     MAX_ID,
     Avoid,
@@ -22,6 +22,7 @@ from raftq.metadata.commands import (
     PartitionReady,
     PartitionRefused,
     PartitionsAdded,
+    RecordTransaction,
     UpdateQueue,
 )
 from raftq.metadata.groups import dedicated
@@ -87,6 +88,10 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     tables.next_queue = QueueId(tables.next_queue + 1)
     departures.name_reused(tables, queue.name)
     tables.put_queue(queue)
+    if (ties := command.ties) is not None and ties.reach:
+        transactions.record(
+            tables, RecordTransaction((queue.queue, QueueId(ties.used_with)), ties.reach)
+        )
     return _reply(tables, queue)
 
 
@@ -491,8 +496,16 @@ def _placed(tables: Tables, command: CreateQueue, partitions: int) -> tuple[Grou
         ring = Ring(_usable(ring.groups, avoid))
     load = dict(tables.load)
     groups: list[GroupId] = []
+    ties, chosen = command.ties, dict[int, GroupId]()
+    if ties is not None:
+        if not len(ties.sets) == len(ties.groups) == partitions:
+            raise InvalidArgument("ties need a set and a group for each partition")
+        wanted = zip(ties.sets, ties.groups, strict=True)
+        chosen = {key: GroupId(group) for key, group in wanted if group in ring.groups}
     for partition in range(partitions):
         group = ring.place(queue, Partition(partition), load, even=even)
+        if ties is not None:
+            group = chosen.setdefault(ties.sets[partition], group)
         load[group] = load.get(group, 0) + 1
         groups.append(group)
     return tuple(groups)

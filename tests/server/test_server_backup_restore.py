@@ -285,3 +285,66 @@ def test_a_state_of_many_parts_and_a_batch_of_several_fragments(node):
     acked, manifest = run(node, fill)
     assert len(manifest.queues[0].partitions[0].state) > 1
     assert in_new_cluster(repository, check) == [*[b"m"] * (count - acked), large]
+
+
+async def transact(client, source, target, keys):
+    """One transaction that takes a message for each key, and sends it on with the next key."""
+    await client.send_many(source, keys, keys=keys)
+    messages = []
+    while len(messages) < len(keys):
+        messages += await client.receive(source, max_messages=len(keys), wait=1)
+    async with client.transaction() as transaction:
+        for message, key in zip(messages, [*keys[1:], keys[0]], strict=True):
+            await transaction.ack(message)
+            await transaction.send(target, message.body, key=key)
+    await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("first", [None, "b"], ids=["at once", "one queue first"])
+@pytest.mark.parametrize(("count", "groups"), [(1, 3), (8, 1)], ids=["one number", "any numbers"])
+def test_queues_that_transactions_use_together_stay_together(first, count, groups):
+    repository, keys = new_repository(), [b"%d" % number for number in range(count)]
+
+    async def fill(client):
+        for name in "base", "a", "other", "b":
+            link = {"colocate_with": "base"} if name == "a" else {}
+            await client.create_queue(name, partitions=3, **link)
+        await client.create_queue("single")
+        await transact(client, "a", "b", keys)
+        return await create(client, repository)
+
+    async def check(client):
+        if first:
+            await restore(client, repository, manifest, names={first: first})
+        assert (await restore(client, repository, manifest, skip_existing=True)).warnings == []
+        again = await create(client, new_repository())
+        saved = {each.name: each for each in again.queues}
+        assert saved["a"].groups == saved["b"].groups == saved["base"].groups
+        assert (len(set(saved["a"].groups)) > 1) == (groups > 1)
+        assert saved["a"].family == saved["b"].family != saved["other"].family == 0
+        assert saved["a"].reach == manifest.queues[1].reach
+        await transact(client, "a", "b", keys)
+
+    with World("n1", groups=1) as old:
+        manifest = run(old, fill)
+    with World("n1", groups=3, seed=2) as new:
+        run(new, check)
+
+
+def test_only_an_administrator_chooses_the_groups_of_a_queue():
+    def creating(sets):
+        ties = {"sets": sets, "groups": [99], "used_with": 99, "reach": 1}
+        return lambda client: call(client, ops.CREATE_QUEUE(name="q", config={}, ties=ties))
+
+    async def prepare(client):
+        await client.create_user("bob", PASSWORD)
+        await client.grant("bob", ["manage"], "q")
+
+    with SecuredWorld("n1") as world:
+        world.call(prepare)
+        with pytest.raises(AccessDenied, match="choosing the groups"):
+            world.call(creating([0]), "bob")
+        for sets in [], [-1]:
+            with pytest.raises(InvalidArgument, match="ties"):
+                world.call(creating(sets))
+        assert world.call(creating([0]))["queue"]["partitions"][0]["group"] != 99

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, ValidationError, convert
 from msgspec.structs import replace
 
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotEmpty, RaftqError
@@ -20,7 +20,7 @@ from raftq.metadata import (
     encode,
     forwarding,
 )
-from raftq.metadata.commands import Avoid, GrowQueue
+from raftq.metadata.commands import Avoid, GrowQueue, Ties
 from raftq.queue.administration.reconfigure import visits_backlog
 from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
@@ -92,6 +92,7 @@ class QueueOperations:
             if not creator or named not in self._router.metadata().directory.accounts:
                 raise InvalidArgument(f"a creator needs feature level 3 and a user {named!r}")
             creator = named
+        ties = _ties_of(request, fields)
 
         def propose(avoid: Avoid | UnsetType) -> None:
             user = self._forwarding_user(request, fields)
@@ -102,6 +103,7 @@ class QueueOperations:
                 avoid=avoid,
                 forwarding_user=user,
                 creator=creator,
+                ties=ties,
             )
             self._proposer.propose_queue(request, encode(command), self._once_active(request, name))
 
@@ -285,3 +287,15 @@ def queue_map(queue: Queue) -> ops.QueueDefinition:
             if home != route["group"]:
                 route["home"] = home
     return found
+
+
+def _ties_of(request: Request, fields: ops.NewQueue) -> Ties | None:
+    """Raises: AccessDenied, InvalidArgument."""
+    if (given := fields.get("ties")) is None:
+        return None
+    if not request.principal.may("admin"):
+        raise AccessDenied("choosing the groups of a queue needs the admin permission")
+    try:
+        return convert(given, Ties)
+    except ValidationError as error:
+        raise InvalidArgument(f"ties: {error}") from error

@@ -150,9 +150,16 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
     queues: list[ops.CatalogQueue] = []
     for each in metadata.queues():
         if each.state != "deleting" and each.queue not in left_out:
-            groups = list(each.groups)
+            use = metadata.transaction_use.get(each.queue)
             queues.append(
-                {"id": each.queue, "name": each.name, "config": each.config, "groups": groups}
+                {
+                    "id": each.queue,
+                    "name": each.name,
+                    "config": each.config,
+                    "groups": list(each.groups),
+                    "family": use.family if use else 0,
+                    "reach": use.reach if use else 0,
+                }
             )
             if each.adding:
                 obstacle = f"queue {each.name!r} is growing"

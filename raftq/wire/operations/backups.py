@@ -44,6 +44,8 @@ class CatalogQueue(TypedDict):
     name: str
     config: dict[str, Any]
     groups: list[GroupId]
+    family: int
+    reach: int
 
 
 class Catalog(TypedDict):

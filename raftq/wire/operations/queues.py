@@ -93,14 +93,26 @@ ConfigureQueue = TypedDict("ConfigureQueue", {"name": QueueName, "config": dict[
 Configured = TypedDict("Configured", {"queue": QueueDefinition})
 
 
+class QueueTies(TypedDict):
+    """Partitions with the same number in `sets` share a group: the one in `groups`, or any for 0.
+    Unless `reach` is 0, it is recorded that transactions use the queue, with the queue `used_with`.
+    """
+
+    sets: list[int]
+    groups: list[int]
+    used_with: int
+    reach: int
+
+
 class NewQueue(ConfigureQueue):
     creator: NotRequired[Word | None]
+    ties: NotRequired[Annotated[QueueTies, Field("map")] | None]
 
 
 CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metadata leader")
 """`config` holds the [options of a queue](guide/queues.md), with durations in seconds. Naming a
 `dead_letter_queue` also needs the send permission on that queue. From feature level 3 an administrator
-may name another user as the `creator`."""
+may name another user as the `creator`, and give the `ties` of a queue that is being restored."""
 UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader")
 """Changes the options in `config` and keeps the others."""
 

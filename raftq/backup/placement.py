@@ -1,0 +1,78 @@
+"""Keeps the partitions that transactions use together in one group when they are restored.
+
+Queues are *related* if a transaction or `colocate_with` connects them, directly or through others. Their
+partitions that shared a group share one again. If all transactions stayed within one partition number,
+that is needed only among the partitions of each number.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from raftq.backup.manifest import SavedQueue
+from raftq.metadata.transactions import ONE_NUMBER
+from raftq.wire import operations as ops
+
+
+def _related(queues: Sequence[SavedQueue]) -> Iterator[list[SavedQueue]]:
+    """Each set of related queues that a transaction has used."""
+    by_key: dict[int | str, list[SavedQueue]] = defaultdict(list)
+    for queue in queues:
+        for key in _keys(queue):
+            by_key[key].append(queue)
+    seen: set[int] = set()
+    for first in queues:
+        found, pending = [], [first] if first.family else []
+        while pending:
+            if (queue := pending.pop()).id not in seen:
+                seen.add(queue.id)
+                found.append(queue)
+                pending += [other for key in _keys(queue) for other in by_key.pop(key, ())]
+        if found:
+            yield found
+
+
+def _keys(queue: SavedQueue) -> list[int | str]:
+    return [key for key in (queue.name, queue.config.get("colocate_with"), queue.family) if key]
+
+
+class Placement:
+    """The groups of the related queues that exist so far."""
+
+    def __init__(self, queues: Sequence[SavedQueue]) -> None:
+        self.related: dict[int, list[SavedQueue]] = {}
+        """By saved id. A queue is related to itself."""
+        self._sets: dict[int, list[int]] = {}
+        """By saved id, a number for each partition. Those with the same number belong in one group."""
+        self._groups: dict[int, int] = {}
+        """By such a number."""
+        self._members: dict[int, int] = {}
+        """By saved family, the id of one of its queues in the cluster."""
+        numbers: dict[tuple[int, int, int], int] = {}
+        for related in _related(queues):
+            first = related[0]
+            by_number = all(q.reach <= ONE_NUMBER and q.groups == first.groups for q in related)
+            for queue in related:
+                self.related[queue.id] = related
+                self._sets[queue.id] = [
+                    numbers.setdefault((first.id, group, at if by_number else 0), len(numbers))
+                    for at, group in enumerate(queue.groups)
+                ]
+
+    def ties(self, saved: SavedQueue) -> ops.QueueTies | None:
+        """What to create the queue with."""
+        if (sets := self._sets.get(saved.id)) is None:
+            return None
+        return {
+            "sets": sets,
+            "groups": [self._groups.get(each, 0) for each in sets],
+            "used_with": self._members.get(saved.family, 0),
+            "reach": saved.reach,
+        }
+
+    def add(self, saved: SavedQueue, queue: ops.QueueDefinition) -> bool:
+        """Note the cluster's queue that stands for `saved`. Returns whether it is where it belongs."""
+        if saved.family:
+            self._members.setdefault(saved.family, queue["id"])
+        pairs = zip(self._sets.get(saved.id, ()), queue["partitions"], strict=False)
+        fits = [self._groups.setdefault(at, each["group"]) == each["group"] for at, each in pairs]
+        return all(fits)
