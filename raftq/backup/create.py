@@ -181,7 +181,9 @@ class _Run:
         ]
         users = self._repository.put(await self._cluster.users())
         cluster, is_secured = catalog["cluster"], catalog["is_secured"]
-        return Manifest(cluster, time, is_secured, catalog["settings"], users, queues)
+        return Manifest(
+            cluster, time, is_secured, catalog["settings"], users, queues, catalog["incomplete"]
+        )
 
     async def _each(self, phase: str, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:
         async def work(remaining: Iterable[Callable[[], Awaitable[None]]]) -> None:

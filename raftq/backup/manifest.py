@@ -72,6 +72,8 @@ class Manifest(_Versioned):
     settings: dict[str, Any]
     users: Digest
     queues: list[SavedQueue]
+    incomplete: list[str] = []
+    """The queues that were being restored or imported, and whose messages it therefore lacks."""
 
     @property
     def name(self) -> str:

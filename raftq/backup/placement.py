@@ -7,10 +7,13 @@ that is needed only among the partitions of each number.
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from raftq.backup.manifest import SavedQueue
-from raftq.metadata.transactions import ONE_NUMBER
 from raftq.wire import operations as ops
+
+_ONE_NUMBER: Final = 1
+"""The `reach` of transactions that each needed only the partitions of one number."""
 
 
 def _related(queues: Sequence[SavedQueue]) -> Iterator[list[SavedQueue]]:
@@ -50,7 +53,7 @@ class Placement:
         numbers: dict[tuple[int, int, int], int] = {}
         for related in _related(queues):
             first = related[0]
-            by_number = all(q.reach <= ONE_NUMBER and q.groups == first.groups for q in related)
+            by_number = all(q.reach <= _ONE_NUMBER and q.groups == first.groups for q in related)
             for queue in related:
                 self.related[queue.id] = related
                 self._sets[queue.id] = [

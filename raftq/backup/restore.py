@@ -31,7 +31,6 @@ from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.wire import operations as ops
 
-_LABEL: Final = "raftq-restore"
 _QUEUES_AT_ONCE: Final = 500
 """A cluster runs at most 1,000 moves."""
 _POLL_SECONDS: Final = 0.05
@@ -142,10 +141,14 @@ class _Run:
         for saved in sorted(self._manifest.queues, key=lambda each: each.id):
             if (name := self._names.get(saved.name)) is None:
                 continue
-            note = f"backup {self._manifest.name}, queue {saved.id}"
+            note = ops.restore_note(self._manifest.name, saved.id)
             queue = await self._find(name)
             move = running.get((queue["id"], note)) if queue else None
-            if queue is None or move or dict(queue["config"]).get(f"label:{_LABEL}") == note:
+            if (
+                queue is None
+                or move
+                or dict(queue["config"]).get(f"label:{ops.RESTORE_LABEL}") == note
+            ):
                 targets.append(_Target(saved, name, note, queue, move))
             elif skip_existing:
                 self.result.skipped.append(name)
@@ -204,7 +207,7 @@ class _Run:
     async def _create(self, target: _Target) -> ops.QueueDefinition:
         """Until it is complete it can be deleted, and needs no dead-letter queue."""
         config = {k: v for k, v in target.saved.config.items() if k not in (*_LINKS, "protected")}
-        options: dict[str, Any] = options_of(config) | {"labels": {_LABEL: target.note}}
+        options: dict[str, Any] = options_of(config) | {"labels": {ops.RESTORE_LABEL: target.note}}
         colocation: dict[str, Any] = self._link(target, "colocate_with")
 
         async def create(given: dict[str, Any]) -> None:

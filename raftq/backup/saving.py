@@ -1,5 +1,6 @@
 """Stores one partition's batches and state, and decides which earlier pieces it can keep."""
 
+import asyncio
 from collections.abc import Callable
 from typing import Final
 
@@ -26,6 +27,7 @@ class PartitionSaver:
         self._repository = repository
         self._queue, self._number = QueueId(key[0]), Partition(key[1])
         self._pieces = earlier
+        self._unread = {each.digest for each in earlier}
         self._leader: tuple[GroupId, int] | None = None
         """The group and term whose log the pieces are known to agree with."""
 
@@ -48,6 +50,7 @@ class PartitionSaver:
             is_known = self._leader == (group, reply["term"])
             if not is_known and self._pieces:
                 await self._compare(group, cut, reply)
+                await self._drop_damaged()
                 continue
             self._leader = (group, reply["term"])
             if data := reply["data"]:
@@ -88,6 +91,18 @@ class PartitionSaver:
                 self._pieces.pop()  # Its last batches could not be compared.
             break
         self._leader = (group, now["term"])
+
+    async def _drop_damaged(self) -> None:
+        """Read each earlier piece once. From the first damaged one on, the batches are copied again."""
+        for at, piece in enumerate(self._pieces):
+            if piece.digest in self._unread:
+                try:
+                    self._repository.get(piece.digest)
+                except Corrupted:
+                    del self._pieces[at:]
+                    return
+                self._unread.remove(piece.digest)
+                await asyncio.sleep(0)  # The lease and the lock must be renewed meanwhile.
 
     async def finish(self, at: CutPartition, cut: int) -> SavedPartition:
         """Store what the cut has captured, and check that it is complete. Raises: Corrupted."""

@@ -32,7 +32,10 @@ def verify(
                     done += size
                     progress("verifying", done, total)
     except Corrupted as error:
-        raise Corrupted(f"backup {manifest.name} is damaged in {where}: {error}") from error
+        raise Corrupted(
+            f"backup {manifest.name} is damaged in {where}: {error}; restore an earlier one with "
+            "--backup, or make a new one with `raftq backup create --full`"
+        ) from error
 
 
 def _verify_partition(

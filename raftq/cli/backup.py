@@ -27,6 +27,7 @@ from raftq.cli.progress import Progress
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
 from raftq.env.directory_store import DirectoryStore
+from raftq.env.signals import exit_on_sigterm
 from raftq.errors import Corrupted
 from raftq.limits import MIB, SECOND
 
@@ -73,8 +74,19 @@ def _facts(manifest: Manifest) -> dict[str, Any]:
         "time": iso(manifest.cut_at / SECOND),
         "cluster": manifest.cluster,
         "queues": [each.name for each in manifest.queues],
+        "incomplete": manifest.incomplete,
         "bytes": manifest.size,
     }
+
+
+def _warn_of_incomplete(manifest: Manifest, *, as_json: bool) -> None:
+    if manifest.incomplete:
+        print_warning(
+            f"backup {manifest.name} lacks the messages of {', '.join(manifest.incomplete)}: a restore "
+            "or a move from another cluster had not finished. Finish it (see `raftq queue moves`), "
+            "and back up again",
+            as_json=as_json,
+        )
 
 
 def _summary(manifest: Manifest) -> str:
@@ -108,7 +120,9 @@ def create(
             progress = _shown(bar, lambda: repository.written_bytes)
             return await creating.create(client, repository, is_full=full, progress=progress)
 
-    manifest, written = with_client(servers, work), repository.written_bytes
+    with exit_on_sigterm():
+        manifest, written = with_client(servers, work), repository.written_bytes
+    _warn_of_incomplete(manifest, as_json=as_json)
     text = f"created backup {manifest.name}: {_summary(manifest)}; wrote {_mib(written)}"
     print_result(as_json, text, **_facts(manifest), written_bytes=written)
 
@@ -154,6 +168,7 @@ def verify(
     manifest = repository.manifest(backup)
     with Progress() as bar:
         verifying.verify(repository, manifest, progress=_shown(bar))
+    _warn_of_incomplete(manifest, as_json=as_json)
     text = f"backup {manifest.name} is intact: {_summary(manifest)}"
     print_result(as_json, text, **_facts(manifest))
 
@@ -172,7 +187,8 @@ def prune(
     raftq backup verify /backups/raftq && raftq backup prune /backups/raftq --keep 7
     ```
     """
-    result = pruning.prune(_repository(destination), keep, real_outside(), dry_run=dry_run)
+    with exit_on_sigterm():
+        result = pruning.prune(_repository(destination), keep, real_outside(), dry_run=dry_run)
     text = (
         f"{'would delete' if dry_run else 'deleted'} {len(result.deleted)} of "
         f"{len(result.deleted) + len(result.kept)} backups, and {result.objects} unused files"
@@ -231,6 +247,7 @@ def restore(
             )
 
     result = with_client(Servers(url, timeout), work)
+    _warn_of_incomplete(manifest, as_json=as_json)
     for warning in result.warnings:
         print_warning(warning, as_json=as_json)
     lists = {

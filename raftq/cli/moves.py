@@ -1,6 +1,6 @@
 """`raftq queue move` and `raftq queue moves`: move a partition to another group, and list moves."""
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
@@ -85,12 +85,13 @@ def moves(
         print_text("no partition is moving or has moved recently")
 
 
-def show_moves(found: Iterable[ops.MoveStatus]) -> None:
+def show_moves(found: Sequence[ops.MoveStatus]) -> None:
     rows = [
         (
             each["move"],
             _subject(each),
-            each["parts"][0]["source"] or "another cluster",
+            each["parts"][0]["source"]
+            or ("a backup" if ops.restored_backup(each["note"]) else "another cluster"),
             each["parts"][0]["target"] or "another cluster",
             _state(each),
             _copied(each),
@@ -99,6 +100,9 @@ def show_moves(found: Iterable[ops.MoveStatus]) -> None:
         for each in found
     ]
     print_table(("move", "of", "from group", "to group", "state", "copied", "note"), rows)
+    for each in found:
+        if each["phase"] == "copying" and (backup := ops.restored_backup(each["note"])):
+            print_text(ops.unfinished_restore(each["parts"][0]["name"], backup))
 
 
 def _subject(found: ops.MoveStatus) -> str:

@@ -4,10 +4,12 @@ import asyncio
 import os
 import select
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 from raftq.env.threads import RealThread
@@ -24,6 +26,29 @@ def survive_hangup() -> None:
     is_main = threading.current_thread() is threading.main_thread()
     if is_main and signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
         signal.signal(signal.SIGHUP, lambda *_: None)
+
+
+@contextmanager
+def exit_on_sigterm() -> Iterator[None]:
+    """SIGTERM raises SystemExit(143), so that `finally` blocks run. A second one has its usual effect."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def handle(number: int, _frame: object) -> None:
+        signal.signal(number, before)
+        stop = partial(sys.exit, 128 + number)
+        try:
+            # In a callback of its own, so that tasks are cancelled only where they wait.
+            asyncio.get_running_loop().call_soon_threadsafe(stop)
+        except RuntimeError:
+            stop()
+
+    before = signal.signal(signal.SIGTERM, handle)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 def exit_after(seconds: float) -> None:

@@ -13,8 +13,9 @@ from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.metadata import MetadataMachine, Queue
 from raftq.metadata.departures import moved_error
-from raftq.metadata.records import QueueDeparture
+from raftq.metadata.records import OUTSIDE, QueueDeparture
 from raftq.placement.federation import MOVE_LABEL
+from raftq.wire import operations as ops
 
 DELETED_NAMES_MAX: Final = 1_000
 """The number of deleted queues whose names are kept for error messages."""
@@ -45,6 +46,8 @@ class MetadataView:
         self._departed: dict[QueueId, QueueDeparture] = {}
         self.closed: frozenset[QueueId] = frozenset()
         """Queues that have left for another cluster, or are arriving from one. They refuse publishes."""
+        self.restoring: dict[QueueId, str] = {}
+        """The queues that are being restored, and the ids of their backups."""
         self.sized_queues: list[Queue] = []
         """Elastic queues with a `partition_size`."""
         self.homes: dict[QueueId, tuple[GroupId, ...]] = {}
@@ -74,6 +77,12 @@ class MetadataView:
         self._departed = {queue: row for queue, row in machine.departures.items() if row.has_left}
         arriving = (each.queue for each in machine.queues() if is_arriving(each))
         self.closed = frozenset([*self._departed, *arriving])
+        self.restoring = {
+            row.parts[0].queue: backup
+            for row in machine.partition_moves()
+            if row.phase == "copying" and row.parts[0].source == OUTSIDE
+            if (backup := ops.restored_backup(row.note))
+        }
         self._groups = {
             (queue.queue, Partition(number)): group
             for queue in machine.queues()
@@ -136,10 +145,14 @@ class MetadataView:
         """Replace queue ids in an error text with names; queue groups know only ids ("queue 7").
 
         An error may quote the request, so only queues that the user may see are named. If the
-        `error` comes from a queue's move to another cluster, the text says so.
+        `error` comes from a queue's move to another cluster or from a restore, the text says so.
         """
         departures = self._machine.departures if self._machine else {}
-        number = _NUMBERED.search(text) if departures else None
+        number = _NUMBERED.search(text) if departures or self.restoring else None
+        if number and isinstance(error, Busy) and " is moving" in text:
+            queue = QueueId(int(number[1]))
+            if queue in self.restoring and (name := self._names.get(queue)) and sees(name):
+                return ops.unfinished_restore(name, self.restoring[queue])
         row = departures.get(QueueId(int(number[1]))) if number else None
         if row is not None and sees(row.name):
             if row.has_left and isinstance(error, QueueNotFound):

@@ -2,9 +2,12 @@
 
 import asyncio
 import re
+import signal
 
 import pytest
 
+from raftq.backup import create, prune
+from raftq.backup.manifest import Manifest
 from raftq.launcher.processes import Processes
 
 
@@ -58,3 +61,38 @@ def test_a_directory_without_a_manifest_has_no_backup(tmp_path, run, objects):
 )
 def test_usage_errors(run, arguments):
     assert run("backup", *arguments).exit_code == 2
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("command", [("create",), ("prune", "--keep", 1)], ids=["create", "prune"])
+def test_sigterm_removes_the_lock(tmp_path, run, monkeypatch, command):
+    before = signal.getsignal(signal.SIGTERM)
+
+    def terminate():
+        assert signal.getsignal(signal.SIGTERM) != before
+        signal.raise_signal(signal.SIGTERM)
+
+    async def creating(_client, repository, **_):
+        with repository.locked("create", int, 1):
+            terminate()
+            await asyncio.Event().wait()
+
+    def pruning(repository, *_, **__):
+        with repository.locked("prune", int, 1):
+            terminate()
+
+    monkeypatch.setattr(create, "create", creating)
+    monkeypatch.setattr(prune, "prune", pruning)
+    assert run("backup", *command, tmp_path).exit_code == 143
+    assert list((tmp_path / "locks").iterdir()) == []
+    assert signal.getsignal(signal.SIGTERM) == before
+
+
+@pytest.mark.usefixtures("client")
+def test_create_warns_of_queues_that_it_lacks(tmp_path, run, monkeypatch):
+    async def creating(*_, **__):
+        return Manifest("0", 1, False, {}, "0" * 64, [], ["orders"])
+
+    monkeypatch.setattr(create, "create", creating)
+    result = run("backup", "create", tmp_path)
+    assert (result.exit_code, "lacks the messages of orders" in result.stderr) == (0, True)

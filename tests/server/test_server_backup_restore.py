@@ -14,7 +14,8 @@ from raftq.backup import restore as restoring
 from raftq.backup.cluster import Cluster
 from raftq.backup.create import create
 from raftq.backup.restore import restore
-from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotEmpty
+from raftq.cli.moves import show_moves
+from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty
 from raftq.wire import operations as ops
 
 
@@ -170,8 +171,8 @@ def test_a_restore_that_is_interrupted_at_any_request_can_be_repeated(node, monk
     assert run(node, scenario) > 20
 
 
-def test_an_unfinished_restore_is_left_out_of_backups_and_can_be_deleted(node, monkeypatch):
-    repository = new_repository()
+def test_an_unfinished_restore_is_reported_and_can_be_deleted(node, monkeypatch, capsys):
+    repository, moves = new_repository(), []
 
     async def interrupted(*_):
         raise InterruptedError
@@ -181,12 +182,24 @@ def test_an_unfinished_restore_is_left_out_of_backups_and_can_be_deleted(node, m
         await client.send("q", b"m")
         with pytest.raises(InterruptedError):
             await restore(client, repository, await create(client, repository), names={"q": "r"})
-        assert [each.name for each in (await create(client, repository)).queues] == ["q"]
+        advice = f"'r' is being restored from backup {repository.manifest().name}.*--skip-existing"
+        for request in (
+            lambda: client.send("r", b"m"),
+            lambda: client.receive("r", wait=0),
+            lambda: client.receive("r", wait=1),
+        ):
+            with pytest.raises(Busy, match=advice):
+                await request()
+        moves.extend(await client.cluster.partition_moves())
+        manifest = await create(client, repository)
+        assert ([each.name for each in manifest.queues], manifest.incomplete) == (["q"], ["r"])
         await client.delete_queue("r", force=True)
         return [each.name for each in await client.list_queues()]
 
     monkeypatch.setattr(restoring._Run, "_configure", interrupted)
     assert run(node, scenario) == ["q"]
+    show_moves(moves)
+    assert "queue 'r' is being restored" in capsys.readouterr().out
 
 
 def test_a_message_sent_before_the_import_begins_is_kept(node, monkeypatch):

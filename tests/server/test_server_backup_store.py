@@ -116,12 +116,15 @@ def test_any_damaged_or_missing_file_is_refused_before_a_queue_exists(node):
     assert run(node, attempts) == ["q"]
 
 
-def test_a_full_backup_repairs_damage(node):
+@pytest.mark.parametrize(("piece", "is_full"), [(0, True), (0, False), (1, False), (2, False)])
+def test_a_later_backup_repairs_damage(node, piece, is_full):
     repository = new_repository()
-    send(node, range(40))
+    send(node, range(70))
     first = back_up(node, repository)
-    repository.store.files[f"objects/{first.queues[0].partitions[0].pieces[0].digest}"] = b""
-    verify(repository, back_up(node, repository, is_full=True))
+    repository.store.files[f"objects/{first.queues[0].partitions[0].pieces[piece].digest}"] = b""
+    with pytest.raises(Corrupted, match="--full"):
+        verify(repository, first)
+    verify(repository, back_up(node, repository, is_full=is_full))
     verify(repository, first)
 
 

@@ -140,16 +140,21 @@ class BackupCatalog:
 
 def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
     """Without the queues that are being deleted or imported, or have left for another cluster."""
-    obstacle = ""
+    obstacle, importing = "", set()
     left_out = {row.queue for row in metadata.departures.values() if row.has_left and row.move}
     for row in metadata.partition_moves():
         if row.phase == "copying" and row.parts[0].source == OUTSIDE:
-            left_out.add(row.parts[0].queue)
+            importing.add(row.parts[0].queue)
         elif not row.is_finished:
             obstacle = f"move {row.move} has not finished; see `raftq queue moves`"
     queues: list[ops.CatalogQueue] = []
+    incomplete = []
     for each in metadata.queues():
-        if each.state != "deleting" and each.queue not in left_out:
+        if each.state == "deleting" or each.queue in left_out:
+            continue
+        if each.queue in importing or f"label:{ops.RESTORE_LABEL}" in each.config:
+            incomplete.append(each.name)
+        if each.queue not in importing:
             use = metadata.transaction_use.get(each.queue)
             queues.append(
                 {
@@ -169,5 +174,6 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
         "is_secured": metadata.is_secured,
         "obstacle": obstacle,
         "queues": queues,
+        "incomplete": incomplete,
         "settings": {k: v for k, v in asdict(metadata.settings).items() if v != defaults[k]},
     }

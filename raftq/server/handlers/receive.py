@@ -69,6 +69,8 @@ class ReceiveHandler:
             self._router.forward(request, receive.group)
             return
         _check(receive)
+        if receive.queue in self._context.metadata.restoring:
+            raise Busy(f"queue {receive.queue} is moving into its group; retry", retry_after=0.1)
         request.receives = receive
         if _machine(group).has_moves or receive.queue in self._context.metadata.homes:
             self._relayed.handle(group, request, receive)

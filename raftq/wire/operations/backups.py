@@ -4,6 +4,7 @@ A *cut* exists only in the memory of a group's leader. Once it is lost, requests
 SessionExpired.
 """
 
+import re
 from typing import Annotated, Any, TypedDict
 
 from raftq.ids import GroupId, QueueId
@@ -49,12 +50,16 @@ class CatalogQueue(TypedDict):
 
 
 class Catalog(TypedDict):
-    """`obstacle` says why no cut can be taken now. `settings` has those that differ from their defaults."""
+    """`obstacle` says why no cut can be taken now. `settings` has those that differ from their defaults.
+
+    `incomplete` names the queues whose messages have yet to arrive from a backup or another cluster.
+    """
 
     cluster: str
     is_secured: bool
     obstacle: str
     queues: list[CatalogQueue]
+    incomplete: list[str]
     settings: dict[str, Any]
 
 
@@ -153,3 +158,28 @@ BACKUP_STATE = Operation(
     "backup_state", BackupState, BackedUpState, "admin", "group leader", audit="first read"
 )
 """The next bytes of a captured state, perhaps none. Only the last request can be repeated."""
+
+
+RESTORE_LABEL = "raftq-restore"
+"""Marks a restored queue, with the `restore_note`, from its creation until its messages are imported."""
+
+_RESTORE_NOTE = re.compile(r"backup (\d{8}T[\d.]+Z), queue \d+")
+
+
+def restore_note(backup: str, queue: int) -> str:
+    """The note of a restore's import. `queue` is the id in the backup."""
+    return f"backup {backup}, queue {queue}"
+
+
+def restored_backup(note: str) -> str | None:
+    """The id of the backup, if this is the note of a restore."""
+    found = _RESTORE_NOTE.fullmatch(note)
+    return found[1] if found else None
+
+
+def unfinished_restore(queue: str, backup: str) -> str:
+    """Says what is the matter with the queue, and what to do."""
+    return (
+        f"queue {queue!r} is being restored from backup {backup}; if `raftq backup restore` was "
+        f"interrupted, repeat it with --skip-existing, or run `raftq queue delete {queue} --force`"
+    )
