@@ -224,7 +224,8 @@ def test_a_move_that_separates_received_messages_aborts_their_transaction_once(w
 def test_partitions_in_different_groups_are_still_refused_after_a_move(world):
     async def scenario(client):
         source, sink = await colocated(client, "apart")
-        await move(client, source, group=6 - sum(await groups_of(client, source)))
+        free = {1, 2, 3} - set(await groups_of(client, source))
+        await move(client, source, group=min(free))
         with pytest.raises(CrossGroupTransaction):  # noqa: PT012 - the commit raises it.
             async with client.transaction() as transaction:
                 await transaction.send(source, b"x", key=KEYS[0])
