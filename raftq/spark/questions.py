@@ -181,7 +181,8 @@ class Questions:
         if name == "moves":
             planned, evidence = self.logs
             unknown = evidence.unknown_majorities
-            return _listed(name, *moves(planned, self.copies, self.tasks, incomplete=unknown))
+            answer = moves(planned, self.copies, evidence.catalog, self.tasks, incomplete=unknown)
+            return _listed(name, *answer)
         if name == "machine":
             if not self.machine_entries_max:
                 return skipped(name, "left out by request")

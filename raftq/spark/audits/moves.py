@@ -6,7 +6,7 @@ The groups that took part in a move are replayed, and four things are checked:
    If a log no longer replays that far back, the totals that DEPART and ACTIVATE record are compared.
 2. Every message that the partition needs is in the target's log: on arrival, and at the end.
 3. An imported batch has the bytes of its original. A compacted batch is compared by its digest.
-4. The two groups did not follow different decisions.
+4. The two groups did not follow different decisions, and neither log ends before its part in a switch.
 
 A move between clusters has one side here, so only 2 applies to it.
 """
@@ -19,6 +19,9 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq.errors import Corrupted, RaftqError
+from raftq.ids import QueueId
+from raftq.metadata.records import PastMove
+from raftq.past.catalog import Catalog
 from raftq.past.moves import Transitions, standings, state_of
 from raftq.past.replay import Step
 from raftq.queue.administration.queries import DELAYED, Standing
@@ -37,6 +40,7 @@ from raftq.queue.commands.move import (
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.totals import totals_digest
 from raftq.queue.state.partition import Partition
+from raftq.spark.audits import owners
 from raftq.spark.copies import GroupCopies, Series
 from raftq.spark.events import group_replay
 from raftq.spark.plan import Planned, by_group
@@ -83,11 +87,13 @@ class _Replayed(NamedTuple):
     fenced: dict[_Key, _Seen]
     opened: dict[_Key, _Seen]
     findings: list[Finding]
+    ends: dict[_Key, owners.End]
 
 
 def moves(
     planned: Sequence[Planned],
     copies: Sequence[GroupCopies],
+    catalog: Catalog,
     tasks: Tasks = IN_PROCESS,
     *,
     incomplete: Collection[int] = (),
@@ -97,7 +103,8 @@ def moves(
     The groups in `incomplete` may lack replicas, and so the end of their logs.
     """
     members = by_group(planned)
-    replayed = tasks.run([partial(_replay, members[each.group], each) for each in copies])
+    switches = {_Key(m.move, queue, m.partition): m for queue, m in owners.switches(catalog)}
+    replayed = tasks.run([partial(_replay, members[each.group], each, switches) for each in copies])
     fenced = {key: seen for each in replayed for key, seen in each.fenced.items()}
     opened = {key: seen for each in replayed for key, seen in each.opened.items()}
     steps: dict[_Key, dict[int, tuple[int, Move]]] = {}
@@ -108,16 +115,23 @@ def moves(
                 known[command.action] = log.group, command
     found = [finding for each in replayed for finding in each.findings]
     unknown_ends = {*incomplete, *(one.group for one in planned if one.running)}
-    for key, taken in sorted(steps.items()):
-        found += _check_decision(key, taken, unknown_ends)
-        found += _check_state(key, taken, fenced.get(key), opened.get(key))
+    ends = {log.group: each.ends for log, each in zip(copies, replayed, strict=True)}
+    for key in sorted(steps.keys() | switches.keys()):
+        taken = steps.get(key, {})
+        wrong = list(_check_decision(key, taken, unknown_ends))
+        if not wrong and key in switches:
+            wrong += _check_owners(key, switches[key], taken, ends, unknown_ends, catalog=catalog)
+        states = _check_state(key, taken, fenced.get(key), opened.get(key))
+        found += wrong + [each for each in states if not (wrong and each.is_note)]
     altered, batches = _check_batches(copies)
     figures = {"states_compared": len(fenced.keys() & opened.keys()), "batches_compared": batches}
     return found + altered, len(steps), figures
 
 
-def _replay(members: Sequence[Planned], log: GroupCopies) -> _Replayed:
-    found = _Replayed({}, {}, [])
+def _replay(
+    members: Sequence[Planned], log: GroupCopies, switches: dict[_Key, PastMove]
+) -> _Replayed:
+    found = _Replayed({}, {}, [], {})
     begun = {_Key.of(each.command) for each in log.steps if each.command.action == BEGIN}
     try:
         replay, steps = group_replay(members)
@@ -138,6 +152,9 @@ def _replay(members: Sequence[Planned], log: GroupCopies) -> _Replayed:
         detail = f"the log cannot be replayed: {error}"
         found.findings.append(Finding.about(NAME, None, log.group, detail))
         return found
+    for key, move in switches.items():
+        if log.group in (move.source, move.target):
+            found.ends[key] = owners.end_of(machine, log.group, QueueId(key.queue), move)
     # A replica that began with a snapshot may not have fetched the older entries yet.
     if min(one.replica.first_index for one in members) <= machine.released[0] + 1:
         known = {(each.queue, each.partition) for each in found.findings}
@@ -282,6 +299,26 @@ def _check_decision(
     if DEPART in taken and ACTIVATE not in taken and target and is_final:
         text = f"the partition has left this group, but group {target} has not activated it"
         yield key.finding(taken[DEPART][0], text)
+
+
+def _check_owners(
+    key: _Key,
+    move: PastMove,
+    taken: Collection[int],
+    ends: dict[int, dict[_Key, owners.End]],
+    unknown_ends: Collection[int],
+    *,
+    catalog: Catalog,
+) -> Iterator[Finding]:
+    own = {group: each[key] for group, each in ends.items() if key in each}
+    for group, text in owners.check(
+        move, own, unknown_ends, has_departed=DEPART in taken, was_activated=ACTIVATE in taken
+    ):
+        if owners.may_have_lost_entries(catalog, move):
+            note = f"{text}; a group was abandoned or recovered by force"
+            yield key.finding(group, note)._replace(is_note=True)
+        else:
+            yield key.finding(group, text)
 
 
 def _check_batches(copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
