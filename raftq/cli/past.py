@@ -241,6 +241,8 @@ def _told(event: Event) -> Iterator[str]:
         yield f"it was {event.state}"
     if event.session is not None:
         yield f"session {event.session}, delivery {event.delivery}"
+    elif event.delivery:
+        yield f"delivery {event.delivery}"
     if event.delivery_count is not None and event.what == "delivered":
         yield f"delivery count {event.delivery_count}"
     if event.until is not None:

@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from functools import partial
 from typing import Final
 
 from raftq.batch import PUBLISH, read_header, read_stamp
@@ -29,6 +28,7 @@ from raftq.queue.commands.core import Ack, Extend, Nack
 from raftq.queue.commands.move import FENCE
 from raftq.queue.commands.reader import decode
 from raftq.queue.machine import QueueMachine
+from raftq.queue.moving.guests import is_guest_id
 from raftq.queue.replies import Delivered
 from raftq.queue.state.subscription import SETTLED
 from raftq.raft.entry import Entry, commands
@@ -182,12 +182,8 @@ class _Tracker:
         found = self._machine.standings(*where, stop)
         if not found and (fenced := state_of(self._machine, *self._partition)):
             found = standings(fenced, self._offset, stop)
-        return {name: self._without_guests(each[0]) for name, each in found.items() if each}
-
-    def _without_guests(self, standing: Standing) -> Standing:
-        shown = partial(self._guests.shown, self._machine)
-        attempts = tuple(each._replace(session=shown(each.session)) for each in standing.attempts)
-        return standing._replace(session=shown(standing.session), attempts=attempts)
+        shown = self._guests.standing
+        return {name: shown(self._machine, each[0]) for name, each in found.items() if each}
 
     def is_ahead_of(self, stay: Stay, machine: QueueMachine) -> bool:
         """Whether a replay from this state sees all that happens to the message during the stay."""
@@ -243,7 +239,7 @@ class _Tracker:
         self._is_published = True
         self._states = self._standings()
         if all(each.state in {SETTLED, RELEASED} for each in self._states.values()):
-            was_moved = False
+            was_moved &= self._stay.arrived is not None and not self._stay.arrived.source
         known = {(each.what, each.subscription, each.delivery) for each in self._events}
         past = [
             event
@@ -400,4 +396,8 @@ class _Tracker:
                 "and its history is no longer retained; history is complete from entry "
                 f"{extent.starts[0].index} ({utc(extent.since)})"
             )
-        return self._events
+        # A guest that ended before the replay began no longer names its session.
+        return [
+            each._replace(session=None) if is_guest_id(each.session or 0) else each
+            for each in self._events
+        ]

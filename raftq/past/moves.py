@@ -11,6 +11,7 @@ from raftq.queue.administration.queries import PartitionStats, Standing
 from raftq.queue.commands import layout, move
 from raftq.queue.commands.move import Move, read_move
 from raftq.queue.machine import QueueMachine
+from raftq.queue.moving.guests import is_guest_id
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.raft.entry import COMMANDS, Entry, commands
@@ -115,9 +116,19 @@ class Guests:
 
     def shown(self, machine: QueueMachine, session: int) -> int:
         found = machine.session(SessionId(session))
+        if found is None and is_guest_id(session) and session not in self._known:
+            fenced = (each.export for each in machine.transits.values() if each.export)
+            found = next((g for each in fenced for g in each.guests if g.id == session), None)
         if found is not None and found.guest is not None:
             self._known[session] = found.guest.session
         return self._known.get(session, session)
+
+    def standing(self, machine: QueueMachine, standing: Standing) -> Standing:
+        """The same state, with the sessions of the delivery and of its attempts as they are shown."""
+        attempts = tuple(
+            each._replace(session=self.shown(machine, each.session)) for each in standing.attempts
+        )
+        return standing._replace(session=self.shown(machine, standing.session), attempts=attempts)
 
 
 class Stay(NamedTuple):

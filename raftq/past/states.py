@@ -4,12 +4,13 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.client.options import Moment, moment_us
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.limits import SECOND
+from raftq.metadata.history import MOVES_KEPT
 from raftq.past.lives import partition_of
-from raftq.past.moves import Stay, begun_by, describe, standings, state_of, stays
-from raftq.past.record import Source, Told, replay_to
+from raftq.past.moves import Guests, Stay, begun_by, describe, standings, state_of, stays
+from raftq.past.record import Source, Told, replay_to, utc
 from raftq.past.replay import Replay
 from raftq.queue.administration.queries import Standing, SubscriptionStats
 from raftq.queue.machine import QueueMachine
@@ -133,10 +134,13 @@ async def queue_at(
                 "a time selects the group by itself; give a group only with an index"
             )
         replays = _Replays(source, told)
-        return [
+        found = [
             await _at_time(replays, info.id, number, begun_by(route, moment), moment)
             for number, route in routes.items()
         ]
+        for each in found:
+            _check_known(each, routes[each.partition], moment)
+        return found
     if group is None:
         groups = dict.fromkeys(route[-1].group for route in routes.values())
         if len(groups) > 1:
@@ -158,6 +162,25 @@ async def queue_at(
         else each
         for each in found
     ]
+
+
+def _check_known(found: PartitionThen, route: Sequence[Stay], moment: Micros) -> None:
+    """Raises: MomentOutOfRange if the partition may have existed elsewhere at that time."""
+    if found.next_offset is not None or found.transit:
+        return
+    arrived, left = route[0].arrived, route[0].left
+    if arrived and not arrived.source and moment < arrived.decided_at:
+        raise MomentOutOfRange(
+            f"{utc(moment)} is before partition {found.partition} was imported "
+            f"({arrived.note or 'from another cluster'}) at {utc(arrived.decided_at)}; for earlier "
+            "times, read the data directories of the cluster that had it"
+        )
+    moves = {move for stay in route for move in (stay.arrived, stay.left) if move}
+    if left and len(moves) >= MOVES_KEPT and moment < left.decided_at:
+        raise MomentOutOfRange(
+            f"{utc(moment)} is before the last {MOVES_KEPT} moves of partition {found.partition}; "
+            f"its groups are known from {utc(left.decided_at)}"
+        )
 
 
 class _Replays:
@@ -198,7 +221,9 @@ def _then(
     is_moving = replay.machine.transit(queue, partition) is not None
     if found is None:
         return PartitionThen(*place, None, (), {}, AWAY if is_moving else "")
-    counts = describe(found).subscriptions
-    return PartitionThen(
-        *place, found.next_offset, counts, standings(found), FENCED if is_moving else ""
-    )
+    counts, guests = describe(found).subscriptions, Guests()
+    shown = {
+        name: [guests.standing(replay.machine, each) for each in ranges]
+        for name, ranges in standings(found).items()
+    }
+    return PartitionThen(*place, found.next_offset, counts, shown, FENCED if is_moving else "")

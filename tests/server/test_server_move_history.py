@@ -5,6 +5,7 @@ A node runs in virtual time, and its files are then copied to a real directory.
 
 import asyncio
 import json
+import re
 import shutil
 from contextlib import contextmanager
 from dataclasses import replace
@@ -16,6 +17,7 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
+from msgspec import structs
 from server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
 from server_world import SHORT_LOGS, World
 from typer.testing import CliRunner
@@ -23,7 +25,7 @@ from typer.testing import CliRunner
 from raftq import batch
 from raftq.cli.main import app
 from raftq.client.ledger import LedgerWriter
-from raftq.errors import OffsetOutOfRange
+from raftq.errors import ClusterMismatch, MomentOutOfRange, OffsetOutOfRange
 from raftq.metadata import history as queue_history
 from raftq.metadata.records import MovedPart, PartitionMove, PastMove
 from raftq.partition_copy import PartitionCopy, copy_partitions
@@ -42,7 +44,8 @@ from raftq.spark.audits import moves as moves_audit
 from raftq.spark.copies import find_copies
 from raftq.spark.history import read_history
 from raftq.spark.logs import read_logs
-from raftq.spark.pipeline import blocks, log_files
+from raftq.spark.pipeline import archive, blocks, log_files
+from raftq.spark.pipeline.export import _export, _prepare
 from raftq.spark.pipeline.recording import Cursor
 from raftq.spark.plan import by_group
 from raftq.spark.run import audit_with
@@ -84,12 +87,16 @@ def record(root, scenario, tuning=SHORT_LOGS, *, retried=None):
             _, reply = world.connect().answer(FrameKind.PUBLISH, *parts)
             writer.record(data, requests.decode_published(reply))
         world.run(3)
-        disk = world.machines["n1"].disk
-        for name in disk.paths():
-            path = root / "n1" / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(disk.contents(name))
+        save(world, root)
     return root
+
+
+def save(world, root):
+    disk = world.machines["n1"].disk
+    for name in disk.paths():
+        path = root / "n1" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(disk.contents(name))
 
 
 async def fill(client, offsets, name="q"):
@@ -150,7 +157,7 @@ def audited(root):
     """The violations of the audits that need no Spark, and the figures of `moves`."""
     planned, evidence = read_logs(local_nodes(data_directories([root])), IN_PROCESS)
     copies = find_copies(planned, evidence.catalog, with_digests=True)
-    found, _, figures = moves_audit.moves(planned, copies)
+    found, _, figures = moves_audit.moves(planned, copies, evidence.catalog)
     found += read_history(planned).findings
     for group, members in by_group(planned).items():
         found += lifecycle.audit_group(members).findings if group else []
@@ -261,6 +268,13 @@ def test_a_past_state_comes_from_the_group_that_had_the_partition(journey):
         "back": (journey.home, 10, ""),
     }
     assert state(index=found["away"].index, group=journey.away) == found["away"]
+    held = {
+        each.session
+        for name in ("home", "away", "fenced")
+        for each in found[name].standings["default"]
+        if each.start == 3
+    }
+    assert held == {life(journey.root, 3)[1].session}
     assert state(index=1, group=journey.away).transit == "away"
     arrival = next(each.log_time for each in life(journey.root, 3) if each.what == "moved")
     just_before = state(time=(arrival - 2) / 1e6)
@@ -379,6 +393,66 @@ def test_a_partition_that_left_and_never_arrived_is_convicted(tmp_path):
     assert "has not activated it" in finding.detail
 
 
+@pytest.fixture(scope="module")
+def stages(tmp_path_factory):
+    """The files before, during and after a move, and the move's groups."""
+    root, groups = tmp_path_factory.mktemp("stages"), {}
+
+    async def scenario(client, world):
+        await troubled(client)
+        (home,) = await groups_of(client, "q")
+        groups.update(source=home, target=home % 3 + 1)
+        save(world, root / "before")
+        with held_at_fence() as hold:
+            number = await start_move(client, "q", group=groups["target"])
+            await hold.fenced()
+            save(world, root / "during")
+            await cancel(client, number)
+        await move(client, "q", group=groups["target"])
+
+    (root / "after").mkdir()
+    record(root / "after", scenario)
+    return root, groups
+
+
+def test_a_move_in_progress_has_no_findings(stages):
+    assert audited(stages[0] / "during")[0] == []
+
+
+@pytest.mark.parametrize("stage", ["before", "during"])
+@pytest.mark.parametrize(
+    ("side", "text"), [("target", "has not activated it"), ("source", "has not given it up")]
+)
+def test_a_log_that_ends_before_a_switch_is_convicted(stages, tmp_path, stage, side, text):
+    root, group = stages[0], stages[1][side]
+    name = f"group-{group}"
+    shutil.copytree(root / "after", tmp_path / "copy", ignore=shutil.ignore_patterns(name))
+    shutil.copytree(root / stage / "n1" / name, tmp_path / "copy" / "n1" / name)
+    planned, evidence = read_logs(local_nodes(data_directories([tmp_path / "copy"])), IN_PROCESS)
+
+    def violations(planned=planned, catalog=evidence.catalog, **options):
+        copies = find_copies(planned, catalog, with_digests=True)
+        found, _, _ = moves_audit.moves(planned, copies, catalog, **options)
+        return [each.detail for each in found if not each.is_note]
+
+    (detail,) = violations()
+    assert text in detail
+    assert violations([each._replace(running=True) for each in planned]) == []
+    assert violations([each for each in planned if each.group != group]) == []
+    assert violations(incomplete=[group]) == []
+    groups = evidence.catalog.groups
+    abandoned = groups | {group: structs.replace(groups[group], generation=1)}
+    assert violations(catalog=evidence.catalog._replace(groups=abandoned)) == []
+
+
+def test_the_move_of_a_deleted_queue_has_no_findings(tmp_path):
+    async def scenario(client, world):
+        await moved_once(client, world)
+        await client.delete_queue("q", force=True)
+
+    assert audited(record(tmp_path, scenario))[0] == []
+
+
 async def compacted_source(client, world, *, is_pinned):
     """If the source's log is pinned by an older message, it loses only the bodies."""
     await client.create_queue("pin", audit_retention=1)
@@ -484,6 +558,54 @@ def test_an_export_ends_a_history_and_an_import_begins_one(transfer):
     assert [each.what for each in life(transfer, 4, "copy")] == ["published", "imported", "found"]
     assert [each[:2] for each in exported(transfer, "copy")] == [(n, body(n)) for n in range(7)]
     assert rows(transfer, "messages", ["offset"], queue="q") == [(n,) for n in range(6)]
+
+
+def test_the_history_of_a_settled_message_shows_its_import(transfer):
+    assert "imported" in [each.what for each in life(transfer, 0, "copy")]
+
+
+def test_a_time_before_an_import_is_out_of_range(transfer):
+    class Current(Files):
+        """Like a running cluster, it knows only the queue that has the name now."""
+
+        async def queue(self, name, moment):
+            return await super().queue(name, None)
+
+    published = life(transfer, 0)[0].log_time
+    with pytest.raises(MomentOutOfRange, match=r"before partition 0 was imported \(east\)"):
+        asyncio.run(queue_at(Current(transfer), "copy", time=published / 1e6))
+
+
+def test_a_time_before_the_moves_that_are_kept_is_out_of_range(tmp_path):
+    async def scenario(client, world):
+        await client.create_queue("q")
+        await fill(client, range(2))
+        (home,) = await groups_of(client, "q")
+        for step in range(queue_history.MOVES_KEPT + 1):
+            await move(client, "q", group=(home + step % 2) % 3 + 1)
+
+    published = exported(record(tmp_path, scenario))[1][2]
+    with pytest.raises(MomentOutOfRange, match="before the last 16 moves"):
+        asyncio.run(queue_at(Files(tmp_path), "q", time=published))
+
+
+def test_an_export_continues_under_the_id_that_its_error_names(transfer, tmp_path):
+    def run(recording):
+        _prepare(tmp_path, recording)
+        return asyncio.run(_export(tmp_path, recording))[0]
+
+    old, new = (log_files.open_directories([transfer], [name]) for name in ("q", "copy"))
+    assert run(old) == {("q", 0): 6}
+    (tmp_path / "queue_name=q").rename(tmp_path / "queue_name=copy")
+    manifest = tmp_path / archive.MANIFEST
+    manifest.write_text(manifest.read_text().replace('"q"', '"copy"'))
+    with pytest.raises(ClusterMismatch) as raised:
+        run(new)
+    ids = re.search(r"id from (\S+) to (\S+)", str(raised.value)).groups()
+    manifest.write_text(manifest.read_text().replace(*ids))
+    assert run(new) == {("copy", 0): 7}
+    parts = sorted(each.name for each in tmp_path.rglob("*.parquet"))
+    assert [list(map(int, re.findall(r"\d+", each))) for each in parts] == [[0, 0, 6], [0, 6, 7]]
 
 
 def test_a_switch_that_the_loss_of_its_target_undid_is_no_stay():

@@ -1,6 +1,7 @@
 """Streams and writes in a running cluster whose partitions move; without a JVM."""
 
 import json
+import re
 
 import pytest
 
@@ -11,6 +12,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from spark_live import live_cluster, read, rows_of, shipped, wait_until
 
+from raftq.errors import OffsetOutOfRange
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.sink import QueueWriter
@@ -69,6 +71,24 @@ def test_a_stream_and_its_checkpoint_continue_across_moves(cluster):
     finally:
         running.stop()
         restarted.stop()
+
+
+def test_a_checkpoint_of_another_cluster_gives_the_offsets_to_continue_at(cluster):
+    name = cluster.queue(10)
+    start, end = ({name: {"id": "other/1", "origin": [0], "next": [at]}} for at in (4, 7))
+
+    def continued(step):
+        reader = live.LiveStreamReader(cluster.options(name), live.SCHEMA)
+        try:
+            with pytest.raises(OffsetOutOfRange) as raised:
+                step(reader)
+        finally:
+            reader.stop()
+        offsets = re.search(r"startingOffsets set to (\{.*\})", str(raised.value))[1]
+        return numbers(read(cluster.options(name, startingOffsets=offsets)))
+
+    assert continued(lambda reader: reader.latestOffset(end, ReadAllAvailable())) == [7, 8, 9]
+    assert continued(lambda reader: reader.partitions(start, end)) == list(range(4, 10))
 
 
 def test_a_write_that_is_repeated_after_a_move_stores_each_row_once(cluster):

@@ -32,6 +32,10 @@ def guest_id(origin: int, session: int, queue: QueueId, partition: PartitionNumb
     return SessionId(_GUEST | hashed % _GUEST)
 
 
+def is_guest_id(session: int) -> bool:
+    return session >= _GUEST
+
+
 def new_guest(guest: Guest, owner: int, now: int) -> Session:
     session = Session(guest_id(*guest), now, now + SESSION_EXPIRES_MICROS)
     session.guest, session.owner = guest, owner

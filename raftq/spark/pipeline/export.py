@@ -133,7 +133,9 @@ def _prepare(root: Path, recording: Recording) -> archive.Manifest:
         if known.id != queue.id:
             raise ClusterMismatch(
                 f"{root} holds another queue named {name!r}: it was recreated, or this is another "
-                "cluster; export it to a new directory"
+                "cluster; export it to a new directory. Only if `raftq federation move` has kept its "
+                f"offsets, continue here: in {archive.MANIFEST}, change the queue's id from "
+                f"{known.id} to {queue.id}"
             )
         known.config, known.discarded = queue.config, dict(queue.discarded)
         known.has_one_window = queue.has_one_window

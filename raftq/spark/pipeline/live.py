@@ -10,6 +10,7 @@ not store the initial offset of a Python source, so a repeated first micro-batch
 instead of resolving "latest" again.
 """
 
+import json
 import time
 import warnings
 from collections.abc import AsyncGenerator, Iterator, Mapping
@@ -377,7 +378,7 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
         end, waiting = {}, {}
         for name, queue in self._queues.items():
             known = start.get(name)
-            if known is None or not self._is_same(queue, known):
+            if known is None or not self._is_same(queue, known, start):
                 known = _beginning(queue, [held.start for held in queue.held])
             end[name] = {"id": queue.id, "origin": known["origin"], "next": []}
             positions = _padded(known["next"], len(queue.held))
@@ -402,13 +403,20 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
             for name, queue in self._queues.items()
         }
 
-    def _is_same(self, queue: _Queue, known: dict[str, Any]) -> bool:
+    def _is_same(self, queue: _Queue, known: dict[str, Any], unread: StreamOffset) -> bool:
+        """`unread` has the first offsets that the stream may not have processed."""
         if known["id"] == queue.id:
             return True
+        offsets = {
+            name: dict(enumerate(_padded(unread.get(name, {}).get("next", []), len(each.held))))
+            for name, each in self._queues.items()
+        }
         self._data_loss(
             OffsetOutOfRange(
                 f"queue {queue.info.name!r} is not the one in the checkpoint: it was recreated, or "
-                f"this is another cluster; {_ADVICE}"
+                "this is another cluster. If `raftq federation move` has kept its offsets, continue "
+                "with a new checkpointLocation and the option startingOffsets set to "
+                f"{json.dumps(offsets)}. Otherwise all its messages are new; {_ADVICE}"
             )
         )
         return False
@@ -416,15 +424,12 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
     def partitions(self, start: StreamOffset, end: StreamOffset) -> list[InputPartition]:
         if not self._queues:
             self._refresh()
-        ranges = []
+        ranges, unread = [], _first_offsets(start, end)
         for name, last in end.items():
             queue, first = self._queues.get(name), start.get(name)
-            if queue is None or not self._is_same(queue, last):
+            if queue is None or not self._is_same(queue, last, unread):
                 continue
-            starts = last["origin"]
-            if first is not None and (first["id"], first["origin"]) == (last["id"], starts):
-                starts = first["next"]
-            starts = _padded(starts, len(last["next"]))
+            starts = _padded(unread[name]["next"], len(last["next"]))
             for partition, bounds in enumerate(zip(starts, last["next"], strict=True)):
                 # Until the first read of a partition, "earliest" moves on with retention.
                 from_earliest = first is None or (
@@ -432,6 +437,16 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
                 )
                 ranges.append(OffsetRange(queue.info, partition, range(*bounds), from_earliest))
         return [piece for pieces in self._split(ranges) for piece in pieces]
+
+
+def _first_offsets(start: StreamOffset, end: StreamOffset) -> StreamOffset:
+    """Where the micro-batch from `start` to `end` begins in each queue."""
+    found = {}
+    for name, last in end.items():
+        first = start.get(name)
+        continues = first and (first["id"], first["origin"]) == (last["id"], last["origin"])
+        found[name] = first if continues else {"next": last["origin"]}
+    return found
 
 
 def _padded(offsets: list[int], partitions: int) -> list[int]:
