@@ -1,4 +1,4 @@
-"""Where backups are kept. The interface has no rename, so that an object store can implement it."""
+"""Where backups are kept; `raftq.env.stores.open_store` opens one. S3 has no rename, so nor has this."""
 
 from typing import Protocol
 

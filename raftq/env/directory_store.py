@@ -2,6 +2,7 @@
 
 import os
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -10,6 +11,8 @@ class DirectoryStore:
 
     An interrupted write leaves a file whose name begins with a dot.
     """
+
+    is_private = True
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -22,6 +25,13 @@ class DirectoryStore:
             return sorted(each.name for each in (self._path / folder).iterdir())
         except FileNotFoundError:
             return []
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        found = {}
+        for name in self.names(folder):
+            with suppress(FileNotFoundError):
+                found[name] = (self._path / folder / name).stat().st_size
+        return found
 
     def read(self, name: str) -> bytes:
         return (self._path / name).read_bytes()

@@ -1,0 +1,33 @@
+"""Opens the store that a destination names."""
+
+import os
+from pathlib import Path
+
+from raftq.env.directory_store import DirectoryStore
+from raftq.env.s3_settings import read_settings
+from raftq.env.s3_store import S3Store
+from raftq.errors import InvalidArgument
+from raftq.parsing import parse_path
+
+
+def is_s3(destination: object) -> bool:
+    return isinstance(destination, str) and destination.lower().startswith("s3://")
+
+
+def open_s3(url: str) -> S3Store:
+    """Raises: InvalidArgument, AuthenticationFailed, NotInstalled."""
+    return S3Store(read_settings(url, os.environ))
+
+
+def open_store(destination: str | Path) -> DirectoryStore | S3Store:
+    """A directory, or `s3://BUCKET/PREFIX` with this process's AWS variables. It sends no request.
+
+    The store can be pickled, and then works on Spark's executors.
+
+    Raises: InvalidArgument, AuthenticationFailed, NotInstalled.
+    """
+    if is_s3(text := str(destination)):
+        return open_s3(text)
+    if not text or "://" in text or text.lower().startswith("s3:"):
+        raise InvalidArgument("the destination must be a directory or s3://BUCKET/PREFIX")
+    return DirectoryStore(parse_path(text).absolute())
