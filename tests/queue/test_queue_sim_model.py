@@ -11,6 +11,7 @@ from queue_world import NOON, QUEUE, SECOND, Client, World
 
 from raftq.batch import dedup_hash
 from raftq.machine import Meta
+from raftq.queue.administration import tick
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import encode_redrive, encode_tick
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
@@ -253,6 +254,59 @@ def test_a_cancelled_message_that_comes_and_a_wrong_sum_are_seen():
     world.lie = handing_out((0, 1, 1))
     with pytest.raises(ViolationError, match="it is cancelled"):
         client.receive(1)
+
+
+def cancel(world, *offsets):
+    return world.apply(encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=list(offsets)))
+
+
+@pytest.fixture
+def behind(monkeypatch):
+    """Three messages are due, and a tick has woken only the first."""
+    monkeypatch.setattr(tick, "STEP_WORK", 2)
+    world = Watched()
+    world.apply(encode_activate_level(3))
+    for seconds in 1, 2, 3:
+        world.publish(1, delay_us=seconds * SECOND)
+    world.tick(4)
+    return world
+
+
+def test_a_due_message_can_be_cancelled_until_a_tick_reaches_it(behind):
+    assert cancel(behind, 0, 1, 2).count == 2
+    behind.tick()
+    assert cancel(behind, 0, 1, 2).count == 2
+    client = Client(behind)
+    client.ack(client.take(1))
+    behind.finish()
+
+
+def test_delivering_what_was_cancelled_between_two_ticks_is_seen(behind):
+    cancel(behind, 0, 1, 2)
+    client = Client(behind)
+    client.take(1)
+    behind.lie = handing_out((2, 3, 1))
+    with pytest.raises(ViolationError, match="it is cancelled"):
+        client.receive(1)
+
+
+def test_cancelling_a_due_message_after_the_last_tick_is_seen(behind):
+    behind.tick()
+    behind.tick()
+    behind.lie = lambda reply: reply._replace(count=1)
+    with pytest.raises(ViolationError, match="were cancelled"):
+        cancel(behind, 2)
+
+
+@pytest.mark.parametrize("behind_by", [0, 2 * SECOND])
+def test_the_model_of_a_partition_that_moves_between_two_ticks_stays_behind(behind, behind_by):
+    partition = behind.model.partitions[QUEUE, 0]
+    partition.shift(0, behind.now - behind_by)
+    partition.note_next_timer(behind.now - SECOND)
+    assert partition.may_be_scheduled(2)
+    partition.ticked = behind.now
+    partition.note_next_timer(None)
+    assert not partition.may_be_scheduled(2)
 
 
 def test_too_many_messages_and_a_needless_refusal_are_seen():

@@ -12,6 +12,7 @@ from raftq.ids import Partition, QueueId
 from raftq.limits import DELAY_MICROS_MAX
 from raftq.machine import Lead
 from raftq.queue.config import BY_KEY, BY_TIME, REJECT, QueueConfig
+from raftq.sim.checks.cancellations import UncertainCancellations
 from raftq.sim.checks.key_order import KeyOrder
 
 NEVER = 1 << 62
@@ -77,6 +78,11 @@ class PartitionModel:
         self.config = config
         self.ticked = ticked
         """The log time of the last tick while it was in service."""
+        self._fired = ticked
+        """The log time of the last tick that left no timer due."""
+        self._moved_behind = 0
+        """The last tick of a former group, if that left timers due."""
+        self.maybe_cancelled = UncertainCancellations()
         self.deliveries: dict[int, DeliveryState] = {}
         self.leases: dict[int, int] = {}
         """The offset of each lease that may be live."""
@@ -132,7 +138,29 @@ class PartitionModel:
             subscription.used = shifted(subscription.used)
             for message in subscription.messages.values():
                 message.due = timer(message.due)
+        if self._fired < self.ticked:
+            self._moved_behind = shifted(max(self._moved_behind, self.ticked))
         self.ticked = min(shifted(self.ticked), now)
+        self._fired = 0 if self._moved_behind else self.ticked
+
+    def note_next_timer(self, deadline: int | None) -> None:
+        """The group's earliest timer shows whether its ticks have caught up."""
+        if self._moved_behind <= self.ticked < (NEVER if deadline is None else deadline):
+            self._fired, self._moved_behind = self.ticked, 0
+
+    def is_scheduled(self, offset: int) -> bool:
+        """Whether no tick can have woken or expired the message."""
+        return self._waits_at(offset, self.ticked)
+
+    def may_be_scheduled(self, offset: int) -> bool:
+        """Whether no tick must have woken or expired the message."""
+        delivered = (each.messages.get(offset) for each in self.subscriptions.values())
+        is_new = not any(message and message.count for message in delivered)
+        return is_new and self._waits_at(offset, self._fired)
+
+    def _waits_at(self, offset: int, tick: int) -> bool:
+        first_timer = min(self.dues.get(offset, 0), self.expiries.get(offset, NEVER))
+        return first_timer > tick and offset not in self.undeliverable
 
     def waiting(self) -> Iterator[tuple[int, int]]:
         """The due time and offset of the messages that no tick has woken yet."""
@@ -267,6 +295,7 @@ class PartitionModel:
         message, config = subscription.messages.get(offset), self.config
         return (
             offset in self.undeliverable
+            or offset in self.maybe_cancelled
             or self.may_have_expired(offset)
             or config.overflow != REJECT
             or bool(config.retain_seconds_us or config.retain_bytes)

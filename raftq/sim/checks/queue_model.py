@@ -276,6 +276,8 @@ class QueueModel:
                     problem = f"while delivery {message.delivery} holds it"
                 if count != message.count + 1 and (message.count or not subscription.expires):
                     problem = problem or f"with delivery count {count} after {message.count}"
+                if not partition.maybe_cancelled.deliver(offset):
+                    problem = problem or "although it is cancelled"
                 if problem:
                     raise ViolationError(f"{where}: offset {offset} was delivered {problem}")
                 if message.is_unacked:
@@ -450,17 +452,18 @@ class QueueModel:
         partition = self.partitions[where]
         offsets = [offset for start, stop in command.ranges for offset in range(start, stop)]
         before = sum(partition.undeliverable.get(offset) == "cancelled" for offset in offsets)
-        waiting = [
+        waiting = list(filter(partition.is_scheduled, offsets))
+        uncertain = [
             offset
             for offset in offsets
-            if partition.dues.get(offset, 0)
-            > partition.ticked
-            < partition.expiries.get(offset, NEVER)
-            and offset not in partition.undeliverable
+            if not partition.is_scheduled(offset)
+            and (partition.may_be_scheduled(offset) or offset in partition.maybe_cancelled)
         ]
         # Earlier cancellations count too, as long as the state machine remembers them.
-        if not len(waiting) <= reply.count <= len(waiting) + before:
+        if not len(waiting) <= reply.count <= len(waiting) + before + len(uncertain):
             raise ViolationError(f"{where}: {reply.count} of {waiting} were cancelled")
+        if uncertain and reply.count > len(waiting):
+            partition.maybe_cancelled.add(uncertain, reply.count - len(waiting) - before)
         partition.undeliverable |= dict.fromkeys(waiting, "cancelled")
 
     def _set_cursor(self, _: Meta, command: SetCursor, _reply: object) -> None:
@@ -521,7 +524,9 @@ class QueueModel:
                     )
             self.partitions[where].cursors = cursors
         self._moved.clear()
+        deadline = machine.next_deadline()
         for where, partition in self.partitions.items():
+            partition.note_next_timer(deadline)
             if partition.config.max_messages:
                 self._check_limits(where, machine.describe(*where), meta.log_time)
         for key, transit in machine.transits.items():
