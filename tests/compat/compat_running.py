@@ -98,8 +98,9 @@ async def main(url, prefix):
             worker.cancel()
 
 
-try:
-    asyncio.new_event_loop().run_until_complete(main(*sys.argv[1:]))
-except Exception:
-    traceback.print_exc()
-    os._exit(1)  # An ordinary exit would wait for the thread that reads the input.
+if __name__ == "__main__":
+    try:
+        asyncio.new_event_loop().run_until_complete(main(*sys.argv[1:]))
+    except Exception:
+        traceback.print_exc()
+        os._exit(1)  # An ordinary exit would wait for the thread that reads the input.

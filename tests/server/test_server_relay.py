@@ -83,6 +83,31 @@ def test_an_ack_waits_out_a_fence_or_is_repeated(caller, world, cancel):
     assert caller.counts() == (0, 0)
 
 
+@pytest.mark.parametrize("cancel", [False, True])
+def test_commands_that_an_attach_overtakes_at_a_fence_are_retried(caller, world, cancel):
+    """Released clients replace their session, and lose its deliveries, after two SessionExpired."""
+    caller.publish(b"acked", b"committed", b"received")
+    acked, committed = caller.receive(max_messages=1), caller.receive(max_messages=1)
+
+    def ask():
+        received = caller.wire.ask_receive(caller.session, caller.queue)
+        return caller.ask_settle(acked), caller.ask_commit(committed), received
+
+    with caller.fenced(cancel=cancel):
+        waiting = ask()
+        world.run(0.1)
+        caller.reconnect(caller.wire)
+        for heard in waiting:
+            with pytest.raises(Busy):
+                caller.wire.reply(heard)
+    caller.session.number -= len(waiting)
+    settled, commit, received = ask()
+    assert caller.stale(settled) == ()
+    caller.committed(commit)
+    assert bodies_of(caller.wire.delivered(received)) == [b"received"]
+    assert caller.counts() == (0, 1)
+
+
 def test_an_old_connection_cannot_use_the_guest(caller, world):
     held = caller.hold_both()
     caller.move(caller.other)
@@ -90,6 +115,10 @@ def test_an_old_connection_cannot_use_the_guest(caller, world):
     assert caller.settle(held, requests.EXTEND, time_us=900 * SECOND) == ()
     with pytest.raises(SessionExpired):
         caller.settle(held, attachment=0)
+    with pytest.raises(SessionExpired):
+        caller.receive(attachment=0)
+    with pytest.raises(SessionExpired):
+        caller.commit(held, attachment=0)
 
 
 def test_the_ack_of_a_deleted_queue_is_stale(caller):

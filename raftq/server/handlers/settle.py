@@ -67,7 +67,7 @@ class SettleHandler:
             request.answer(FrameKind.SETTLED, *requests.encode_settled(reply))
             self._count(settle._replace(items=here), stale)
 
-        self._relay.serve(request, relay)
+        self._relay.serve_command(group, request, settle, relay)
 
     def _count(self, settle: requests.Settle, stale: tuple[requests.Item, ...]) -> None:
         """Count the acknowledged messages, excluding stale ones."""

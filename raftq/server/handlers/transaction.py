@@ -14,7 +14,7 @@ from raftq.queue.replies import Committed
 from raftq.server.context import NodeContext
 from raftq.server.handlers.publish import command_of, group_of
 from raftq.server.handlers.relay.commits import RelayedCommit, separated, was_aborted
-from raftq.server.handlers.relay.sending import Relay, machine_of
+from raftq.server.handlers.relay.sending import Relay, attached, machine_of
 from raftq.server.handlers.transaction_use import TransactionUseReporter
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
@@ -72,7 +72,8 @@ class TransactionHandler:
             return is_here
 
         if not commit_here():
-            self._relay.serve(request, partial(relayed.run, commit_here))
+            attached(group, decoded.session, decoded.attachment)
+            self._relay.serve_command(group, request, decoded, partial(relayed.run, commit_here))
 
     def _commit(
         self, group: Group, request: Request, decoded: transactions.Commit, headers: list[Header]

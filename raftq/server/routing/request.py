@@ -96,6 +96,20 @@ class Request(Generic[Reply]):
 
         self.answer(FrameKind.ERROR, errors.encode_error(as_wire_error(error), named))
 
+    def replace_error(self, replace: Callable[[errors.WireError], errors.WireError]) -> None:
+        """If the response is an error, send `replace(error)` instead."""
+        answer = self._answer
+        assert answer is not None, "the request has no response yet"
+
+        def replacing(kind: int, parts: tuple[Buffer, ...]) -> None:
+            if kind == FrameKind.ERROR:
+                error = errors.decode_error(b"".join(parts))
+                if (other := replace(error)) is not error:
+                    parts = (errors.encode_error(other),)
+            answer(kind, parts)
+
+        self._answer = replacing
+
     def cancel(self) -> None:
         """Cancel the request. If it is waiting for messages, it gets an empty response."""
         self.is_cancelled = True

@@ -11,4 +11,5 @@ Rules:
    only the node that has the client's connection checks permissions and counts usage.
 2. A relayed request is not relayed again. If its partition has moved on, it fails, and the sender retries.
 3. Each attempt looks the partition up anew. After `HOLD_MICROS` the client retries instead.
+4. A session's attachment is judged when the request arrives. If it changes later, the client retries.
 """

@@ -11,15 +11,15 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import starmap
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.errors import Busy, RaftqError
+from raftq.errors import Busy, RaftqError, SessionExpired
 from raftq.host import Group
 from raftq.ids import GroupId, Partition, QueueId, SessionId
 from raftq.limits import MAX_PARTITIONS, SECOND
@@ -32,6 +32,7 @@ from raftq.server.handlers.relay.sending import (
     Caller,
     Relay,
     Sent,
+    attached,
     machine_of,
     results,
 )
@@ -51,6 +52,7 @@ _NO_PARTITION: Final = Partition(MAX_PARTITIONS)
 _ORDER: Final = Struct("<qQI")
 
 Serve = Callable[[Group, Request, Receive], None]
+Work = Callable[[Group, Request, Receive], Coroutine[Any, Any, None]]
 Surveys = dict[GroupId, ops.GuestSurvey]
 
 
@@ -69,7 +71,7 @@ class RelayedReceives:
         if queue is None or is_passing_on:
             self._serve_here(group, request, receive)
         elif not receive.notify_only and self._is_retry(group, receive):
-            self._relay.serve(request, partial(self._repeat, group, request, receive))
+            self._serve_later(self._repeat, group, request, receive)
         elif not self._relay.is_moving(group, receive.queue):
             self._serve_here(group, request, receive)
         else:
@@ -77,6 +79,15 @@ class RelayedReceives:
                 self._route(group, request, receive, queue)
             except FAILURES as error:
                 request.fail(error)
+
+    def _serve_later(self, work: Work, group: Group, request: Request, receive: Receive) -> None:
+        try:
+            attached(group, receive.session, receive.attachment)
+        except SessionExpired as error:
+            request.fail(error)
+        else:
+            work_on_it = partial(work, group, request, receive)
+            self._relay.serve_command(group, request, receive, work_on_it)
 
     def _is_retry(self, group: Group, receive: Receive) -> bool:
         """Whether a client's own session, or one of its guests here, has a reply to this number."""
@@ -97,7 +108,7 @@ class RelayedReceives:
         if is_elsewhere and receive.notify_only:
             self._relay.serve(request, partial(self._notify, group, request, receive))
         elif is_elsewhere or (fenced and not waits and not _is_guest(group, receive)):
-            self._relay.serve(request, partial(self._receive, group, request, receive))
+            self._serve_later(self._receive, group, request, receive)
         elif fenced and not waits:
             raise fenced
         elif queue.placement and not receive.placement:

@@ -12,9 +12,10 @@ from raftq.machine import Buffer
 from raftq.metadata import Queue
 from raftq.observability.logs import logger
 from raftq.queue import commands
+from raftq.queue.consuming.session_commands import CLOSED
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import guest_id, origin_of
-from raftq.queue.state.sessions import taken_over, unknown_session
+from raftq.queue.state.sessions import Session, taken_over, unknown_session
 from raftq.queue.state.transit import VERIFIED
 from raftq.server.context import NodeContext
 from raftq.server.routing.request import Request
@@ -23,6 +24,8 @@ from raftq.wire import cbor, errors
 from raftq.wire import operations as ops
 from raftq.wire.errors import Moved, NotLeader
 from raftq.wire.frames import FrameKind
+from raftq.wire.requests import Receive, Settle
+from raftq.wire.transactions import Commit
 
 _log = logger("raftq.server")
 
@@ -103,6 +106,29 @@ class Relay:
             task = self.context.loop.create_task(run())
             self._tasks[task] = None
             task.add_done_callback(self._tasks.pop)
+
+    def serve_command(
+        self,
+        group: Group,
+        request: Request,
+        by: Receive | Settle | Commit,
+        work: Callable[[], Coroutine[Any, Any, None]],
+    ) -> None:
+        """Like `serve`, for a session's command whose attachment was current when it arrived.
+
+        The client may attach again while the command waits. It is then asked to retry: released clients
+        answer SessionExpired by attaching once more, which would fail their other waiting commands in turn.
+        """
+
+        def retry_if_overtaken(error: errors.WireError) -> errors.WireError:
+            attachment = machine_of(group).attachment(by.session) or 0
+            is_overtaken = by.attachment < attachment < CLOSED or not group.leading
+            if isinstance(error, SessionExpired) and is_overtaken:
+                return Busy("the session attached again while this waited", outcome="unknown")
+            return error
+
+        request.replace_error(retry_if_overtaken)
+        self.serve(request, work)
 
     def stop(self) -> None:
         for task in self._tasks:
@@ -223,11 +249,7 @@ class Relay:
         """
         if not group.leading:
             raise Busy(f"group {group.group} has a new leader", outcome="unknown")
-        found = machine_of(group).session(session)
-        if found is None:
-            raise unknown_session(session)
-        if found.attachment != attachment:
-            raise taken_over(found, attachment)
+        found = attached(group, session, attachment)
         if found.used + _TOUCH_MICROS < group.raft.log_time():
             header = commands.encode_attach(session, attachment, _NO_DELIVERY)
             group.propose(header, b"", lambda *_: None, reserve=True)
@@ -271,6 +293,16 @@ async def results(work: Iterable[Awaitable[Result]]) -> list[Result]:
         if isinstance(each, BaseException):
             raise each
     return cast("list[Result]", found)
+
+
+def attached(group: Group, session: SessionId, attachment: int) -> Session:
+    """Raises: SessionExpired unless the session exists with this attachment."""
+    found = machine_of(group).session(session)
+    if found is None:
+        raise unknown_session(session)
+    if found.attachment != attachment:
+        raise taken_over(found, attachment)
+    return found
 
 
 def decode_reply(body: memoryview) -> dict[str, Any]:
