@@ -2,6 +2,9 @@
 
 store        where a backup's files are kept
 repository   objects, manifests and locks in a store
+locks        a lock that expires
+transfers    reads and writes objects on threads, several at a time
+credentials  encrypts the users with a passphrase
 cluster      the requests that a backup and a restore send
 cut          takes one consistent cut of all groups
 saving       stores one partition's batches and state

@@ -4,14 +4,19 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from raftq.backup.cluster import Cluster, Progress, no_progress, together
+from raftq.backup.credentials import Protector
 from raftq.backup.cut import Cut, Key, partitions_by_group
+from raftq.backup.locks import Lock
 from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
 from raftq.backup.repository import Repository
 from raftq.backup.saving import PartitionSaver
+from raftq.backup.transfers import Uploads
 from raftq.client.client import AsyncClient
+from raftq.env.offload import offload
 from raftq.errors import (
     Busy,
     ClusterMismatch,
@@ -37,23 +42,38 @@ async def create(
     repository: Repository,
     *,
     is_full: bool = False,
+    passphrase: str | None = None,
+    with_users: bool = True,
     progress: Progress = no_progress,
 ) -> Manifest:
     """Back up the client's cluster. With `is_full`, nothing of an earlier backup is reused.
 
-    Raises: RaftqError, OSError.
+    A `passphrase` encrypts the users. Raises: RaftqError, OSError.
     """
-    cluster = Cluster(client)
+    cluster, protector = Cluster(client), Protector(repository.store, passphrase, with_users)
     catalog, _ = await cluster.catalog()
-    outside = cluster.outside
-    with repository.locked("create", outside.clock.wall, outside.entropy.bits(64)) as renew_lock:
-        earlier = _earlier_pieces(repository, catalog["cluster"])
-        run = _Run(cluster, repository, {} if is_full else earlier, progress)
-        return await run.leased(renew_lock)
+    protector.choose(has_users=catalog["is_secured"])
+    lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
+    # A store that cannot be read is not asked to release a lock, which would double the wait.
+    damaged = await offload(repository.damaged)
+    uploads = Uploads(repository, damaged)
+    try:
+        await offload(lock.renew)
+        earlier = await offload(_earlier_pieces, repository, catalog["cluster"], damaged)
+        run = _Run(cluster, uploads, protector, {} if is_full else earlier, progress)
+        return await run.leased(lock)
+    finally:
+        uploads.cancel()
+        await offload(lock.release)
 
 
-def _earlier_pieces(repository: Repository, cluster: str) -> dict[Key, list[Piece]]:
-    """Those of the newest readable backup, as far as they are present. Raises: ClusterMismatch."""
+def _earlier_pieces(
+    repository: Repository, cluster: str, damaged: set[str]
+) -> dict[Key, list[Piece]]:
+    """Those of the newest readable backup, up to one that is missing, of the wrong size or marked.
+
+    Raises: ClusterMismatch.
+    """
     for name in reversed(repository.backups()):
         try:
             manifest = repository.manifest(name)
@@ -63,26 +83,39 @@ def _earlier_pieces(repository: Repository, cluster: str) -> dict[Key, list[Piec
             raise ClusterMismatch(
                 f"{repository.store} has the backups of another cluster; give each cluster its own"
             )
-        present = repository.objects()
+        sizes = {name: size for name, size in repository.sizes().items() if name not in damaged}
         return {
-            (queue.id, number): partition.pieces
+            (queue.id, number): _intact(partition.pieces, sizes)
             for queue in manifest.queues
             for number, partition in enumerate(queue.partitions)
-            if all(piece.digest in present for piece in partition.pieces)
         }
     return {}
+
+
+def _intact(pieces: list[Piece], sizes: dict[str, int]) -> list[Piece]:
+    return list(takewhile(lambda piece: sizes.get(piece.digest) == piece.size, pieces))
+
+
+async def _keep_locked(lock: Lock) -> None:
+    """A failure here is noticed by the commit."""
+    while True:
+        await asyncio.sleep(_RENEW_SECONDS)
+        with suppress(RaftqError, OSError):
+            await offload(lock.renew)
 
 
 class _Run:
     def __init__(
         self,
         cluster: Cluster,
-        repository: Repository,
+        uploads: Uploads,
+        protector: Protector,
         earlier: dict[Key, list[Piece]],
         progress: Progress,
     ) -> None:
         self._cluster = cluster
-        self._repository = repository
+        self._uploads = uploads
+        self._protector = protector
         self._earlier = earlier
         self._progress = progress
         self._number = cluster.outside.entropy.bits(62)
@@ -93,29 +126,30 @@ class _Run:
     def _lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
         return ops.BACKUP_LEASE(run=self._number, is_running=is_running, cut_at=cut_at)
 
-    async def leased(self, renew_lock: Callable[[], None]) -> Manifest:
+    async def leased(self, lock: Lock) -> Manifest:
         # Long enough for the lease of a command that was killed to expire.
         patience = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
         await self._cluster.call(self._lease(is_running=True), patience)
-        renewing, cut_at = asyncio.ensure_future(self._keep_renewing(renew_lock)), 0
+        renewing, cut_at = asyncio.ensure_future(self._keep_leased()), 0
+        locking = asyncio.ensure_future(_keep_locked(lock))
         try:
             manifest = await self._save()
-            renew_lock()
-            self._repository.commit(manifest)
+            await self._uploads.finish()
+            await offload(lock.renew)
+            await offload(self._uploads.repository.commit, manifest)
             cut_at = manifest.cut_at
             return manifest
         finally:
             renewing.cancel()
+            locking.cancel()
             with suppress(RaftqError):  # The lease expires.
                 ended = self._lease(is_running=False, cut_at=cut_at)
                 await self._cluster.call(ended, None if cut_at else _RENEW_SECONDS)
 
-    async def _keep_renewing(self, renew_lock: Callable[[], None]) -> None:
-        """A failure here is noticed by whatever needed the lock or the cut."""
+    async def _keep_leased(self) -> None:
+        """A failure here is noticed by whatever needed the cut."""
         while True:
             await asyncio.sleep(_RENEW_SECONDS)
-            with suppress(RaftqError, OSError):
-                renew_lock()
             with suppress(RaftqError):
                 await self._cluster.call(self._lease(is_running=True), _RENEW_SECONDS)
             with suppress(RaftqError):
@@ -152,7 +186,7 @@ class _Run:
     def _saver(self, key: Key) -> PartitionSaver:
         if key not in self._savers:
             earlier = self._earlier.pop(key, [])
-            self._savers[key] = PartitionSaver(self._cluster, self._repository, key, earlier)
+            self._savers[key] = PartitionSaver(self._cluster, self._uploads, key, earlier)
         return self._savers[key]
 
     async def _copy(self, key: Key, group: GroupId) -> None:
@@ -179,10 +213,17 @@ class _Run:
             )
             for each in catalog["queues"]
         ]
-        users = self._repository.put(await self._cluster.users())
-        cluster, is_secured = catalog["cluster"], catalog["is_secured"]
+        cluster, reply = catalog["cluster"], await self._cluster.users()
+        users, protection = await offload(self._protector.protect, reply, cluster)
         return Manifest(
-            cluster, time, is_secured, catalog["settings"], users, queues, catalog["incomplete"]
+            cluster,
+            time,
+            catalog["is_secured"],
+            catalog["settings"],
+            await self._uploads.put(users),
+            queues,
+            catalog["incomplete"],
+            protection,
         )
 
     async def _each(self, phase: str, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:

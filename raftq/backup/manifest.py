@@ -6,7 +6,7 @@ Its file is a line with the SHA-256 of the rest, which is JSON.
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -17,6 +17,9 @@ _FORMAT: Final = 1
 
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 """The name of an object: the SHA-256 of its bytes."""
+
+Protection = Literal["none", "plain", "encrypted", "omitted"]
+"""How a backup keeps the users' credentials; "none" if the cluster had no users."""
 
 
 class Piece(Struct, frozen=True, array_like=True):
@@ -74,6 +77,7 @@ class Manifest(_Versioned):
     queues: list[SavedQueue]
     incomplete: list[str] = []
     """The queues that were being restored or imported, and whose messages it therefore lacks."""
+    credentials: Protection = "plain"
 
     @property
     def name(self) -> str:

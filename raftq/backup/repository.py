@@ -2,37 +2,38 @@
 
 objects/DIGEST   immutable, and shared between backups
 backups/ID       a manifest; written last, so a backup without one does not exist
+damaged/DIGEST   empty; `verify` found that object damaged, so no backup may reuse it
 locks/KIND-N     the time at which a `create` or a `prune` was last known to run
+
+Files with other names are not raftq's, and are left alone.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from hashlib import sha256
 from typing import Final, Literal
 
 from raftq.backup import manifest as manifests
+from raftq.backup.locks import Lock
 from raftq.backup.manifest import Manifest
 from raftq.backup.store import Store
-from raftq.errors import Busy, Corrupted, InvalidArgument
-from raftq.limits import SECOND
+from raftq.errors import Corrupted, InvalidArgument
 
-LOCK_MICROS: Final = 600 * SECOND
-"""A lock that has not been renewed for this long is ignored."""
+_ID: Final = re.compile(r"\d{8}T\d{6}\.\d{6}Z")
+_OBJECT: Final = re.compile(r"[0-9a-f]{64}|\.\w{8}")
+"""The latter is what an interrupted write leaves in a directory."""
+
+LockKind = Literal["create", "prune"]
 
 
 class Repository:
-    """All methods raise OSError."""
+    """All methods block, are safe for threads, and raise what the store raises."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self.written_bytes = 0
-
-    def put(self, data: bytes) -> str:
-        """Store an object, and return its name. That also repairs a damaged copy."""
-        digest = sha256(data).hexdigest()
-        self.store.write(f"objects/{digest}", data)
-        self.written_bytes += len(data)
-        return digest
+        """Counted by `Uploads`."""
 
     def get(self, digest: str) -> bytes:
         """Raises: Corrupted."""
@@ -44,62 +45,73 @@ class Repository:
             raise Corrupted(f"objects/{digest} does not match its checksum")
         return data
 
-    def objects(self) -> set[str]:
-        return set(self.store.names("objects"))
+    def sizes(self) -> dict[str, int]:
+        """Of all objects."""
+        found = self.store.sizes("objects")
+        return {name: size for name, size in found.items() if _OBJECT.fullmatch(name)}
 
-    def check_present(self, manifest: Manifest) -> None:
-        """Raises: Corrupted if one of its objects is missing."""
-        if missing := set(manifest.objects()) - self.objects():
-            raise Corrupted(f"backup {manifest.name} lacks objects/{min(missing)}")
+    def objects(self) -> set[str]:
+        return set(self.sizes())
+
+    def damaged(self) -> set[str]:
+        """The objects that `verify` has marked."""
+        return set(filter(_OBJECT.fullmatch, self.store.names("damaged")))
 
     def backups(self) -> list[str]:
         """The ids of the complete backups, oldest first."""
-        return [name for name in self.store.names("backups") if not name.startswith(".")]
+        return list(filter(_ID.fullmatch, self.store.names("backups")))
 
     def manifest(self, name: str | None = None) -> Manifest:
         """By default the newest. Raises: InvalidArgument, Corrupted, UnsupportedVersion."""
+        if name and _ID.fullmatch(name):
+            try:
+                return manifests.decode(name, self.store.read(f"backups/{name}"))
+            except FileNotFoundError:
+                pass
         if not (names := self.backups()):
             raise InvalidArgument(f"{self.store} has no complete backup")
-        if (name := name or names[-1]) not in names:
+        if name:
             raise InvalidArgument(f"{self.store} has no backup {name!r}; see `raftq backup list`")
-        return manifests.decode(name, self.store.read(f"backups/{name}"))
+        return self.manifest(names[-1])
 
     def commit(self, manifest: Manifest) -> None:
-        """Raises: Corrupted."""
-        self.check_present(manifest)
+        """Raises: Corrupted if one of its objects is missing, of the wrong size or marked."""
+        check_present(manifest, self.sizes())
+        check_unmarked(manifest, self.damaged())
         self.store.write(f"backups/{manifest.name}", manifests.encode(manifest))
 
+    def lock(self, kind: LockKind, now: Callable[[], int], run: int) -> Lock:
+        """A lock that excludes the other kind, and is yet to be taken. `run` is a random number."""
+        other = "prune" if kind == "create" else "create"
+        name = f"locks/{kind}-{run:x}"
+        return Lock(self.store, name, excludes=other, command=f"backup {other}", now=now)
+
     @contextmanager
-    def locked(
-        self, kind: Literal["create", "prune"], now: Callable[[], int], run: int
-    ) -> Iterator[Callable[[], None]]:
-        """Exclude the other kind, and yield a function that renews the lock. Both raise Busy.
-
-        Each side writes its lock before it looks for the other's, so they never both proceed.
-        `run` is a random number.
-        """
-        name, other = f"locks/{kind}-{run:x}", "prune" if kind == "create" else "create"
-
-        def renew() -> None:
-            self.store.write(name, b"%d" % now())
-            for each in self.store.names("locks"):
-                if each.startswith(other) and self._is_live(f"locks/{each}", now()):
-                    raise Busy(
-                        f"`raftq backup {other}` is running on {self.store}. If it was killed, wait "
-                        f"{LOCK_MICROS // SECOND // 60} minutes, or delete locks/{each}"
-                    )
-
+    def locked(self, kind: LockKind, now: Callable[[], int], run: int) -> Iterator[Lock]:
+        """Raises: Busy."""
+        lock = self.lock(kind, now, run)
         try:
-            renew()
-            yield renew
+            lock.renew()
+            yield lock
         finally:
-            with suppress(OSError):
-                self.store.delete(name)
+            lock.release()
 
-    def _is_live(self, lock: str, now: int) -> bool:
-        """Deletes an expired lock."""
-        with suppress(FileNotFoundError, ValueError):
-            if now - int(self.store.read(lock)) < LOCK_MICROS:
-                return True
-        self.store.delete(lock)
-        return False
+
+def check_present(manifest: Manifest, sizes: Mapping[str, int]) -> None:
+    """Raises: Corrupted if one of its objects is missing, or has the wrong size."""
+    if missing := {digest for digest in manifest.objects() if digest not in sizes}:
+        raise Corrupted(f"backup {manifest.name} lacks objects/{min(missing)}")
+    for partition in (each for queue in manifest.queues for each in queue.partitions):
+        wrong = [each.digest for each in partition.pieces if sizes[each.digest] != each.size]
+        if sum(sizes[digest] for digest in partition.state) != partition.state_bytes:
+            wrong += partition.state
+        if wrong:
+            raise Corrupted(f"objects/{wrong[0]} of backup {manifest.name} has the wrong size")
+
+
+def check_unmarked(manifest: Manifest, damaged: set[str]) -> None:
+    """Raises: Corrupted."""
+    if marked := damaged.intersection(manifest.objects()):
+        raise Corrupted(
+            f"objects/{min(marked)} of backup {manifest.name} is damaged; run `raftq backup create`"
+        )

@@ -7,17 +7,20 @@ switched. A repeated restore recognizes its unfinished queues by that label or b
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, cast
 
 from raftq.backup import users
 from raftq.backup.cluster import Cluster, Progress, no_progress, together
+from raftq.backup.credentials import read_users
 from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.placement import Placement
 from raftq.backup.repository import Repository
 from raftq.backup.source import SavedSource
-from raftq.backup.verify import verify
+from raftq.backup.verify import verify_queues
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_queue_options
+from raftq.env.offload import offload
 from raftq.errors import (
     InvalidArgument,
     MoveFailed,
@@ -67,12 +70,13 @@ async def restore(
     *,
     names: Mapping[str, str] | None = None,
     with_users: bool = True,
+    passphrase: str | None = None,
     skip_existing: bool = False,
     progress: Progress = no_progress,
 ) -> Restored:
     """Restore the queues in `names` under their new names; by default all, with users and settings.
 
-    Raises: RaftqError, OSError. Nothing has changed after Corrupted or QueueExists.
+    Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists or a wrong passphrase.
     """
     cluster, is_whole = Cluster(client), names is None
     if names is None:
@@ -89,16 +93,20 @@ async def restore(
         )
     run = _Run(cluster, repository, manifest, names, progress)
     targets = await run.plan(skip_existing=skip_existing)
-    verify(repository, manifest, [each.saved for each in targets], progress)
+    read = partial(read_users, needs_users=is_whole and with_users)
+    saved_users = await offload(read, repository, manifest, passphrase)
+    await verify_queues(repository, manifest, [each.saved for each in targets], progress)
     await run.create(targets)
     if with_users and catalog["is_secured"]:
         created = {each.saved.name: each.name for each in targets}
-        await users.restore_quotas(cluster, repository, manifest, created)
+        await users.restore_quotas(cluster, saved_users, created)
     await run.fill(targets)
     if is_whole:
         run.result.settings = await users.restore_settings(cluster, manifest, catalog)
     if is_whole and with_users:
-        run.result.users = await users.restore_users(cluster, repository, manifest)
+        run.result.users = await users.restore_users(cluster, saved_users)
+        if manifest.credentials == "omitted":
+            run.result.warnings.append("the backup was made with --no-users, so it has no users")
     return run.result
 
 

@@ -1,14 +1,14 @@
 """Stores one partition's batches and state, and decides which earlier pieces it can keep."""
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
 
 from raftq.backup.cluster import Cluster
 from raftq.backup.cut import CutPartition, Key
 from raftq.backup.manifest import Piece, SavedPartition
-from raftq.backup.repository import Repository
-from raftq.backup.verify import importable, ranges_of
+from raftq.backup.transfers import Uploads
+from raftq.backup.verify import importable_parts, ranges_of
+from raftq.env.offload import offload
 from raftq.errors import Corrupted
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.queue.moving import pieces
@@ -20,14 +20,11 @@ _END: Final = 1 << 63
 class PartitionSaver:
     """`pieces` begin as those of the previous backup, and are not trusted until they were compared."""
 
-    def __init__(
-        self, cluster: Cluster, repository: Repository, key: Key, earlier: list[Piece]
-    ) -> None:
+    def __init__(self, cluster: Cluster, uploads: Uploads, key: Key, earlier: list[Piece]) -> None:
         self._cluster = cluster
-        self._repository = repository
+        self._uploads = uploads
         self._queue, self._number = QueueId(key[0]), Partition(key[1])
         self._pieces = earlier
-        self._unread = {each.digest for each in earlier}
         self._leader: tuple[GroupId, int] | None = None
         """The group and term whose log the pieces are known to agree with."""
 
@@ -50,12 +47,11 @@ class PartitionSaver:
             is_known = self._leader == (group, reply["term"])
             if not is_known and self._pieces:
                 await self._compare(group, cut, reply)
-                await self._drop_damaged()
                 continue
             self._leader = (group, reply["term"])
             if data := reply["data"]:
                 ranges = ranges_of(data, self._number)
-                self._pieces.append(Piece(ranges, len(data), self._repository.put(data)))
+                self._pieces.append(Piece(ranges, len(data), await self._uploads.put(data)))
                 on_piece()
             if reply["stop"] >= end:
                 return
@@ -80,8 +76,10 @@ class PartitionSaver:
             if not retained:
                 self._pieces.pop()
                 continue
+            await self._uploads.finish()
             try:
-                stored = pieces.decode(self._repository.get(last.digest), self._number)
+                data = await offload(self._uploads.repository.get, last.digest)
+                stored = pieces.decode(data, self._number)
             except Corrupted:
                 stored = []
             known = {(*each[:2], header.checksum) for each, header in stored}
@@ -92,18 +90,6 @@ class PartitionSaver:
             break
         self._leader = (group, now["term"])
 
-    async def _drop_damaged(self) -> None:
-        """Read each earlier piece once. From the first damaged one on, the batches are copied again."""
-        for at, piece in enumerate(self._pieces):
-            if piece.digest in self._unread:
-                try:
-                    self._repository.get(piece.digest)
-                except Corrupted:
-                    del self._pieces[at:]
-                    return
-                self._unread.remove(piece.digest)
-                await asyncio.sleep(0)  # The lease and the lock must be renewed meanwhile.
-
     async def finish(self, at: CutPartition, cut: int) -> SavedPartition:
         """Store what the cut has captured, and check that it is complete. Raises: Corrupted."""
         if self._leader != (at.group, at.term) or self._stop < at.end:
@@ -111,23 +97,24 @@ class PartitionSaver:
                 await self.copy(at.group, cut, lambda: None)
             else:
                 self._pieces = []
-        state, size, is_done = [], 0, False
+        parts, state, size, is_done = [], [], 0, False
         while not is_done:
             request = ops.BACKUP_STATE(
                 group=at.group, cut=cut, queue=self._queue, partition=self._number, position=size
             )
             reply = await self._cluster.call(request)
             if reply["data"]:
-                state.append(self._repository.put(reply["data"]))
+                parts.append(reply["data"])
+                state.append(await self._uploads.put(reply["data"]))
             size, is_done = size + len(reply["data"]), reply["done"]
         needed = [each for each in self._pieces if each.stop > at.released]
         saved = SavedPartition(at.log_time, needed, state, size, at.arrived)
         try:
-            importable(self._repository, (self._queue, self._number), saved)
+            await offload(importable_parts, list(parts), (self._queue, self._number), saved)
         except Corrupted:
             # A recovery has undone acks, so messages that earlier pieces left out are needed again.
             self._pieces = []
             await self.copy(at.group, cut, lambda: None)
             saved.pieces = list(self._pieces)
-            importable(self._repository, (self._queue, self._number), saved)
+            await offload(importable_parts, parts, (self._queue, self._number), saved)
         return saved

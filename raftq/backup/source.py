@@ -6,7 +6,9 @@ from typing import Any, Final
 
 from raftq.backup.manifest import SavedQueue
 from raftq.backup.repository import Repository
+from raftq.backup.transfers import ReadAhead
 from raftq.backup.verify import importable
+from raftq.env.offload import offload
 from raftq.ids import Partition
 from raftq.limits import KIB
 from raftq.queue.moving import pieces
@@ -22,32 +24,33 @@ class SavedSource:
         self._repository = repository
         self._key = (queue.id, Partition(number))
         self._saved = queue.partitions[number]
+        self._pieces = ReadAhead(repository, self._saved.pieces)
         self._stream, self._position = stream, 0
         self._encoded: Iterator[bytes] | None = None
         self._buffer = bytearray()
 
     async def __call__(self, request: ops.Call[Any], /) -> Any:
-        """Raises: Corrupted, OSError."""
+        """Raises: Corrupted, and what the store raises."""
         if request["do"] == ops.EXPORT_BATCHES.name:
-            return self._batches(request["start"])
+            return await self._batches(request["start"])
         if request["do"] == ops.EXPORT_STATE.name:
-            return self._state(request["stream"], request["position"])
+            return await self._state(request["stream"], request["position"])
         assert request["do"] == ops.FENCE_PARTITION.name, "a copy sends nothing else to its source"
         return {}
 
-    def _batches(self, start: int) -> ops.ExportedBatches:
+    async def _batches(self, start: int) -> ops.ExportedBatches:
         saved = self._saved.pieces
         at = bisect_right(saved, start, key=lambda piece: piece.stop)
         data = b""
         end = stop = saved[-1].stop if saved else 0
         if at < len(saved):
-            data = pieces.placed_after(self._repository.get(saved[at].digest), start)
+            data = pieces.placed_after(await self._pieces.get(at), start)
             stop = saved[at].stop
         return {"data": data, "stop": stop, "end": end, "log_time": self._saved.log_time}
 
-    def _state(self, stream: int, position: int) -> ops.ExportedState:
+    async def _state(self, stream: int, position: int) -> ops.ExportedState:
         if self._encoded is None or (stream, position) != (self._stream, self._position):
-            self._encoded = importable(self._repository, self._key, self._saved)
+            self._encoded = await offload(importable, self._repository, self._key, self._saved)
             self._stream, self._position, self._buffer = self._stream + 1, 0, bytearray()
         for piece in self._encoded if len(self._buffer) <= _STATE_BYTES else ():
             self._buffer += piece

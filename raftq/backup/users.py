@@ -1,46 +1,30 @@
 """Restores the users, quotas and settings that a cluster does not have yet."""
 
 from collections.abc import Mapping
-from typing import Any, Final
-
-import msgspec
-from msgspec import Raw, Struct
+from typing import Final
 
 from raftq.backup.cluster import Cluster
+from raftq.backup.credentials import SavedUsers
 from raftq.backup.manifest import Manifest
-from raftq.backup.repository import Repository
 from raftq.wire import operations as ops
 
 _SETTINGS: Final = ("down_timeout_us", "max_moves", "auto_rebalance")
 """The replication factor and the number of groups depend on a cluster's size."""
 
 
-class _Directory(Struct):
-    """The reply of `backup_users`."""
-
-    users: dict[str, Raw]
-    queue_quotas: dict[str, dict[str, Any]]
-
-
-def _saved(repository: Repository, manifest: Manifest) -> _Directory:
-    return msgspec.json.decode(repository.get(manifest.users), type=_Directory)
-
-
-async def restore_users(cluster: Cluster, repository: Repository, manifest: Manifest) -> list[str]:
+async def restore_users(cluster: Cluster, saved: SavedUsers) -> list[str]:
     """Returns the names of those that were created."""
     present = {each.name for each in await cluster.client.list_users()}
-    users = _saved(repository, manifest).users
+    users = saved.users
     missing = [name for name in users if name not in present]
     for name in missing:
         await cluster.call(ops.RESTORE_USER(user=name, data=bytes(users[name])))
     return missing
 
 
-async def restore_quotas(
-    cluster: Cluster, repository: Repository, manifest: Manifest, names: Mapping[str, str]
-) -> None:
+async def restore_quotas(cluster: Cluster, saved: SavedUsers, names: Mapping[str, str]) -> None:
     """Those of the restored queues."""
-    for name, limits in _saved(repository, manifest).queue_quotas.items():
+    for name, limits in saved.queue_quotas.items():
         if name in names:
             await cluster.call(ops.SET_QUOTA(queue=names[name], **limits))
 

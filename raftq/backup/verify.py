@@ -1,57 +1,135 @@
 """Checks a backup without a cluster."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
 
 from raftq.backup.cluster import Progress, no_progress
-from raftq.backup.manifest import Manifest, SavedPartition, SavedQueue
+from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
 from raftq.backup.repository import Repository
-from raftq.errors import Corrupted
+from raftq.backup.transfers import THREADS, Transfers
+from raftq.env import loop
+from raftq.env.offload import set_threads
+from raftq.errors import Corrupted, RaftqError
 from raftq.ids import Partition
 from raftq.queue.moving import backups, pieces
 from raftq.queue.structures.ranges import RangeSet
 
+_STATE_EXPANSION: Final = 8
+"""A decoded state takes several times the memory of its objects."""
 
-def verify(
-    repository: Repository,
-    manifest: Manifest,
-    queues: Sequence[SavedQueue] | None = None,
-    progress: Progress = no_progress,
-) -> None:
-    """Read everything that a restore of the queues, by default of all, would read.
 
-    Raises: Corrupted, UnsupportedVersion, OSError.
+class _Check(NamedTuple):
+    """`run` reads `objects`, and raises Corrupted."""
+
+    where: str
+    objects: Sequence[str]
+    size: int
+    memory: int
+    run: Callable[[], object]
+
+
+def verify(repository: Repository, manifest: Manifest, progress: Progress = no_progress) -> None:
+    """Read the whole backup, on a loop of its own, and mark the damaged objects for the next backup.
+
+    Raises: Corrupted, UnsupportedVersion, and what the store raises.
     """
-    queues = manifest.queues if queues is None else queues
-    done, total, where = 0, sum(each.size for each in queues), "its users"
+
+    async def main() -> list[tuple[_Check, Corrupted]]:
+        set_threads(THREADS)
+        return await _failures(_checks(repository, manifest, manifest.queues), progress)
+
+    marked = repository.damaged().intersection(manifest.objects())
+    failures = loop.run(main())
+    damaged = {digest for check, _ in failures for digest in check.objects}
+    with suppress(RaftqError, OSError):  # The store may be read-only.
+        repository.store.delete_all([f"damaged/{digest}" for digest in sorted(marked - damaged)])
+    if not failures:
+        return
     try:
-        repository.get(manifest.users)
-        for queue in queues:
-            for number in range(len(queue.partitions)):
-                where = f"partition {number} of queue {queue.name!r}"
-                for size in _verify_partition(repository, queue, Partition(number)):
-                    done += size
-                    progress("verifying", done, total)
-    except Corrupted as error:
-        raise Corrupted(
-            f"backup {manifest.name} is damaged in {where}: {error}; restore an earlier one with "
-            "--backup, or make a new one with `raftq backup create --full`"
-        ) from error
+        for digest in sorted(damaged & repository.objects()):
+            repository.store.write(f"damaged/{digest}", b"")
+    except (RaftqError, OSError):
+        raise _damage(manifest, failures, "`raftq backup create --full`") from None
+    raise _damage(manifest, failures, "`raftq backup create`, which copies the damaged part again")
 
 
-def _verify_partition(
-    repository: Repository, queue: SavedQueue, number: Partition
-) -> Iterator[int]:
-    """Yields the size of each part that it has checked."""
-    saved, stop = queue.partitions[number], 0
-    for piece in saved.pieces:
-        if ranges_of(repository.get(piece.digest), number) != piece.ranges:
-            raise Corrupted(f"objects/{piece.digest} has other offsets than the manifest says")
-        if piece.ranges[0][0] < stop:
-            raise Corrupted(f"objects/{piece.digest} is out of order")
-        stop = piece.stop
-        yield piece.size
-    importable(repository, (queue.id, number), saved)
-    yield saved.state_bytes
+async def verify_queues(
+    repository: Repository, manifest: Manifest, queues: Sequence[SavedQueue], progress: Progress
+) -> None:
+    """Read everything that a restore of the queues would read. It writes nothing.
+
+    Raises: Corrupted, UnsupportedVersion, and what the store raises.
+    """
+    checks = _checks(repository, manifest, queues)
+    if failures := await _failures(checks, progress, stops_early=True):
+        raise _damage(manifest, failures, "`raftq backup create --full`")
+
+
+def _damage(manifest: Manifest, failures: list[tuple[_Check, Corrupted]], remedy: str) -> Corrupted:
+    check, error = failures[0]
+    more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
+    return Corrupted(
+        f"backup {manifest.name} is damaged in {check.where}: {error}{more}; restore an earlier one "
+        f"with --backup, or make a new one with {remedy}"
+    )
+
+
+async def _failures(
+    checks: list[_Check], progress: Progress, *, stops_early: bool = False
+) -> list[tuple[_Check, Corrupted]]:
+    """In the order of the checks."""
+    done, total = 0, sum(each.size for each in checks)
+    found: dict[int, Corrupted] = {}
+
+    def run(at: int) -> None:
+        try:
+            checks[at].run()
+        except Corrupted as error:
+            found[at] = Corrupted(str(error))  # Its traceback would keep the data alive.
+
+    def count(size: int) -> None:
+        nonlocal done
+        done += size
+        progress("verifying", done, total)
+
+    transfers = Transfers()
+    try:
+        for at, check in enumerate(checks):
+            if found and stops_early:
+                break
+            await transfers.start(check.memory, partial(run, at), partial(count, check.size))
+        await transfers.finish()
+    finally:
+        transfers.cancel()
+    return [(checks[at], found[at]) for at in sorted(found)]
+
+
+def _checks(
+    repository: Repository, manifest: Manifest, queues: Sequence[SavedQueue]
+) -> list[_Check]:
+    found = [_Check("its users", [manifest.users], 0, 0, partial(repository.get, manifest.users))]
+    for queue in queues:
+        for number, saved in enumerate(queue.partitions):
+            where, stop = f"partition {number} of queue {queue.name!r}", 0
+            for piece in saved.pieces:
+                run = partial(_check_piece, repository, piece, Partition(number), stop)
+                found.append(_Check(where, [piece.digest], piece.size, piece.size, run))
+                stop = piece.stop
+            size, load = (
+                saved.state_bytes,
+                partial(importable, repository, (queue.id, number), saved),
+            )
+            found.append(_Check(where, saved.state, size, size * _STATE_EXPANSION, load))
+    return found
+
+
+def _check_piece(repository: Repository, piece: Piece, number: Partition, after: int) -> None:
+    if ranges_of(repository.get(piece.digest), number) != piece.ranges:
+        raise Corrupted(f"objects/{piece.digest} has other offsets than the manifest says")
+    if piece.ranges[0][0] < after:
+        raise Corrupted(f"objects/{piece.digest} is out of order")
 
 
 def ranges_of(piece: bytes, number: Partition) -> list[tuple[int, int]]:
@@ -66,9 +144,15 @@ def importable(
     repository: Repository, key: tuple[int, int], saved: SavedPartition
 ) -> Iterator[bytes]:
     """The state to import. Raises: Corrupted, also if it needs a message that the pieces lack."""
+    return importable_parts([repository.get(digest) for digest in saved.state], key, saved)
+
+
+def importable_parts(
+    parts: list[bytes], key: tuple[int, int], saved: SavedPartition
+) -> Iterator[bytes]:
+    """As `importable`, given the objects of the state."""
     offsets = RangeSet()
     for piece in saved.pieces:
         for start, stop in piece.ranges:
             offsets.add(start, stop)
-    parts = [repository.get(digest) for digest in saved.state]
     return backups.importable(key, parts, offsets, saved.arrived)

@@ -1,7 +1,9 @@
 """`raftq backup`: create, list, verify, prune and restore backups of a running cluster."""
 
+import os
 from collections.abc import Callable
 from dataclasses import asdict
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -10,8 +12,10 @@ from raftq.backup import create as creating
 from raftq.backup import prune as pruning
 from raftq.backup import restore as restoring
 from raftq.backup import verify as verifying
+from raftq.backup.credentials import PASSPHRASE_VARIABLE, read_users
 from raftq.backup.manifest import Manifest
 from raftq.backup.repository import Repository
+from raftq.backup.transfers import THREADS
 from raftq.cli.connect import with_client
 from raftq.cli.declared import App
 from raftq.cli.options import (
@@ -20,32 +24,59 @@ from raftq.cli.options import (
     Servers,
     TimeoutOption,
     ToOption,
-    given_directory,
 )
 from raftq.cli.output import iso, print_json, print_result, print_table, print_text, print_warning
 from raftq.cli.progress import Progress
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
-from raftq.env.directory_store import DirectoryStore
+from raftq.env.offload import set_threads
 from raftq.env.signals import exit_on_sigterm
-from raftq.errors import Corrupted
+from raftq.env.stores import open_store
+from raftq.errors import Corrupted, InvalidArgument
 from raftq.limits import MIB, SECOND
+from raftq.parsing import parse_path
 
 app = App(no_args_is_help=True, help="Back up a running cluster, and restore queues into one.")
 
-Destination = Annotated[str, typer.Argument(metavar="DEST", help="The directory of the backups.")]
+Destination = Annotated[
+    str,
+    typer.Argument(
+        metavar="DEST", help="A directory, or s3://BUCKET/PREFIX with the AWS_* variables."
+    ),
+]
 BackupOption = Annotated[
     str | None,
     typer.Option(
         "--backup", metavar="ID", help="One from `raftq backup list`; default: the newest."
     ),
 ]
+PassphraseOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--passphrase-file",
+        metavar="FILE",
+        parser=parse_path,
+        envvar=f"{PASSPHRASE_VARIABLE}_FILE",
+        help=f"A file with the passphrase of the users' credentials; default: {PASSPHRASE_VARIABLE}.",
+    ),
+]
 
 
 def _repository(destination: str) -> Repository:
-    if "://" in destination:
-        raise typer.BadParameter("DEST must be a directory")
-    return Repository(DirectoryStore(given_directory(destination)))
+    try:
+        return Repository(open_store(destination))
+    except InvalidArgument as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+def _passphrase(file: Path | None) -> str | None:
+    """Never an argument, which everybody on the machine could read."""
+    given = os.fsdecode(file.read_bytes()) if file else os.environ.get(PASSPHRASE_VARIABLE)
+    if given is None:
+        return None
+    if not (passphrase := given.removeprefix("\ufeff").rstrip("\r\n")):
+        raise typer.BadParameter(f"the passphrase in {file or PASSPHRASE_VARIABLE} is empty")
+    return passphrase
 
 
 def _shown(
@@ -75,6 +106,7 @@ def _facts(manifest: Manifest) -> dict[str, Any]:
         "cluster": manifest.cluster,
         "queues": [each.name for each in manifest.queues],
         "incomplete": manifest.incomplete,
+        "credentials": manifest.credentials,
         "bytes": manifest.size,
     }
 
@@ -100,25 +132,36 @@ def create(
     full: Annotated[
         bool, typer.Option("--full", help="Copy all messages again, which repairs damaged files.")
     ] = False,
+    passphrase_file: PassphraseOption = None,
+    users: Annotated[bool, typer.Option(help="Back up the users, with their credentials.")] = True,
     servers: Servers = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Back up all queues at one consistent cut, with the users and settings, while clients keep running.
 
-    Later runs copy only new messages. It needs the admin permission. The backup contains credentials, and
-    only its owner can read it.
+    Later runs copy only new messages. It needs the admin permission. A passphrase encrypts the users'
+    credentials. S3 needs one, or --no-users, if the cluster has users.
 
     ```
     raftq backup create /backups/raftq
     raftq backup create /backups/raftq --url raftqs://admin@n1:7400 --json
+    raftq backup create s3://backups/raftq --passphrase-file /etc/raftq/backup-passphrase
     ```
     """
-    repository = _repository(destination)
+    repository, passphrase = _repository(destination), _passphrase(passphrase_file)
 
     async def work(client: AsyncClient) -> Manifest:
+        set_threads(THREADS)
         with Progress() as bar:
             progress = _shown(bar, lambda: repository.written_bytes)
-            return await creating.create(client, repository, is_full=full, progress=progress)
+            return await creating.create(
+                client,
+                repository,
+                is_full=full,
+                passphrase=passphrase,
+                with_users=users,
+                progress=progress,
+            )
 
     with exit_on_sigterm():
         manifest, written = with_client(servers, work), repository.written_bytes
@@ -154,9 +197,14 @@ def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
 
 @app.command()
 def verify(
-    destination: Destination, backup: BackupOption = None, as_json: JsonOption = False
+    destination: Destination,
+    backup: BackupOption = None,
+    passphrase_file: PassphraseOption = None,
+    as_json: JsonOption = False,
 ) -> None:
     """Read a whole backup, and check that it can be restored. It needs no cluster.
+
+    It marks damaged files, and the next backup copies them again. A passphrase is checked if one is given.
 
     Exit status: 1 if it is damaged or incomplete, or if there is none.
 
@@ -164,10 +212,12 @@ def verify(
     raftq backup verify /backups/raftq
     ```
     """
-    repository = _repository(destination)
+    repository, passphrase = _repository(destination), _passphrase(passphrase_file)
     manifest = repository.manifest(backup)
     with Progress() as bar:
         verifying.verify(repository, manifest, progress=_shown(bar))
+    if passphrase:
+        read_users(repository, manifest, passphrase, needs_users=False)
     _warn_of_incomplete(manifest, as_json=as_json)
     text = f"backup {manifest.name} is intact: {_summary(manifest)}"
     print_result(as_json, text, **_facts(manifest))
@@ -214,6 +264,7 @@ def restore(
     skip_existing: Annotated[
         bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")
     ] = False,
+    passphrase_file: PassphraseOption = None,
     timeout: TimeoutOption = DEFAULT_SERVERS.timeout,
     as_json: JsonOption = False,
 ) -> None:
@@ -231,10 +282,11 @@ def restore(
     if queue and len(set(queue)) < len(queue):
         raise typer.BadParameter("a --queue is given twice")
     names = dict(zip(queue, new_names or queue, strict=True)) if queue else None
-    repository = _repository(destination)
+    repository, passphrase = _repository(destination), _passphrase(passphrase_file)
     manifest = repository.manifest(backup)
 
     async def work(client: AsyncClient) -> restoring.Restored:
+        set_threads(THREADS)
         with Progress() as bar:
             return await restoring.restore(
                 client,
@@ -242,6 +294,7 @@ def restore(
                 manifest,
                 names=names,
                 with_users=users,
+                passphrase=passphrase,
                 skip_existing=skip_existing,
                 progress=_shown(bar),
             )

@@ -69,6 +69,8 @@ def advised() -> Iterator[None]:
     except TlsError:
         raise
     except ConnectionFailed as error:
+        if " s3://" in str(error):  # It is not the cluster that cannot be reached.
+            raise
         raise ConnectionFailed(
             f"{error}; start a cluster with `raftq dev`, or point to a running one with --url or RAFTQ_URL",
             outcome=error.outcome,

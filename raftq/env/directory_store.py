@@ -2,6 +2,7 @@
 
 import os
 import tempfile
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -52,12 +53,16 @@ class DirectoryStore:
         _sync(path.parent)
 
     def delete(self, name: str) -> None:
-        path = self._path / name
-        try:
-            path.unlink()
-        except FileNotFoundError:
-            return
-        _sync(path.parent)
+        self.delete_all([name])
+
+    def delete_all(self, names: Sequence[str]) -> None:
+        changed = set()
+        for path in (self._path / name for name in names):
+            with suppress(FileNotFoundError):
+                path.unlink()
+                changed.add(path.parent)
+        for directory in changed:
+            _sync(directory)
 
 
 def _create_directory(path: Path) -> None:

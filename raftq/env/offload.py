@@ -2,12 +2,18 @@
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
 from raftq.env.threads import is_own_thread, run_on_thread
 
 Result = TypeVar("Result")
+
+
+def set_threads(count: int) -> None:
+    """Let the running loop offload `count` calls at a time, for work that mostly waits."""
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(count, "raftq-offload"))
 
 
 async def offload(work: Callable[..., Result], *arguments: Any) -> Result:

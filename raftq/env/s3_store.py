@@ -1,7 +1,7 @@
 """A prefix in an S3 bucket as a `raftq.backup.store.Store`, through obstore."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from importlib import import_module
@@ -87,6 +87,14 @@ class S3Store:
                 self._bucket.delete(self._prefix + name)
         except FileNotFoundError:
             return
+
+    def delete_all(self, names: Sequence[str]) -> None:
+        try:
+            with self._translated("delete from", ""):
+                self._bucket.delete([self._prefix + name for name in names])
+        except FileNotFoundError:  # S3 ignores a missing key, but not every compatible server does.
+            for name in names:
+                self.delete(name)
 
     @contextmanager
     def _translated(self, verb: str, name: str) -> Iterator[None]:

@@ -10,8 +10,13 @@ HOUR = 3_600
 
 
 class MemoryStore:
+    is_private = True
+
     def __init__(self):
         self.files = {}
+
+    def sizes(self, folder):
+        return {name: len(self.files[f"{folder}/{name}"]) for name in self.names(folder)}
 
     def names(self, folder):
         prefix = f"{folder}/"
@@ -27,6 +32,10 @@ class MemoryStore:
 
     def delete(self, name):
         self.files.pop(name, None)
+
+    def delete_all(self, names):
+        for name in names:
+            self.delete(name)
 
 
 def new_repository():

@@ -3,14 +3,15 @@
 import asyncio
 import random
 import stat
+from types import SimpleNamespace
 
 import pytest
 from backup_world import back_up, drain, in_new_cluster, new_repository, run
 from server_world import World
 
 from raftq.backup.create import create
+from raftq.backup.locks import LOCK_MICROS
 from raftq.backup.prune import prune
-from raftq.backup.repository import LOCK_MICROS
 from raftq.backup.restore import restore
 from raftq.backup.verify import verify
 from raftq.env.directory_store import DirectoryStore
@@ -116,16 +117,118 @@ def test_any_damaged_or_missing_file_is_refused_before_a_queue_exists(node):
     assert run(node, attempts) == ["q"]
 
 
-@pytest.mark.parametrize(("piece", "is_full"), [(0, True), (0, False), (1, False), (2, False)])
-def test_a_later_backup_repairs_damage(node, piece, is_full):
+def object_of(manifest, piece):
+    return f"objects/{manifest.queues[0].partitions[0].pieces[piece].digest}"
+
+
+def flip(repository, name):
+    repository.store.files[name] = (
+        bytes([~repository.store.files[name][0] & 255]) + repository.store.files[name][1:]
+    )
+
+
+def fail(*_):
+    raise PermissionError("read-only")
+
+
+@pytest.mark.parametrize(("piece", "damage"), [(0, "missing"), (1, "short"), (2, "flipped")])
+def test_a_later_backup_repairs_what_a_listing_or_the_last_piece_shows(node, piece, damage):
     repository = new_repository()
     send(node, range(70))
     first = back_up(node, repository)
-    repository.store.files[f"objects/{first.queues[0].partitions[0].pieces[piece].digest}"] = b""
-    with pytest.raises(Corrupted, match="--full"):
-        verify(repository, first)
-    verify(repository, back_up(node, repository, is_full=is_full))
+    name, store = object_of(first, piece), repository.store
+    {
+        "missing": lambda: store.delete(name),
+        "short": lambda: store.write(name, store.read(name)[:-1]),
+        "flipped": lambda: flip(repository, name),
+    }[damage]()
+    verify(repository, back_up(node, repository))
     verify(repository, first)
+
+
+def test_a_later_backup_reads_one_piece_and_repairs_what_verify_has_found(node, monkeypatch):
+    repository, reads = new_repository(), []
+    node_outside, read = node.client_environment, repository.store.read
+    send(node, range(70))
+    first = back_up(node, repository)
+    flip(repository, object_of(first, 0))
+    flip(repository, object_of(first, 1))
+    monkeypatch.setattr(repository.store, "read", lambda name: reads.append(name) or read(name))
+    second = back_up(node, repository)
+    assert [name for name in reads if name.startswith("objects/")] == [object_of(first, 2)]
+    with pytest.raises(Corrupted, match=r"1 more.*copies the damaged part again"):
+        verify(repository, second)
+    assert len(repository.damaged()) == 2
+    with pytest.raises(Corrupted, match="damaged"):
+        prune(repository, 1, node_outside)
+    third = back_up(node, repository)
+    assert not repository.damaged()
+    verify(repository, third)
+    verify(repository, first)
+
+
+def test_damage_in_a_read_only_store_needs_a_full_backup(node, monkeypatch):
+    repository = new_repository()
+    send(node, range(40))
+    first = back_up(node, repository)
+    flip(repository, object_of(first, 0))
+    with monkeypatch.context() as patch:
+        patch.setattr(repository.store, "write", fail)
+        with pytest.raises(Corrupted, match="--full"):
+            verify(repository, first)
+    verify(repository, back_up(node, repository, is_full=True))
+
+
+def test_verify_removes_the_mark_of_an_object_that_was_put_back(node):
+    repository = new_repository()
+    send(node, [0])
+    manifest = back_up(node, repository)
+    flip(repository, object_of(manifest, 0))
+    with pytest.raises(Corrupted):
+        verify(repository, manifest)
+    flip(repository, object_of(manifest, 0))
+    verify(repository, manifest)
+    assert not repository.damaged()
+
+
+@pytest.mark.parametrize("problem", ["lacks", "wrong size", "damaged"])
+def test_an_object_that_is_lost_during_a_backup_fails_it(node, problem):
+    repository = new_repository()
+    send(node, range(40))
+    first = back_up(node, repository)
+    name, store = object_of(first, 0), repository.store
+    lose = {
+        "lacks": lambda: store.delete(name),
+        "wrong size": lambda: store.write(name, b""),
+        "damaged": lambda: store.write(name.replace("objects", "damaged"), b""),
+    }[problem]
+    with pytest.raises(Corrupted, match=problem):
+        back_up(node, repository, progress=lambda *_: lose())
+    assert repository.backups() == [first.name]
+
+
+def test_a_prune_whose_lock_has_expired_deletes_nothing(node, monkeypatch):
+    repository, outside = new_repository(), node.client_environment
+    names, now = [back_up(node, repository).name for _ in range(2)], [outside.clock.wall()]
+    sizes = repository.sizes
+
+    def suspended():
+        now[0] += LOCK_MICROS
+        return sizes()
+
+    monkeypatch.setattr(repository, "sizes", suspended)
+    late = SimpleNamespace(clock=SimpleNamespace(wall=lambda: now[0]), entropy=outside.entropy)
+    with pytest.raises(Busy, match="expired"):
+        prune(repository, 1, late)
+    assert repository.backups() == names
+
+
+def test_files_of_others_are_left_alone(node):
+    repository, others = new_repository(), {"backups/readme": b"", "objects/photo.jpg": b""}
+    repository.store.files |= others
+    name = back_up(node, repository).name
+    assert prune(repository, 1, node.client_environment) == ([name], [], 0)
+    assert others.items() <= repository.store.files.items()
 
 
 def test_a_backup_that_fails_at_any_write_is_not_listed(node, monkeypatch):

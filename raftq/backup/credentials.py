@@ -1,0 +1,113 @@
+"""Protects the credentials in a backup: password verifiers, tokens, access keys and master keys.
+
+With a passphrase, the users are encrypted with AES-256-GCM under a key from scrypt. The result is
+the salt, the nonce and the ciphertext. The queues' quotas stay readable, so that a single queue
+can be restored without the passphrase.
+"""
+
+import unicodedata
+from dataclasses import dataclass, field
+from importlib import import_module
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw, Struct
+
+from raftq.backup.manifest import Manifest, Protection
+from raftq.backup.repository import Repository
+from raftq.backup.store import Store
+from raftq.env.entropy import secure_bytes
+from raftq.errors import AuthenticationFailed, InvalidArgument, NotInstalled
+
+PASSPHRASE_VARIABLE: Final = "RAFTQ_BACKUP_PASSPHRASE"  # noqa: S105 - a name.
+_ADVICE: Final = f"give a passphrase in {PASSPHRASE_VARIABLE} or with --passphrase-file"
+_SALT_BYTES: Final = 16
+_NONCE_BYTES: Final = 12
+_SCRYPT: Final = {"length": 32, "n": 1 << 15, "r": 8, "p": 3}
+"""OWASP's setting for 32 MiB. It is part of the format."""
+
+
+class SavedUsers(Struct, omit_defaults=True):
+    """The reply of `backup_users`, and a manifest's `users`. `encrypted` then replaces `users`."""
+
+    users: dict[str, Raw]
+    queue_quotas: dict[str, dict[str, Any]]
+    encrypted: bytes = b""
+
+
+@dataclass(frozen=True)
+class Protector:
+    """What a new backup does with the users."""
+
+    store: Store
+    passphrase: str | None = field(repr=False)
+    with_users: bool
+
+    def choose(self, *, has_users: bool) -> Protection:
+        """Raises: InvalidArgument if the credentials would be exposed; NotInstalled."""
+        if not has_users:
+            return "none"
+        if not self.with_users:
+            return "omitted"
+        if self.passphrase:
+            _library("exceptions")
+            return "encrypted"
+        if not self.store.is_private:
+            raise InvalidArgument(
+                f"the cluster has users, and {self.store} cannot keep their credentials private; "
+                f"{_ADVICE} to encrypt them, or leave them out with --no-users"
+            )
+        return "plain"
+
+    def protect(self, reply: bytes, cluster: str) -> tuple[bytes, Protection]:
+        """The object to store. Raises: as `choose`."""
+        saved = msgspec.json.decode(reply, type=SavedUsers)
+        protection = self.choose(has_users=bool(saved.users))
+        if protection == "encrypted":
+            assert self.passphrase, "it was chosen"
+            salt, nonce = secure_bytes(_SALT_BYTES), secure_bytes(_NONCE_BYTES)
+            cipher, users = _cipher(self.passphrase, salt), msgspec.json.encode(saved.users)
+            saved.encrypted = salt + nonce + cipher.encrypt(nonce, users, cluster.encode())
+        if protection != "plain":
+            saved.users = {}
+        return msgspec.json.encode(saved), protection
+
+
+def read_users(
+    repository: Repository, manifest: Manifest, passphrase: str | None, *, needs_users: bool
+) -> SavedUsers:
+    """A passphrase is checked even if the users are not needed.
+
+    Raises: AuthenticationFailed, Corrupted, NotInstalled, and what the store raises.
+    """
+    saved = msgspec.json.decode(repository.get(manifest.users), type=SavedUsers)
+    if saved.encrypted and passphrase:
+        salt, rest = saved.encrypted[:_SALT_BYTES], saved.encrypted[_SALT_BYTES:]
+        cipher, nonce = _cipher(passphrase, salt), rest[:_NONCE_BYTES]
+        try:
+            users = cipher.decrypt(nonce, rest[_NONCE_BYTES:], manifest.cluster.encode())
+        except _library("exceptions").InvalidTag:
+            raise AuthenticationFailed(
+                f"the passphrase of backup {manifest.name} is wrong"
+            ) from None
+        saved.users = msgspec.json.decode(users, type=dict[str, Raw])
+    elif saved.encrypted and needs_users:
+        raise AuthenticationFailed(
+            f"the users in backup {manifest.name} are encrypted; {_ADVICE}, or restore with --no-users"
+        )
+    return saved
+
+
+def _cipher(passphrase: str, salt: bytes) -> Any:
+    secret = unicodedata.normalize("NFC", passphrase).encode("utf-8", "surrogateescape")
+    key = _library("hazmat.primitives.kdf.scrypt").Scrypt(salt=salt, **_SCRYPT).derive(secret)
+    return _library("hazmat.primitives.ciphers.aead").AESGCM(key)
+
+
+def _library(name: str) -> Any:
+    try:
+        return import_module(f"cryptography.{name}")
+    except ImportError as error:
+        raise NotInstalled(
+            "a passphrase needs the package cryptography: pip install '.[security]' in a checkout"
+        ) from error
