@@ -150,7 +150,9 @@ def _shift(before: ops.ImportProgress, source_time: int, after: ops.ImportProgre
     return (low + high) // 2 - source_time
 
 
-async def copy_partitions(copies: Sequence[PartitionCopy]) -> None:
+async def copy_partitions(
+    copies: Sequence[PartitionCopy], before_fence: Callable[[], Awaitable[None]] | None = None
+) -> None:
     """On return every source is fenced and every target verified. Raises: RaftqError."""
     await _each([each.begin for each in copies], _FINISHES_AT_ONCE)
     behind = [each for each in copies if not each.is_verified]
@@ -158,6 +160,8 @@ async def copy_partitions(copies: Sequence[PartitionCopy]) -> None:
         await _each([each.copy_batches for each in behind], _COPIES_AT_ONCE)
         if all(each.last_pass_pieces <= 1 for each in behind):
             break
+    if before_fence is not None:
+        await before_fence()
     await _each([each.fence for each in copies], _FINISHES_AT_ONCE)
     await _each([each.finish for each in copies], _FINISHES_AT_ONCE)
 

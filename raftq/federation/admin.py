@@ -21,7 +21,7 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.federation import move_ending
-from raftq.federation.exact_move import ExactMove, held_messages, obstacle
+from raftq.federation.exact_move import held_messages, move_exactly, obstacle
 from raftq.federation.health import ClusterRow, FederationStatus, least_utilized, survey
 from raftq.federation.member import ClusterClient, Member, log
 from raftq.federation.move import PartMove, Progress, adopt_copy, close_part
@@ -57,7 +57,7 @@ async def _why_not_exact(queue: QueueRecord, source: Member, target: Member) -> 
         return f"cluster {target.name!r} has a part of it already"
     copy = await move_ending.find_queue(target, queue.name) if move else None
     is_marked = copy is not None and move_ending.attempt_of(copy) is not None
-    if move and (move.phase != "preparing" or (copy is not None and not is_marked)):
+    if move and (move.phase == "switching" or (copy is not None and not is_marked)):
         return "the move was begun that way"
     reason = await obstacle(source, target)
     if reason and is_marked:
@@ -157,9 +157,9 @@ class FederationAdministration:
         row: dict[str, str] | None = msgspec.to_builtins(queue.layout.move)
         if row and queue.layout.is_cancelling:
             row["phase"] = "cancelling"
-        elif row and row["phase"] == "preparing":
+        elif row and row["phase"] != "switching":
             with suppress(RaftqError):
-                row["phase"] = "fenced" if await is_paused(self._registry, queue) else "preparing"
+                row["phase"] = "fenced" if await is_paused(self._registry, queue) else row["phase"]
         return row
 
     async def move_queue(
@@ -233,8 +233,7 @@ class FederationAdministration:
                 queue = await move.run()
                 copied, is_exact = copied + move.copied, False
             else:
-                queue = await registry.update(queue, move=Move(part, to, "preparing"))
-                queue = await ExactMove(registry, queue, progress).run()
+                queue = await move_exactly(registry, queue, part, to, progress)
                 copied += await held_messages(members[1], name)
         return MovedMessages(copied, is_exact=is_exact)
 
@@ -281,13 +280,22 @@ class FederationAdministration:
             raise moving_error(name, queue.layout)
         elif queue.layout.is_cancelling:
             await move_ending.finish_cancelling(registry, queue)
-        elif move.phase == "preparing" and move.target not in queue.layout.parts:
+        elif move.target not in queue.layout.parts and await self._may_be_exact(name, move):
             ended = await move_ending.give_up(registry, queue)
             if move.source not in ended.layout.parts:
                 raise Busy(f"queue {name!r} has moved meanwhile; move it back instead")
             await self._delete_copy(ended, move.target)
         else:
             await self._delete_copy(await registry.update(queue, move=None), move.target)
+
+    async def _may_be_exact(self, name: str, move: Move) -> bool:
+        """If not, the move can be cancelled without its source."""
+        if move.phase == "copying":
+            target = self._registry.member(move.target)
+            with suppress(RaftqError):
+                copy = await target.run(move_ending.find_queue(target, name))
+                return copy is None or move_ending.attempt_of(copy) is not None
+        return True
 
     async def _delete_copy(self, queue: QueueRecord, cluster: str) -> None:
         if cluster in queue.layout.involved:

@@ -1,6 +1,8 @@
 """Moves a part to a cluster that has none, with all its state. Every step can be repeated, by any mover.
 
-1. The layout says "preparing". Its revision identifies this attempt.
+1. The layout says "preparing". Its revision identifies this attempt. Clients of release 0.2.0 cannot
+   settle a message in another cluster. If the queue has such receivers, the layout says "copying"
+   instead, which stops them from receiving, and the mover waits for the messages in flight.
 2. The target queue is created, with that revision in a label, and the partitions are copied and fenced.
 3. A compare-and-swap from that revision decides: the target replaces the source in the layout.
    Any other change of the layout dooms the attempt.
@@ -28,12 +30,13 @@ from raftq.federation import move_ending
 from raftq.federation.copying import options_of
 from raftq.federation.holds import list_holds
 from raftq.federation.member import Member, log
-from raftq.federation.move import Progress
+from raftq.federation.move import Progress, wait_for_consumers
 from raftq.federation.move_ending import attempt_of, copy_config, import_of, marked
 from raftq.federation.origin import record_origin
 from raftq.federation.queues import extend_dead_letter_queue
 from raftq.federation.registry import Registry
 from raftq.federation.tenancy import create_part
+from raftq.ids import QueueId
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.placement.federation import Move, QueueRecord
 from raftq.redaction import printable
@@ -58,16 +61,46 @@ async def obstacle(source: Member, target: Member) -> str | None:
     return None
 
 
+async def move_exactly(
+    registry: Registry, queue: QueueRecord, source: str, target: str, progress: Progress | None
+) -> QueueRecord:
+    """Begin or continue a move. Returns the new record."""
+    move = queue.layout.move
+    if move is None:
+        is_paused = await _has_old_receivers(registry.member(source), queue)
+        move = Move(source, target, "copying" if is_paused else "preparing")
+    while True:
+        queue = await registry.update(queue, move=move)
+        attempt = ExactMove(registry, queue, progress)
+        try:
+            return await attempt.run()
+        except Busy:
+            if not attempt.needs_pause:
+                raise
+            before, queue = queue, await registry.fetch(queue.name)
+            if queue.layout.move or queue.layout.parts != before.layout.parts:
+                raise
+            move = Move(source, target, "copying")
+
+
+async def _has_old_receivers(source: Member, queue: QueueRecord) -> bool:
+    request = ops.OLD_RECEIVERS(id=QueueId(queue.layout.parts[source.name]))
+    return bool((await source.call(request))["count"])
+
+
 class ExactMove:
-    """One run of a move whose layout says "preparing"."""
+    """One run of a move whose layout says "preparing" or "copying"."""
 
     def __init__(self, registry: Registry, queue: QueueRecord, progress: Progress | None) -> None:
         assert queue.layout.move is not None
+        self.needs_pause = False
+        """It has cancelled itself, because an old client began to receive during the copy."""
         self._registry = registry
         self._queue = queue
         self._name = queue.name
         self._source = registry.member(queue.layout.move.source)
         self._target = registry.member(queue.layout.move.target)
+        self._pauses_delivery = queue.layout.move.phase == "copying"
         self._progress = progress
         self._copies: list[PartitionCopy] = []
         self._has_copy = False
@@ -150,10 +183,19 @@ class ExactMove:
         if old.id != self._queue.layout.parts[source.name]:
             raise QueueNotFound(f"queue {name!r} was replaced on cluster {source.name!r}")
         # A fenced source would not respond. Its origin was recorded before its export began.
-        if not (await source.departure(name, old.id)).move and await list_holds(source, name):
+        has_export = bool((await source.departure(name, old.id)).move)
+        if not has_export and await list_holds(source, name):
             await record_origin(source, old)
         new = await self._create_target(old)
         self._has_copy = True
+        if self._pauses_delivery and not has_export:
+            log.warning(
+                "pausing the delivery of %r for its move, because clients of an older release "
+                "receive from it",
+                name,
+            )
+            self._report("waiting for consumers")
+            await wait_for_consumers(self._registry, source, name)
         destination = target.destination(new.id, self._queue.revision)
         note = f"cluster {target.name!r}"
         request = ops.BEGIN_EXPORT(
@@ -179,11 +221,22 @@ class ExactMove:
             for out, into in zip(export["parts"], imported["parts"], strict=True)
         ]
         self._report("copying")
-        await copy_partitions(self._copies)
+        await copy_partitions(self._copies, self._check_receivers)
         config = (await source.run(source.current_queue(name))).config
         if marked(config, self._queue.revision) != dict(new.config):
             await self._follow_config(new, config)
         return new
+
+    async def _check_receivers(self) -> None:
+        source, name = self._source, self._name
+        if self._pauses_delivery or not await _has_old_receivers(source, self._queue):
+            return
+        found = await source.departure(name, self._queue.layout.parts[source.name], probe=True)
+        if not (found.is_fenced or found.has_left):
+            self.needs_pause = True
+            raise Busy(
+                f"a client of an older release has begun to receive from {name!r}; repeat the move"
+            )
 
     async def _follow_config(self, new: QueueInfo, config: ops.StoredConfig) -> None:
         """`finish` copies it again. An error here can still cancel the move."""

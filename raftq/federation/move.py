@@ -70,6 +70,18 @@ async def close_part(
         await source.call(request)
 
 
+async def wait_for_consumers(registry: Registry, source: Member, name: str) -> None:
+    """Once the layout says "copying": wait, for a limited time, until no message is in flight."""
+    await asyncio.sleep(STALE_SECONDS + 2 * _POLL_SECONDS)
+    visibility = (await source.current_queue(name)).visibility_us / SECOND_US
+    deadline = registry.now() + min(visibility, _SETTLE_SECONDS_MAX)
+    while registry.now() < deadline:
+        queue = await source.describe_queue(name)
+        if not any(each.in_flight for each in queue.subscriptions.values()):
+            return
+        await asyncio.sleep(_POLL_SECONDS)
+
+
 class PartMove:
     """One run of a move; `copied` counts its messages."""
 
@@ -132,14 +144,7 @@ class PartMove:
 
     async def _wait_for_consumers(self) -> None:
         """Messages that are still being handled afterwards are delivered again."""
-        await asyncio.sleep(STALE_SECONDS + 2 * _POLL_SECONDS)
-        visibility = (await self._source.current_queue(self._name)).visibility_us / SECOND_US
-        deadline = self._registry.now() + min(visibility, _SETTLE_SECONDS_MAX)
-        while self._registry.now() < deadline:
-            queue = await self._source.describe_queue(self._name)
-            if not any(each.in_flight for each in queue.subscriptions.values()):
-                return
-            await asyncio.sleep(_POLL_SECONDS)
+        await wait_for_consumers(self._registry, self._source, self._name)
 
     async def _switch(self) -> None:
         source, name = self._source, self._name

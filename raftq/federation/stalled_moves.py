@@ -25,7 +25,7 @@ async def is_paused(registry: Registry, queue: QueueRecord) -> bool:
     layout, move = queue.layout, queue.layout.move
     if layout.is_switching_exactly or layout.is_cancelling:
         return True
-    if move is None or move.phase != "preparing" or move.target in layout.parts:
+    if move is None or move.phase == "switching" or move.target in layout.parts:
         return False
     source = registry.member(move.source)
     found = await source.run(source.departure(queue.name, layout.parts[move.source], probe=True))

@@ -35,8 +35,8 @@ class ClusterRecord(Struct, frozen=True, array_like=True):
 class Move(Struct, frozen=True, forbid_unknown_fields=True):
     """A part in transit. Clients stop receiving from it when copying, and sending when switching.
 
-    Release 0.2.0 refuses new fields and phases. So an exact move is "preparing" until it is decided;
-    then see `Layout.is_switching_exactly` and `Layout.is_cancelling`.
+    Release 0.2.0 refuses new fields and phases. So an exact move is "preparing" until it is decided,
+    or "copying" if it pauses delivery; then see `Layout.is_switching_exactly` and `Layout.is_cancelling`.
     """
 
     source: ClusterName

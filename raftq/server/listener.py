@@ -17,6 +17,7 @@ from typing import Final, cast
 from raftq.env import Buffer, Listener, Transport
 from raftq.env.streams import write_vectors
 from raftq.errors import Busy, ProtocolError, RaftqError
+from raftq.ids import QueueId
 from raftq.limits import (
     CONNECTION_WRITE_BUFFER_MAX,
     FRAME_MICROS,
@@ -52,6 +53,7 @@ _ALERTS_PER_STEP: Final = 200
 _ALERT_STEP_SECONDS: Final = 0.01
 _HELD_BYTES_MAX: Final = 16 * 1024 * 1024
 _CLOSE_GRACE_MICROS: Final = 5_000_000
+_OLD_QUEUES_MAX: Final = 1_000
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
 _SESSION_OPERATION_BYTES_MAX = 512
 """Session operations are short. Longer requests are decoded only once, by their handler."""
@@ -171,6 +173,9 @@ class ClientListener:
     def old_clients(self) -> int:
         return sum(connection.ignores_growth for connection in self.connections.values())
 
+    def old_receivers(self, queue: QueueId) -> int:
+        return sum(queue in connection.old_queues for connection in self.connections.values())
+
     def review(self) -> bool:
         """Apply changed permissions to the connections; returns whether there are any."""
         for connection in list(self.connections.values()):
@@ -251,6 +256,8 @@ class ClientConnection(BufferedProtocol):
         self._marks_forwarded = False
         self._takes_alerts = False
         self._ignores_moves = False
+        self.old_queues: dict[int, None] = {}
+        """The last queues that the client has received or leased from, if it does not follow moves."""
         self.receiver: Receiver | None = None
         self._timer: TimerHandle | None = None
         self._started_at: int | None = None
@@ -538,17 +545,28 @@ class ClientConnection(BufferedProtocol):
             self.receiver = Receiver(self._peer())
         now = self._context.environment.clock.wall()
         self.receiver.requested(stream, receive, now, is_waiting=is_waiting)
+        if self._ignores_moves:
+            self._track_old_queue(receive.queue)
+
+    def _track_old_queue(self, queue: object) -> None:
+        if isinstance(queue, int):
+            self.old_queues.pop(queue, None)
+            self.old_queues[queue] = None
+            if len(self.old_queues) > _OLD_QUEUES_MAX:
+                del self.old_queues[next(iter(self.old_queues))]
 
     # --- Sessions -----------------------------------------------------------------------------
 
     def _session_operation(self, frame: Frame) -> dict[str, object] | None:
-        """The decoded request, if it opens or attaches a session."""
+        """The decoded request, if it opens or attaches a session. An old client's lease is noted."""
         if len(frame.body) > _SESSION_OPERATION_BYTES_MAX:
             return None
         try:
             fields = cbor.decode(frame.body)
         except RaftqError:
             return None  # The handler reports the error.
+        if self._ignores_moves and fields.get("do") == ops.LEASE.name:
+            self._track_old_queue(fields.get("queue"))
         return fields if fields.get("do") in _SESSION_OPERATIONS else None
 
     def _track_session(self, fields: dict[str, object], parts: tuple[Buffer, ...]) -> None:

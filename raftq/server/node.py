@@ -43,6 +43,7 @@ from raftq.server.admin.message_states import MessageStatesOperation
 from raftq.server.admin.messages import MessageOperations
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.offsets import OffsetOperations
+from raftq.server.admin.old_receivers import OldReceivers
 from raftq.server.admin.partition_export import PartitionExport
 from raftq.server.admin.partition_import import PartitionImport
 from raftq.server.admin.partition_moves import PartitionMoveOperations
@@ -241,6 +242,7 @@ class Node:
         )
         control, mover = self.move_control, self.partition_mover
         PartitionMoveOperations(context, router, operations, self.metadata_proposer, control, mover)
+        OldReceivers(context, operations, self.stats.old_receivers)
 
     @property
     def stopped(self) -> bool:

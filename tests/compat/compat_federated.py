@@ -19,8 +19,16 @@ def main(url):
                 (message := next(consumer)).ack()
                 consumer.flush()
                 print(receipt.cluster, message.cluster, message.offset, flush=True)
+            elif line == "hold":
+                client.send("held", b"held")
+                (held,) = client.receive("held", wait=60)
+                print(held.cluster, flush=True)
+            elif line == "ack":
+                held.ack()
+                print("acknowledged", flush=True)
             elif line == "status":
-                print(client.status()["queues"][0]["move"]["phase"], flush=True)
+                (move,) = (each["move"] for each in client.status()["queues"] if each["move"])
+                print(move["phase"], flush=True)
             else:
                 try:
                     print(direct.send("jobs", b"direct"), flush=True)

@@ -22,6 +22,7 @@ def test_released_clients_follow_an_exact_move(second_release, tmp_path):
                 wait_for("level 3", lambda: direct.status()["feature_level"] == 3)
             client.add_cluster(name, node.url)
         client.create_queue("jobs", clusters=["east"], visibility_timeout=600)
+        client.create_queue("held", clusters=["east"], visibility_timeout=600)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with spawn(second_release, HERE / "compat_federated.py", east.url, **pipes) as released:
             seen = {}
@@ -33,17 +34,25 @@ def test_released_clients_follow_an_exact_move(second_release, tmp_path):
             def progress(text, *_):
                 step = text.rpartition(" ")[2]
                 if step not in seen:
-                    seen[step] = ask("status" if step == "switching" else "send")
+                    seen[step] = ask("status")
+
+            def acknowledge(text, *_):
+                if text.endswith("waiting for consumers"):
+                    assert ask("ack") == "acknowledged"
 
             try:
                 assert ask("send") == "east east 1"
                 assert client.move_queue("jobs", "west", progress=progress).is_exact
                 assert seen == {
-                    "preparing": "east east 2",
-                    "copying": "east east 3",
+                    "preparing": "copying",
+                    "consumers": "copying",
+                    "copying": "copying",
                     "switching": "switching",
                 }
-                assert ask("send") == "west west 4"
+                assert ask("send") == "west west 2"
                 assert f"has moved to cluster 'west' at {west.url}" in ask("direct")
+                assert ask("hold") == "east"
+                moved = client.move_queue("held", "west", progress=acknowledge)
+                assert (moved, moved.is_exact) == (0, True)
             finally:
                 released.kill()

@@ -186,6 +186,7 @@ def use_groups(world, wire, queue):
         ops.HAS_ROOM(),
         ops.LOG_RANGES(),
         ops.MOVE_COPIES(),
+        ops.NODE_OLD_RECEIVERS(id=queue.id),
         ops.GROUP_HOLDINGS(group=group, version=0),
         ops.TAKES_GROUP(leads=0, reaches=["n1"]),
         ops.LEADERS(node="elsewhere", groups=[(99, 1, ("n9",))]),
@@ -212,6 +213,7 @@ def use_moves(world, wire):
     control(do="close_queue", name=source["name"], id=source["id"], destination=place)
     assert control(do="queue_departure", name=source["name"], id=source["id"])["has_left"]
     control(do="close_queue", name=source["name"], id=source["id"])
+    assert control(do="old_receivers", id=source["id"]) == {"count": 0}
     control(do="configure_import", id=target["id"], config={})
     held = {"cluster": "1" * 32, "sessions": [[1, 1]], "goodbye": True}
     control(do="release_imported", group=group, name="b", id=target["id"], **held)

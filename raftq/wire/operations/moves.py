@@ -112,6 +112,15 @@ RELEASE_IMPORTED = Operation(
 disconnect does. `partitions` counts those of the queue that are in service in this group."""
 
 
+GetReceivers = TypedDict("GetReceivers", {"id": QueueNumber})
+Receivers = TypedDict("Receivers", {"count": int})
+OLD_RECEIVERS = Operation("old_receivers", GetReceivers, Receivers, "admin", audit="denials")
+"""Counts the open connections, on all reachable nodes, that have received or leased from the queue and
+whose clients do not follow moves."""
+NODE_OLD_RECEIVERS = Operation("node_old_receivers", GetReceivers, Receivers, "node")
+"""This node's share of `old_receivers`."""
+
+
 class EndMove(TypedDict):
     move: MoveNumber
     switch: bool
