@@ -22,6 +22,9 @@ Rules:
    defeat it retries with the same delay, for one minimum election timeout in all. Then normal timeouts
    apply, so a voter that is alone in having lost the leader does not keep campaigning at that rate.
 6. A voter that refuses a pre-vote only because its own log is newer campaigns after 5 ms * rank.
+7. Two pre-candidates whose requests cross both win the pre-vote and split the vote, and a slow network
+   repeats that term after term. So one that was a candidate in its current term withdraws when it
+   grants a pre-vote to a lower id.
 """
 
 from raftq.ids import NEVER, NOBODY, Micros, ReplicaId, Term
@@ -143,6 +146,9 @@ def _on_pre_vote_request(voter: Replica, message: VoteRequest) -> None:
         and _may_grant(voter, message)
     )
     if granted:
+        is_retrying = voter.role is Role.PRE_CANDIDATE and voter.vote == voter.replica
+        if is_retrying and message.sender < voter.replica:
+            voter.become_follower(voter.term, NOBODY)
         voter.yields_until = later = Micros(
             voter.now + voter.timing.scaled(PREVOTE_GRANTED_PAUSE_MICROS)
         )

@@ -39,6 +39,45 @@ def test_votes_of_strangers_do_not_count():
     assert core.role is Role.PRE_CANDIDATE
 
 
+def pre_campaign_together(cluster):
+    for replica in 2, 3:
+        cluster.core(replica).fast_deadline = Micros(cluster.now)
+    cluster.tick()
+    assert cluster.core(2).role is cluster.core(3).role is Role.PRE_CANDIDATE
+
+
+def retrying_after_a_split_vote():
+    """Replica 1 is down, and the second pre-vote requests of the other two are in flight."""
+    cluster = led()
+    cluster.crash(1)
+    for replica in 2, 3:
+        cluster.core(replica).link_lost(ReplicaId(1))
+    pre_campaign_together(cluster)
+    cluster.deliver()
+    assert [cluster.core(replica).vote for replica in (2, 3)] == [2, 3]
+    pre_campaign_together(cluster)
+    return cluster
+
+
+@pytest.mark.parametrize("first", [2, 3])
+def test_pre_votes_that_cross_do_not_split_the_vote_twice(first):
+    cluster = retrying_after_a_split_vote()
+    term = cluster.core(2).term
+    cluster.deliver(only=lambda message: isinstance(message, VoteRequest) and message.to == first)
+    cluster.deliver()
+    assert cluster.core(2).role is Role.LEADER
+    assert cluster.core(2).term == cluster.core(3).term == term + 1
+
+
+def test_a_pre_candidate_that_withdrew_campaigns_again():
+    cluster = retrying_after_a_split_vote()
+    cluster.deliver(only=lambda message: isinstance(message, VoteRequest) and message.to == 3)
+    assert cluster.core(3).role is Role.FOLLOWER
+    cluster.crash(2)
+    cluster.advance(ELECTION_MICROS_MAX)
+    assert cluster.core(3).role is Role.PRE_CANDIDATE
+
+
 def lose_leader(cluster, sync_micros=0):
     """Kill 1; its links break for all at once. Gives the time until there is another leader."""
     begun = cluster.now
