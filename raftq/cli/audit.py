@@ -1,4 +1,4 @@
-"""`raftq audit`: check a cluster's logs with Spark."""
+"""`raftq audit`: check a cluster's logs, or a backup, with Spark."""
 
 import os
 from collections.abc import Callable
@@ -10,6 +10,7 @@ import typer
 from raftq.cli.options import FILE, JsonOption, given_directory
 from raftq.cli.output import print_error, print_json, print_table, print_text
 from raftq.cli.progress import Progress
+from raftq.cli.spark_jobs import BackupOption
 from raftq.errors import InvalidArgument, NotInstalled
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ INCOMPLETE = (
     "evidence is missing, so data may be lost; include every node, or pass --allow-partial to "
     "check only what is there"
 )
+_INCOMPLETE_BACKUP = "not everything could be checked; pass --allow-partial to accept that"
 
 AllowPartialOption = Annotated[
     bool,
@@ -29,12 +31,17 @@ AllowPartialOption = Annotated[
 ]
 
 
+def _given_source(text: str) -> str | Path:
+    """A `Path` would lose a slash of a URL."""
+    return text if "://" in text else given_directory(text)
+
+
 DirectoriesArgument = Annotated[
-    list[Path] | None,
+    list[str] | None,
     typer.Argument(
         metavar="[DIR]...",
-        parser=given_directory,
-        help="The data directories of all nodes, or their parent.",
+        parser=_given_source,
+        help="The data directories of all nodes, their parent, or the DEST of a backup.",
     ),
 ]
 UrlOption = Annotated[
@@ -55,6 +62,12 @@ CompleteOption = Annotated[
         "--complete", help="The ledgers list all that their producers sent: fail on extra messages."
     ),
 ]
+BeforeCutOption = Annotated[
+    bool,
+    typer.Option(
+        "--before-cut", help="The ledgers are older than the backup: fail on any row that it lacks."
+    ),
+]
 OnlyOption = Annotated[
     list[str] | None,
     typer.Option("--only", help="Run only this audit, such as replicas; may be repeated."),
@@ -66,6 +79,8 @@ def audit(
     url: UrlOption = None,
     ledger: LedgerOption = None,
     complete: CompleteOption = False,
+    backup: BackupOption = None,
+    before_cut: BeforeCutOption = False,
     only: OnlyOption = None,
     allow_partial: AllowPartialOption = False,
     master: Annotated[
@@ -78,6 +93,7 @@ def audit(
 ) -> None:
     """Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.
 
+    Given a backup, it checks its files, offsets and acknowledged messages, and needs no cluster.
     Needs the extra `spark`, which includes Java. Exits with status 1 on a violation (`failed`) or
     when evidence is missing (`incomplete`).
 
@@ -85,6 +101,7 @@ def audit(
     raftq audit raftq-data
     raftq audit --url raftq://127.0.0.1:7400 --ledger ledger.jsonl --html audit.html
     raftq audit raftq-data/n1 raftq-data/n2 --allow-partial --only replicas --json
+    raftq audit /backups/raftq --ledger ledger.jsonl
     ```
     """
     # Spark is optional, and slow to import.
@@ -104,6 +121,8 @@ def audit(
                 url=url,
                 ledger=ledger[0] if ledger and len(ledger) == 1 else ledger or None,
                 ledger_is_complete=complete,
+                backup=backup,
+                ledger_is_before_cut=before_cut,
                 master=master,
                 only=only or None,
                 allow_partial=allow_partial,
@@ -119,7 +138,7 @@ def audit(
     if write_html:
         write_html(report)
     if report.verdict == "incomplete":
-        print_error("AuditIncomplete", INCOMPLETE)
+        print_error("AuditIncomplete", _INCOMPLETE_BACKUP if report.backup else INCOMPLETE)
     elif report.verdict == "failed":
         print_error("AuditFailed", f"{report.violations} violations were found")
     if report.verdict != "passed":
@@ -148,7 +167,7 @@ def _show(report: "AuditReport") -> None:
                 each.skipped or f"{each.checked:,} {each.unit}",
                 NOTHING if each.skipped else each.violations,
                 each.notes or NOTHING,
-                NOTHING if each.skipped else f"{each.seconds:.1f}",
+                NOTHING if each.skipped or report.backup else f"{each.seconds:.1f}",
                 each.question,
             )
             for each in report.audits

@@ -19,6 +19,7 @@ def export(
         typer.Argument(metavar="[SOURCE]...", help=f"{spark_jobs.SOURCE_HELP} Default: --url."),
     ] = None,
     queues: spark_jobs.QueuesOption = None,
+    backup: spark_jobs.BackupOption = None,
     allow_gaps: spark_jobs.AllowGapsOption = False,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
     url: Annotated[
@@ -45,7 +46,7 @@ def export(
         from raftq.spark.pipeline.export import export as run  # noqa: PLC0415
 
         report = run(
-            spark_jobs.read_source(source, timeout, default_url=url),
+            spark_jobs.read_source(source, timeout, default_url=url, backup=backup),
             to,
             queues=queues or (),
             allow_gaps=allow_gaps,

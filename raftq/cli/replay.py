@@ -41,6 +41,7 @@ def replay(
     ] = "1",
     queues: spark_jobs.QueuesOption = None,
     prefix: Annotated[str, typer.Option(help="Put this before each queue's name.")] = "",
+    backup: spark_jobs.BackupOption = None,
     timing: Timing = "log-time",
     verify: Annotated[bool, typer.Option(help="Read the target back and compare.")] = True,
     allow_gaps: spark_jobs.AllowGapsOption = False,
@@ -74,7 +75,7 @@ def replay(
         except InvalidArgument as error:
             raise typer.BadParameter(str(error)) from error
         report = pipeline.replay(
-            spark_jobs.read_source(source, timeout),
+            spark_jobs.read_source(source, timeout, backup=backup),
             connection.Connection.resolve(to, timeout=timeout),
             speed=speed,
             queues=queues or (),

@@ -13,7 +13,9 @@ if TYPE_CHECKING:
     from raftq.spark.pipeline.sources import Source
 
 DEFAULT_MASTER: Final = "local[*,3]"
-SOURCE_HELP: Final = "Data directories (or their parent), an export, or a cluster's raftq:// URL."
+SOURCE_HELP: Final = (
+    "Data directories (or their parent), an export, a backup, or a cluster's raftq:// URL."
+)
 
 MasterOption = Annotated[
     str, typer.Option(help="Spark master: local[CORES,ATTEMPTS], or a URL like spark://HOST:7077.")
@@ -21,6 +23,12 @@ MasterOption = Annotated[
 QueuesOption = Annotated[
     list[str] | None,
     typer.Option("--queue", "-q", help="Only this queue; may be repeated. Default: every queue."),
+]
+BackupOption = Annotated[
+    str | None,
+    typer.Option(
+        "--backup", metavar="ID", help="Which backup to read in a DEST; default: the newest."
+    ),
 ]
 AllowGapsOption = Annotated[
     bool,
@@ -59,10 +67,14 @@ def steps(progress: Progress) -> Callable[[str, int, int | None], None]:
     return step
 
 
-def read_source(given: list[str] | None, timeout: float, *, default_url: str = "") -> "Source":
+def read_source(
+    given: list[str] | None, timeout: float, *, default_url: str = "", backup: str | None = None
+) -> "Source":
     from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
-    from raftq.spark.pipeline.sources import is_url  # noqa: PLC0415
+    from raftq.spark.pipeline.sources import backup_at, is_url  # noqa: PLC0415
 
+    if backup is not None and (found := backup_at(given or (), backup)):
+        return found
     if not given:
         return Connection.resolve(default_url, timeout=timeout)
     if len(given) == 1 and is_url(given[0]):

@@ -9,6 +9,7 @@
     run.py       `audit`: logs.py scans, ledger.py loads ledgers, questions.py runs audits/
     tasks.py     runs functions on executors; machine_replay.py replays logs in one
     report.py, activity.py, html_report.py    an audit's result
+    backups/     reads and audits a backup; backup_tables.py serves it to the data source
     pipeline/    the live source, the sink, export and replay
 
 Rules:
@@ -19,6 +20,6 @@ Rules:
 2. A missing dependency raises `raftq.spark.java.SparkUnavailableError`, with the install command.
 3. Nothing in raftq depends on this package except the command line and the tests.
 
-It must not know the server: it reads files in the formats of `batch` and `storage`, or a live
-cluster through `client`.
+It must not know the server: it reads files in the formats of `batch`, `storage` and `backup`, or a
+live cluster through `client`.
 """

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from raftq.env.stores import is_s3
 from raftq.errors import InvalidArgument
 from raftq.parsing import normalize_choice, parse_path
 from raftq.spark.options import COMMON, Options
@@ -13,7 +14,7 @@ from raftq.spark.tables import EVENTS, MESSAGES, columns_of
 FILE_OPTIONS: Final = (
     *COMMON,
     *("path", "paths", "table", "payload", "batchRows", "onError"),
-    *("replicas", "node", "group", "partition", "ranges", "copies"),
+    *("replicas", "node", "group", "partition", "ranges", "copies", "backup"),
 )
 
 
@@ -33,6 +34,7 @@ class FileOptions(NamedTuple):
     queues: frozenset[str] | None
     partitions: frozenset[int] | None
     all_copies: bool = False
+    backup: str | None = None
 
 
 def parse_options(options: Mapping[str, Any]) -> FileOptions:
@@ -54,7 +56,7 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
             raise InvalidArgument("give either paths or the option servers, not both")
         connection = Connection.resolve(**given.connection(), encryption_keys={})
     return FileOptions(
-        paths=tuple(map(local_path, paths)),
+        paths=tuple(map(source_path, paths)),
         table=table,
         with_body=with_body,
         rows_at_once=given.number("batchRows") or 2000,
@@ -67,7 +69,13 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
         queues=_selection(given, "queue"),
         partitions=_numbers(given, "partition"),
         all_copies=given.choice("copies", "one", "all") == "all",
+        backup=given.text("backup"),
     )
+
+
+def source_path(text: str) -> str:
+    """As `local_path`, but the `s3://` URL of a backup is kept."""
+    return text if is_s3(text) else local_path(text)
 
 
 def local_path(text: str) -> str:

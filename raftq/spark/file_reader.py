@@ -1,4 +1,4 @@
-"""Reads the tables of the data source from segment files.
+"""Reads the tables of the data source from segment files, or from a backup.
 
 The reader accepts no pushed filters. Spark shares one planned read between all queries on a
 `load()`, so the filter of one query would remove rows from the others. Options select instead.
@@ -19,6 +19,8 @@ from raftq.past.catalog import Catalog
 from raftq.past.coverage import one_cluster
 from raftq.past.inventory import NodeFiles, data_directories, local_nodes
 from raftq.spark import plan
+from raftq.spark.backup_tables import plan_tasks
+from raftq.spark.backups.location import find_backup
 from raftq.spark.columns import batch_columns, entry_columns, replica_columns
 from raftq.spark.copies import Choice, choose, find_copies
 from raftq.spark.events import EventScan
@@ -129,6 +131,8 @@ class RaftqReader(DataSourceReader):
 
     def partitions(self) -> list[InputPartition]:
         options, schema = self.options, arrow_schema(self.schema)
+        if backup := find_backup(options.paths, options.backup):
+            return list(map(InputPartition, plan_tasks(backup, options, schema)))
         nodes = self._nodes()
         has_batches = options.table in {BATCHES, MESSAGES} or "batches" in schema.names
         needs_catalog = options.once or has_batches

@@ -50,8 +50,7 @@ def render_html(report: AuditReport) -> str:
         _list("Findings", [line for line in lines if not line.startswith("note ")]),
         "<h2>Audits</h2>",
         _table(("audit", "result", "checked", "violations", "question"), audits, range(3, 4)),
-        "<h2>Activity</h2>",
-        *_activity(report.activity),
+        *(() if report.backup else ("<h2>Activity</h2>", *_activity(report.activity))),
         _list("Notes", [line.removeprefix("note ") for line in lines if line.startswith("note ")]),
         "</body></html>\n",
     ]

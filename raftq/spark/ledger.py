@@ -27,11 +27,11 @@ class Ledgers(NamedTuple):
     rows: pa.Table
     readers: list[LedgerReader]
 
-    def coverage(self, cluster_ids: tuple[int, ...]) -> Coverage:
+    def coverage(self, cluster_ids: tuple[int, ...], source: str = "the logs") -> Coverage:
         """Ledgers of another cluster, unfinished lines, and the absence of any row."""
         known = [f"{cluster:032x}" for cluster in cluster_ids]
         conflicts = [
-            f"mixed clusters: the ledger {reader.path} is from cluster {cluster}, the logs from "
+            f"mixed clusters: the ledger {reader.path} is from cluster {cluster}, {source} from "
             f"cluster {known[0]}"
             for reader in self.readers
             for cluster in sorted(reader.clusters)

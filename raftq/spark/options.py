@@ -37,9 +37,9 @@ def is_live(options: Mapping[str, str]) -> bool:
         return False
     if "servers" in given:
         return True
-    return given.keys().isdisjoint(("path", "paths", "url")) and not given.keys().isdisjoint(
-        ("queue", *_FROM_KAFKA)
-    )
+    return given.keys().isdisjoint(
+        ("path", "paths", "url", "backup")
+    ) and not given.keys().isdisjoint(("queue", *_FROM_KAFKA))
 
 
 class Options:

@@ -114,6 +114,8 @@ class AuditReport:
     allow_partial: bool = False
     activity: tuple[dict[str, Any], ...] = ()
     """Event counts, redeliveries and time in queue, for each queue and hour."""
+    backup: str | None = None
+    """The id of the backup that was audited in place of logs."""
 
     @property
     def is_whole(self) -> bool:
@@ -123,7 +125,7 @@ class AuditReport:
     @property
     def verdict(self) -> Verdict:
         # Nothing at all is not a part.
-        allow_partial = self.allow_partial and self.groups > 0
+        allow_partial = self.allow_partial and (self.groups > 0 or self.backup is not None)
         return self.coverage.verdict(
             has_violations=self.violations > 0, allow_partial=allow_partial
         )
@@ -136,6 +138,11 @@ class AuditReport:
         extent = ""
         if self.verdict == "passed" and not self.is_whole:
             extent = " (partial)" if self.coverage.missing else " as far as history is held"
+        if self.backup is not None:
+            return (
+                f"{self.verdict}{extent}: {self.messages:,} messages in backup {self.backup}, "
+                f"in {self.seconds:.1f} s"
+            )
         return (
             f"{self.verdict}{extent}: {self.messages:,} messages, {self.copies:,} with all copies, "
             f"on {len(self.nodes)} nodes in {self.groups} groups, in {self.seconds:.1f} s"
@@ -158,6 +165,7 @@ class AuditReport:
             "verdict": self.verdict,
             "violations": self.violations,
             "directories": list(self.directories),
+            **({} if self.backup is None else {"backup": self.backup}),
             "nodes": list(self.nodes),
             "groups": self.groups,
             "messages": self.messages,

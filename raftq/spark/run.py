@@ -25,6 +25,7 @@ from raftq.spark.tasks import IN_PROCESS, Tasks
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
+    from raftq.spark.backups.audit import BackupAudit
     from raftq.spark.ledger import Ledgers
 
 __all__ = ["AUDITS", "AuditReport", "AuditSummary", "Finding", "audit", "audit_with"]
@@ -35,6 +36,7 @@ MACHINE_ENTRIES_MAX: Final = 100_000
 _SMALL_BYTES: Final = 4096 * MIB
 _SMALL_ENTRIES: Final = 200_000
 """Up to both sizes, start-up time matters more than throughput."""
+_SMALL_BACKUP_BYTES: Final = 1024 * MIB
 
 Paths = str | Path | Iterable[str | Path]
 Progress = Callable[[str, int, int], None]
@@ -65,28 +67,39 @@ def audit(
     machine_entries_max: int = MACHINE_ENTRIES_MAX,
     progress: Progress = _no_progress,
     allow_partial: bool = False,
+    backup: str | None = None,
+    ledger_is_before_cut: bool = False,
 ) -> AuditReport:
-    """Start Spark, audit a cluster, and stop Spark.
+    """Start Spark, audit a cluster or a backup, and stop Spark.
 
     Args:
-        directories: The data directories of all nodes, or their parent.
+        directories: The data directories of all nodes, their parent, or the DEST of a backup.
         url: A running cluster to fetch the logs from, in place of `directories`.
         tls_ca: The CA file for a `raftqs://` URL; by default RAFTQ_TLS_CA.
         ledger: One or more ledgers of acknowledged publishes.
         ledger_is_complete: Their producers sent nothing else; any other message is a violation.
         master: The Spark master.
-        only: Names from `AUDITS`; by default all.
+        only: Names from `AUDITS`; by default all. A backup has others, such as `needed`.
         machine_entries_max: Entries per group that the `machine` audit replays; 0 skips it.
         progress: Called before each step.
         allow_partial: Pass although nodes, replicas or segments are missing.
+        backup: The id of the backup in that DEST; by default the newest.
+        ledger_is_before_cut: The ledgers are older than the backup, so it must have all their rows.
 
     Raises: InvalidArgument, SparkUnavailableError, SparkQueryError, OSError; with `url`, what a
     client raises; Busy when a node stops or compacts a file during the audit.
     """
-    if ledger is None and only and "acknowledged" in _chosen(only):
+    if ledger is None and only and "acknowledged" in _names(only):
         raise InvalidArgument(
             "the audit 'acknowledged' needs a ledger; a client writes one with ledger=PATH"
         )
+    directories, claims = _listed(directories), (ledger, ledger_is_complete, ledger_is_before_cut)
+    if saved := _prepare_backup(directories, url, backup, only, *claims):
+        if saved.size < _SMALL_BACKUP_BYTES and is_local(master):
+            return _run_backup(saved, IN_PROCESS, progress, allow_partial=allow_partial)
+        progress("starting Spark", 0, 2)
+        with session(app_name="raftq audit", master=master, memory="1g", short_job=True) as spark:
+            return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
     request = _prepare(directories, url, tls_ca, ledger, only)
     local = [node.directory for node in request.nodes if isinstance(node.directory, Path)]
     size = sum(path.stat().st_size for each in local for path in each.glob("group-*/*.log"))
@@ -118,8 +131,13 @@ def audit_with(
     machine_entries_max: int = MACHINE_ENTRIES_MAX,
     progress: Progress = _no_progress,
     allow_partial: bool = False,
+    backup: str | None = None,
+    ledger_is_before_cut: bool = False,
 ) -> AuditReport:
     """Like `audit`, in the session `spark`. `logs` is a scan that this process has made already."""
+    directories, claims = _listed(directories), (ledger, ledger_is_complete, ledger_is_before_cut)
+    if saved := _prepare_backup(directories, url, backup, only, *claims):
+        return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
     request = _prepare(directories, url, tls_ca, ledger, only)
     report = _run(
         spark, request, logs, machine_entries_max, progress, is_complete=ledger_is_complete
@@ -131,13 +149,53 @@ def _listed(paths: Paths) -> list[str]:
     return [str(paths)] if isinstance(paths, str | Path) else list(map(str, paths))
 
 
+def _names(only: Iterable[str]) -> list[str]:
+    return [normalize_choice(name) for each in _listed(only) for name in each.split(",")]
+
+
 def _chosen(only: Sequence[str] | None) -> tuple[str, ...]:
-    names = [normalize_choice(name) for each in _listed(only or AUDITS) for name in each.split(",")]
+    names = _names(only or AUDITS)
     if unknown := [name for name in names if name not in AUDITS]:
         raise InvalidArgument(
             f"there is no audit {', '.join(unknown)}; choose from {', '.join(AUDITS)}"
         )
     return tuple(name for name in AUDITS if name in names)
+
+
+def _prepare_backup(
+    directories: Paths,
+    url: str | None,
+    backup: str | None,
+    only: Sequence[str] | None,
+    ledger: Paths | None,
+    is_complete: bool,
+    is_before_cut: bool,
+) -> "BackupAudit | None":
+    """None if the arguments name logs."""
+    try:
+        from raftq.spark.backups.audit import BackupAudit, LedgerClaims, chosen_audits  # noqa: PLC0415
+        from raftq.spark.backups.location import find_backup  # noqa: PLC0415
+        from raftq.spark.file_options import source_path  # noqa: PLC0415 - optional dependencies.
+        from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
+    except ImportError as error:
+        raise missing_package(error) from error
+    location = find_backup([] if url else list(map(source_path, _listed(directories))), backup)
+    if is_before_cut and (location is None or ledger is None):
+        raise InvalidArgument("--before-cut needs a backup and a ledger")
+    if location is None:
+        return None
+    chosen = chosen_audits(_names(only or ()))
+    ledgers = None if ledger is None else read_ledgers(_listed(ledger))
+    return BackupAudit(location, chosen, LedgerClaims(ledgers, is_complete, is_before_cut))
+
+
+def _run_backup(
+    saved: "BackupAudit", tasks: Tasks, progress: Progress, *, allow_partial: bool
+) -> AuditReport:
+    progress("reading the backup", 1, 2)
+    report = saved.run(tasks)
+    progress("done", 2, 2)
+    return replace(report, allow_partial=allow_partial)
 
 
 def _prepare(

@@ -202,7 +202,7 @@ def test_default_schema_leaves_out_what_costs(cluster):
         ({"path": "/nowhere"}, "is not a node's data directory"),
         ({"onError": "skip"}, "option onError is fail or row"),
         ({"batchRows": "many"}, "batchRows"),
-        ({"path": "s3://bucket/data"}, "give a local path"),
+        ({"path": "hdfs://host/data"}, "give a local path"),
         ({"node": "n9"}, "no node 'n9'"),
         ({"queue": ""}, "is empty"),
         ({"group": "first"}, "list of numbers"),

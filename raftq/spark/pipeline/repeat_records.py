@@ -11,7 +11,11 @@ from typing import Any, NamedTuple
 from raftq.client.partitions import PartitionClient, gather
 from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
 from raftq.ids import Partition, QueueId
+from raftq.queue.administration.unsettled import unsettled
 from raftq.queue.machine import QueueMachine
+from raftq.queue.snapshots.chunks import CHUNKED_LEVEL
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition as PartitionState
 from raftq.spark import machine_replay
 from raftq.spark.plan import Planned
 from raftq.wire import operations as ops
@@ -104,6 +108,16 @@ def read_replica(one: Planned) -> dict[tuple[int, int], RepeatRecord]:
     except (Corrupted, FileNotFoundError):  # A running node replaces its snapshots.
         return {}
     return {(queue, at): _read_machine(machine, queue, at) for queue, at, _ in machine.partitions()}
+
+
+def read_partition(partition: PartitionState) -> RepeatRecord:
+    """From the state that a backup has saved."""
+    shared = State().shared
+    shared.level = CHUNKED_LEVEL
+    pages: list[Any] = []
+    while (start := _next_start(pages)) is not None:
+        pages.append(unsettled(partition, start, shared))
+    return _record_of(pages, partition.released)
 
 
 def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> RepeatRecord:

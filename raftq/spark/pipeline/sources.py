@@ -1,4 +1,4 @@
-"""Opening a recording: a live cluster, an export, or data directories."""
+"""Opening a recording: a live cluster, an export, a backup, or data directories."""
 
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -10,13 +10,16 @@ from urllib.parse import unquote, urlsplit
 
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.env.stores import is_s3
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_path
+from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.pipeline import archive, blocks, log_files, repeat_records
+from raftq.spark.pipeline.backup_files import open_backup
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.recording import QueuePartition, RecordedQueue, Recording, Window
 
-Source = str | Path | Connection | Sequence[str | Path]
+Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
 
 
 def local_path(given: str | Path) -> Path:
@@ -38,6 +41,11 @@ def is_url(source: object) -> bool:
     return isinstance(source, str) and source.strip().lower().startswith(("raftq://", "raftqs://"))
 
 
+def backup_at(paths: Sequence[str | Path], name: str | None = None) -> BackupLocation | None:
+    """The backup that the paths name, if they do. Raises: InvalidArgument."""
+    return find_backup([str(each if is_s3(each) else local_path(each)) for each in paths], name)
+
+
 def open_recording(
     source: Source, queues: Sequence[str] = (), *, allow_gaps: bool = False
 ) -> Recording:
@@ -51,8 +59,12 @@ def open_recording(
     if isinstance(source, Connection):
         connection = source
         found = connection.call(lambda client: _open_cluster(client, connection, queues))
+    elif isinstance(source, BackupLocation):
+        found = open_backup(source, queues)
+    elif backup := backup_at(given := [source] if isinstance(source, str | Path) else source):
+        found = open_backup(backup, queues)
     else:
-        paths = list(map(local_path, [source] if isinstance(source, str | Path) else source))
+        paths = list(map(local_path, given))
         if len(paths) == 1 and (paths[0] / archive.MANIFEST).exists():
             found = archive.open_export(paths[0], queues, allow_gaps=allow_gaps)
         else:

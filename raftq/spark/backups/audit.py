@@ -1,0 +1,194 @@
+"""Audits one backup: plans the scans, runs them as tasks, and makes the report."""
+
+import time
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+
+from raftq.backup.manifest import Manifest, SavedPartition
+from raftq.errors import Corrupted, InvalidArgument
+from raftq.past.coverage import Coverage
+from raftq.spark.backups import shares
+from raftq.spark.backups.location import BackupLocation
+from raftq.spark.backups.scan import Needs, Receipt, Scanned, ScanPieces, ScanState, run_scans
+from raftq.spark.backups.shares import Place
+from raftq.spark.backups.verdict import BACKUP_AUDITS, PartitionAudit, Promises, Tally
+from raftq.spark.report import AUDITS, AuditReport
+from raftq.spark.tasks import Tasks
+
+if TYPE_CHECKING:
+    from raftq.spark.ledger import Ledgers
+
+Key = tuple[int, int]
+
+_LIMITS: Final = (
+    "a backup has no log, so it cannot show whether replicas agreed, whether deliveries and "
+    "transactions were correct, or that a settled message was ever delivered"
+)
+_WITHOUT_LEDGER: Final = "without a ledger, nothing shows that the backup has all that was sent"
+_STATE_WEIGHT: Final = 16
+"""Decoding a state costs about this many times as much as verifying as many bytes of batches."""
+
+
+def chosen_audits(names: Sequence[str] | None) -> tuple[str, ...]:
+    """All for None. Raises: InvalidArgument."""
+    for name in names or ():
+        if name not in BACKUP_AUDITS:
+            problem = (
+                f"the audit {name} needs logs" if name in AUDITS else f"there is no audit {name}"
+            )
+            raise InvalidArgument(
+                f"{problem}; for a backup, choose from {', '.join(BACKUP_AUDITS)}"
+            )
+    return tuple(name for name in BACKUP_AUDITS if not names or name in names)
+
+
+class LedgerClaims(NamedTuple):
+    """The ledgers, and what the user knows about them."""
+
+    ledgers: "Ledgers | None" = None
+    is_complete: bool = False
+    is_before_cut: bool = False
+
+
+class BackupAudit:
+    """Reads the manifest when it is created; a damaged one is a finding.
+
+    Raises: InvalidArgument, UnsupportedVersion, OSError.
+    """
+
+    def __init__(
+        self, location: BackupLocation, chosen: Sequence[str], claims: LedgerClaims
+    ) -> None:
+        self._begun = time.monotonic()
+        self._chosen, self._claims = chosen, claims
+        self._repository = location.open()
+        name = location.name or next(reversed(self._repository.backups()), None)
+        self._location = location._replace(name=name)
+        self._tally = Tally()
+        self._manifest: Manifest | None = None
+        self._receipts: dict[Key, list[Receipt]] = {}
+        self._producers: dict[int, set[int]] = {}
+        """Those that the ledgers name, by queue."""
+        self._tally.checked["integrity"] += 1
+        try:
+            self._manifest = self._repository.manifest(name)
+        except Corrupted as error:
+            self._tally.violation("integrity", None, None, str(error))
+        if claims.ledgers is not None and "acknowledged" in chosen:
+            self._read_receipts(claims.ledgers)
+
+    @property
+    def size(self) -> int:
+        """The bytes that `run` reads."""
+        return self._manifest.size if self._manifest else 0
+
+    def _read_receipts(self, ledgers: "Ledgers") -> None:
+        found: dict[Key, dict[Receipt, None]] = {}
+        names = ["queue", "partition", "base_offset", "count", "digest", "producer"]
+        for rows in ledgers.rows.select(names).to_batches():
+            columns = (each.to_pylist() for each in rows.columns)
+            for queue, partition, offset, count, digest, producer in zip(*columns, strict=True):
+                if count:
+                    receipt = Receipt(offset, offset + count, digest)
+                    found.setdefault((queue, partition), {})[receipt] = None
+                self._producers.setdefault(queue, set()).add(producer % (1 << 64))
+        self._receipts = {key: sorted(each, key=lambda r: r[:2]) for key, each in found.items()}
+
+    def run(self, tasks: Tasks) -> AuditReport:
+        """Raises: UnsupportedVersion, NotInstalled, OSError."""
+        manifest, messages, coverage = self._manifest, 0, Coverage()
+        if manifest is not None:
+            self._check_users(manifest)
+            messages = self._check_partitions(manifest, tasks)
+            coverage = self._coverage(manifest)
+        if "integrity" not in self._chosen and self._tally.violations["integrity"]:
+            unread = "some files are missing or damaged; the audit `integrity` lists them"
+            coverage = coverage.plus(Coverage(missing=(unread,)))
+        return AuditReport(
+            directories=(str(self._repository.store),),
+            nodes=(),
+            groups=len({group for q in manifest.queues for group in q.groups}) if manifest else 0,
+            messages=messages,
+            copies=messages,
+            seconds=time.monotonic() - self._begun,
+            audits=tuple(self._tally.summary(name, self._skipped(name)) for name in self._chosen),
+            coverage=coverage,
+            backup=self._location.name,
+        )
+
+    def _skipped(self, audit: str) -> str:
+        if self._manifest is None and audit != "integrity":
+            return "no manifest"
+        return (
+            "no ledger was given"
+            if audit == "acknowledged" and self._claims.ledgers is None
+            else ""
+        )
+
+    def _check_users(self, manifest: Manifest) -> None:
+        self._tally.checked["integrity"] += 1
+        try:
+            self._repository.get(manifest.users)
+        except Corrupted as error:
+            self._tally.violation("integrity", None, None, f"the users cannot be read: {error}")
+
+    def _scans_of(self, place: Place, saved: SavedPartition) -> Iterator[ScanPieces]:
+        receipts = self._receipts.get((place.queue, place.partition), [])
+        for share in shares.split(place, saved):
+            bounds = (
+                (share.pieces[0].ranges[0][0], share.pieces[-1].stop) if share.pieces else (0, 0)
+            )
+            first, stop = (bisect_left(receipts, at, key=lambda r: r.start) for at in bounds)
+            yield ScanPieces(share, [r for r in receipts[first:stop] if r.digest is not None])
+
+    def _check_partitions(self, manifest: Manifest, tasks: Tasks) -> int:
+        """Returns the number of intact messages."""
+        scans: list[ScanPieces | ScanState] = []
+        weights, partitions = [], []
+        for place, saved in shares.partitions_of(manifest.queues):
+            pieces = list(self._scans_of(place, saved))
+            partitions.append((place, saved, len(pieces)))
+            scans += [ScanState(place, saved.state), *pieces]
+            weights += [saved.state_bytes * _STATE_WEIGHT, *(each.share.weight for each in pieces)]
+        work = [partial(run_scans, self._location, scans[part]) for part in shares.pack(weights)]
+        results = (each for found in tasks.run(work) for each in found)
+        messages, named = 0, set[int]().union(*self._producers.values()) - {0}
+        for place, saved, count in partitions:
+            state = cast("Needs | str", next(results))
+            scanned = [cast("Scanned", next(results)) for _ in range(count)]
+            partition = PartitionAudit(self._tally, place, saved, state, scanned)
+            partition.run(self._promises(place, named))
+            messages += partition.messages
+        return messages
+
+    def _promises(self, place: Place, named: set[int]) -> Promises | None:
+        if self._claims.ledgers is None:
+            return None
+        producers = None
+        if self._claims.is_complete:
+            producers = set() if self._producers.get(place.queue) == {0} else named or None
+        receipts = self._receipts.pop((place.queue, place.partition), [])
+        return Promises(receipts, producers, self._claims.is_before_cut)
+
+    def _coverage(self, manifest: Manifest) -> Coverage:
+        """Call it last: the receipts that are left name partitions that the backup lacks."""
+        missing = [shares.lacking(manifest, name) for name in manifest.incomplete]
+        if (ledgers := self._claims.ledgers) is None:
+            return Coverage(tuple(missing), (), (_LIMITS, _WITHOUT_LEDGER))
+        notes = [_LIMITS]
+        if later := self._tally.figures["acknowledged"]["after_cut"]:
+            notes.append(
+                f"{later:,} acknowledged messages have offsets after the cut, and are not in the "
+                "backup. A ledger has no times: if it was complete before the backup began, "
+                "--before-cut makes them violations"
+            )
+        for (queue, partition), receipts in sorted(self._receipts.items()):
+            (missing if self._claims.is_before_cut else notes).append(
+                f"{sum(stop - start for start, stop, _ in receipts):,} acknowledged messages were "
+                f"not checked: the backup has no partition {partition} of queue {queue}, which may "
+                "not have existed at the cut"
+            )
+        found = ledgers.coverage((int(manifest.cluster, 16),), "the backup")
+        return Coverage(tuple(missing), (), tuple(notes)).plus(found)

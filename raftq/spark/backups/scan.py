@@ -1,0 +1,145 @@
+"""What one task of an audit finds in a backup's pieces and states. Bodies never leave the task."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from xxhash import xxh3_64
+
+from raftq import batch
+from raftq.backup.repository import Repository
+from raftq.errors import Corrupted, ProtocolError
+from raftq.spark.backups import shares
+from raftq.spark.backups.location import BackupLocation
+from raftq.spark.backups.shares import Place, Share
+
+Ranges = list[tuple[int, int]]
+_UNSIGNED = (1 << 64) - 1
+
+
+class Receipt(NamedTuple):
+    """The offsets in a row of a ledger, and the digest of their bodies if it has one."""
+
+    start: int
+    stop: int
+    digest: int | None
+
+
+class Run(NamedTuple):
+    """Messages of one producer whose sequence numbers and offsets are both consecutive."""
+
+    producer: int
+    epoch: int
+    sequence: int
+    start: int
+    stop: int
+
+
+@dataclass
+class Scanned:
+    """What a share holds. Only intact pieces count."""
+
+    damage: list[tuple[int, str]] = field(default_factory=list)
+    """The first offset of each piece that is not intact, and why."""
+    offsets: Ranges = field(default_factory=list)
+    batches: int = 0
+    runs: list[Run] = field(default_factory=list)
+    altered: list[Receipt] = field(default_factory=list)
+    compared: int = 0
+    """The messages whose bodies have the digest of their receipt."""
+
+
+class Needs(NamedTuple):
+    """A partition's next offset at the cut, and the offsets that it could still deliver or show."""
+
+    end: int
+    offsets: Ranges
+
+
+class ScanPieces(NamedTuple):
+    """Verifies a share, and compares its bodies with receipts."""
+
+    share: Share
+    receipts: Sequence[Receipt]
+    """Those with a digest that begin in the share, by offset."""
+
+    def run(self, repository: Repository) -> Scanned:
+        found = Scanned()
+        digests = _Digests(self.receipts, found)
+        for piece in self.share.pieces:
+            try:
+                batches = shares.read_piece(repository, self.share.place, piece)
+                for (offset, _, data), header in batches:
+                    digests.add(offset, batch.Batch(data, header))
+            except (Corrupted, ProtocolError) as error:
+                found.damage.append((piece.ranges[0][0], str(error)))
+                continue
+            found.offsets += piece.ranges
+            found.batches += len(batches)
+            for (offset, _, _), header in batches:
+                _add_run(found.runs, offset, header)
+        return found
+
+
+class ScanState(NamedTuple):
+    """Decodes a partition's state from the objects `parts`."""
+
+    place: Place
+    parts: Sequence[str]
+
+    def run(self, repository: Repository) -> Needs | str:
+        """A string says why the state cannot be read."""
+        try:
+            state = shares.read_state(repository, self.place, self.parts)
+        except Corrupted as error:
+            return str(error)
+        retained = (state.needed_from, state.next_offset)
+        return Needs(state.next_offset, list(state.gone(*retained).missing(*retained)))
+
+
+def run_scans(
+    location: BackupLocation, scans: Sequence[ScanPieces | ScanState]
+) -> list[Scanned | Needs | str]:
+    """One task. Raises: UnsupportedVersion, NotInstalled, OSError."""
+    repository = location.open()
+    return [each.run(repository) for each in scans]
+
+
+def _add_run(runs: list[Run], offset: int, header: batch.Header) -> None:
+    run = Run(header.producer, header.epoch, header.sequence, offset, offset + header.count)
+    if runs:
+        last = runs[-1]
+        following = last.sequence + last.stop - last.start if last.producer else run.sequence
+        if run[:4] == (last.producer, last.epoch, following, last.stop):
+            runs[-1] = last._replace(stop=run.stop)
+            return
+    runs.append(run)
+
+
+class _Digests:
+    """Compares receipts with batches that arrive by offset. A receipt may span several."""
+
+    def __init__(self, receipts: Sequence[Receipt], found: Scanned) -> None:
+        self._waiting = list(reversed(receipts))
+        self._begun: list[tuple[Receipt, int, xxh3_64]] = []
+        """Each with the offset that it needs next."""
+        self._found = found
+
+    def add(self, start: int, messages: batch.Batch) -> None:
+        stop, begun = start + messages.count, self._begun
+        while self._waiting and self._waiting[-1].start < stop:
+            receipt = self._waiting.pop()
+            begun.append((receipt, receipt.start, xxh3_64()))
+        self._begun = []
+        for receipt, position, digest in begun:
+            if not start <= position < stop:
+                continue
+            digest.update(
+                b"".join(messages.bodies(position - start, min(receipt.stop, stop) - start))
+            )
+            if receipt.stop > stop:
+                self._begun.append((receipt, stop, digest))
+            elif digest.intdigest() == (receipt.digest or 0) & _UNSIGNED:
+                self._found.compared += receipt.stop - receipt.start
+            else:
+                self._found.altered.append(receipt)

@@ -1,0 +1,144 @@
+"""Divides a backup's pieces among tasks, and reads their batches and the partitions' states."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
+from raftq.backup.repository import Repository
+from raftq.batch import Header
+from raftq.errors import Corrupted, QueueNotFound
+from raftq.ids import Partition
+from raftq.limits import MIB
+from raftq.queue.moving import pieces, state_stream
+from raftq.queue.state.partition import Partition as PartitionState
+from raftq.queue.structures.ranges import RangeSet
+
+TASK_BYTES: Final = 64 * MIB
+_FILE_BYTES: Final = MIB // 8
+"""Opening a file costs about as much as reading this many bytes."""
+
+Batches = list[tuple[pieces.CopiedBatch, Header]]
+
+
+class Place(NamedTuple):
+    """A partition, and the group that had it at the cut."""
+
+    queue: int
+    queue_name: str
+    partition: int
+    group: int | None
+
+
+class Share(NamedTuple):
+    """Consecutive pieces of one partition."""
+
+    place: Place
+    pieces: Sequence[Piece]
+
+    @property
+    def weight(self) -> int:
+        return _FILE_BYTES + sum(each.size + _FILE_BYTES for each in self.pieces)
+
+
+def partitions_of(queues: Iterable[SavedQueue]) -> Iterator[tuple[Place, SavedPartition]]:
+    for queue in queues:
+        for number, saved in enumerate(queue.partitions):
+            group = queue.groups[number] if queue.groups else None
+            yield Place(queue.id, queue.name, number, group), saved
+
+
+def select_queues(manifest: Manifest, wanted: Collection[str] | None) -> list[SavedQueue]:
+    """By name or, where that matches none, by id; all for None. Raises: QueueNotFound."""
+    if wanted is None:
+        return manifest.queues
+    refuse_incomplete(manifest, wanted)
+    known = {str(each.id): each for each in manifest.queues}
+    known |= {each.name: each for each in manifest.queues}
+    if unknown := sorted(set(wanted) - known.keys()):
+        names = ", ".join(sorted(each.name for each in manifest.queues)[:20]) or "none"
+        raise QueueNotFound(f"backup {manifest.name} has no queue {unknown[0]!r}; it has: {names}")
+    ids = {known[name].id for name in wanted}
+    return [each for each in manifest.queues if each.id in ids]
+
+
+def refuse_incomplete(manifest: Manifest, wanted: Collection[str]) -> None:
+    """Raises: QueueNotFound."""
+    for name in manifest.incomplete:
+        if name in wanted:
+            raise QueueNotFound(lacking(manifest, name))
+
+
+def lacking(manifest: Manifest, queue: str) -> str:
+    return f"backup {manifest.name} lacks the messages of queue {queue!r}, which was being imported"
+
+
+def split(place: Place, saved: SavedPartition) -> Iterator[Share]:
+    """Shares that fit a task. A partition without pieces has one."""
+    first = size = 0
+    for at, piece in enumerate(saved.pieces):
+        if size >= TASK_BYTES:
+            yield Share(place, saved.pieces[first:at])
+            first, size = at, 0
+        size += piece.size + _FILE_BYTES
+    yield Share(place, saved.pieces[first:])
+
+
+def pack(weights: Iterable[int]) -> list[slice]:
+    """Consecutive items for each task."""
+    tasks: list[slice] = []
+    size = 0
+    for at, weight in enumerate(weights):
+        if tasks and size + weight <= TASK_BYTES:
+            tasks[-1], size = slice(tasks[-1].start, at + 1), size + weight
+        else:
+            tasks.append(slice(at, at + 1))
+            size = weight
+    return tasks
+
+
+def union(ranges: Iterable[tuple[int, int]]) -> RangeSet:
+    found = RangeSet()
+    for start, stop in ranges:
+        for part in list(found.missing(start, stop)):
+            found.add(*part)
+    return found
+
+
+def read_piece(repository: Repository, place: Place, piece: Piece) -> Batches:
+    """Verifies the piece and each batch. Raises: Corrupted, UnsupportedVersion, OSError."""
+    data = repository.get(piece.digest)
+    try:
+        found = pieces.decode(data, Partition(place.partition))
+    except Corrupted as error:
+        raise Corrupted(f"objects/{piece.digest}: {error}") from error
+    offsets: list[tuple[int, int]] = []
+    for each, header in found:
+        if header.queue != place.queue:
+            raise Corrupted(f"objects/{piece.digest} has a batch of queue {header.queue}")
+        start = offsets.pop()[0] if offsets and offsets[-1][1] == each.base_offset else None
+        offsets.append(
+            (each.base_offset if start is None else start, each.base_offset + header.count)
+        )
+    if offsets != piece.ranges:
+        raise Corrupted(f"objects/{piece.digest} has other offsets than the manifest says")
+    return found
+
+
+def read_state(repository: Repository, place: Place, parts: Sequence[str]) -> PartitionState:
+    """The partition at the cut. Raises: Corrupted, UnsupportedVersion, OSError."""
+    decoding = state_stream.decode([repository.get(digest) for digest in parts])
+    try:
+        while True:
+            next(decoding)
+    except StopIteration as end:
+        partition: PartitionState = end.value.partition
+    if (partition.queue, partition.number) != (place.queue, place.partition):
+        raise Corrupted("the saved state belongs to another partition")
+    return partition
+
+
+def damaged(backup: str, place: Place, error: Exception) -> Corrupted:
+    return Corrupted(
+        f"backup {backup} is damaged in partition {place.partition} of queue "
+        f"{place.queue_name!r}: {error}"
+    )

@@ -1,0 +1,179 @@
+"""Checks each partition of a backup against what the scans of its pieces and its state found."""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from raftq.backup.manifest import SavedPartition
+from raftq.queue.structures.ranges import RangeSet
+from raftq.spark.backups.scan import Needs, Receipt, Run, Scanned
+from raftq.spark.backups.shares import Place, union
+from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
+
+BACKUP_AUDITS: Final = {
+    "integrity": Question("is every file present, and do all checksums verify?", "files"),
+    "offsets": Question("are the offsets of each partition without gap or overlap?", "pieces"),
+    "needed": Question("is every message intact that the saved state needs?", "messages"),
+    "acknowledged": Question("is every acknowledged message saved or settled?", "messages"),
+    "duplicates": Question("is each message of a producer saved once?", "batches"),
+}
+
+
+class Promises(NamedTuple):
+    """What the ledgers say about one partition."""
+
+    receipts: Sequence[Receipt]
+    producers: Collection[int] | None
+    """Those that sent nothing else, where that is known. Empty stands for all."""
+    are_before_cut: bool
+
+
+class Tally:
+    """The results of all audits so far."""
+
+    def __init__(self) -> None:
+        self.checked = Counter[str]()
+        self.figures = {name: Counter[str]() for name in BACKUP_AUDITS}
+        self.violations = Counter[str]()
+        self._findings: dict[str, list[Finding]] = {name: [] for name in BACKUP_AUDITS}
+
+    def violation(self, audit: str, place: Place | None, offset: int | None, detail: str) -> None:
+        self.violations[audit] += 1
+        if self.violations[audit] <= FINDINGS_MAX:
+            where = (place.group, place.queue, place.partition) if place else (None, None, None)
+            self._findings[audit].append(Finding(audit, False, None, *where, offset, detail))
+
+    def summary(self, name: str, skipped: str = "") -> AuditSummary:
+        return AuditSummary(
+            name=name,
+            question=BACKUP_AUDITS[name].text,
+            checked=self.checked[name],
+            unit=BACKUP_AUDITS[name].unit,
+            violations=self.violations[name],
+            notes=0,
+            seconds=0.0,
+            figures=dict(self.figures[name]),
+            findings=tuple(self._findings[name]),
+            skipped=skipped,
+        )
+
+
+class PartitionAudit:
+    """All audits of one partition. `messages` are those in its intact pieces."""
+
+    def __init__(
+        self,
+        tally: Tally,
+        place: Place,
+        saved: SavedPartition,
+        state: Needs | str,
+        scans: Sequence[Scanned],
+    ) -> None:
+        self._tally, self._place, self._saved, self._scans = tally, place, saved, scans
+        self._listed = union(each for piece in saved.pieces for each in piece.ranges)
+        self._intact = union(each for scan in scans for each in scan.offsets)
+        if isinstance(state, str):
+            self._violation("integrity", None, f"the saved state cannot be read: {state}")
+            state = Needs(max((stop for _, stop in self._listed), default=0), list(self._listed))
+        self._end, self._needed = state.end, union(state.offsets)
+        self.messages = self._intact.count()
+
+    def _violation(self, audit: str, offset: int | None, detail: str) -> None:
+        self._tally.violation(audit, self._place, offset, detail)
+
+    def run(self, promises: Promises | None) -> None:
+        self._integrity()
+        self._offsets()
+        self._needed_messages()
+        self._duplicates()
+        if promises is not None:
+            self._acknowledged(promises)
+            self._phantoms(promises)
+
+    def _integrity(self) -> None:
+        self._tally.checked["integrity"] += len(self._saved.pieces) + len(self._saved.state)
+        for scan in self._scans:
+            self._tally.figures["integrity"]["batches"] += scan.batches
+            for offset, problem in scan.damage:
+                self._violation("integrity", offset, problem)
+
+    def _offsets(self) -> None:
+        """Settled messages may have been compacted, so only a gap with others is a violation."""
+        self._tally.checked["offsets"] += len(self._saved.pieces)
+        reached = 0
+        for piece in self._saved.pieces:
+            if (start := piece.ranges[0][0]) < reached:
+                detail = f"overlap: objects/{piece.digest} follows offset {reached - 1}"
+                self._violation("offsets", start, detail)
+            reached = max(reached, piece.stop)
+        if reached > self._end:
+            detail = f"the pieces reach offset {reached - 1}, beyond the end of the saved state"
+            self._violation("offsets", self._end, detail)
+        for start, stop in self._listed.missing(0, self._end):
+            if self._needed.overlaps(start, stop):
+                self._violation("offsets", start, f"gap: no piece has the offsets below {stop}")
+
+    def _needed_messages(self) -> None:
+        self._tally.checked["needed"] += self._needed.count()
+        for start, stop in self._intact.missing(0, self._end):
+            if lost := list(self._needed.covered(start, stop)):
+                count = sum(high - low for low, high in lost)
+                self._tally.figures["needed"]["missing"] += count
+                detail = f"missing: {count:,} messages below offset {stop} are needed for a restore"
+                self._violation("needed", lost[0][0], detail)
+
+    def _duplicates(self) -> None:
+        self._tally.checked["duplicates"] += sum(scan.batches for scan in self._scans)
+        furthest: Run | None = None
+        # A piece that is listed twice is an overlap, not a duplicate.
+        for run in sorted(run for scan in self._scans for run in scan.runs if run.producer):
+            if furthest is None or furthest[:2] != run[:2]:
+                furthest = run
+                continue
+            same = furthest.start + run.sequence - furthest.sequence
+            if same < furthest.stop and same != run.start:
+                detail = (
+                    f"sequence {run.sequence} of producer {run.producer}, epoch {run.epoch}, is "
+                    f"also at offset {same}"
+                )
+                self._violation("duplicates", run.start, detail)
+            if same + run.stop - run.start > furthest.stop:
+                furthest = run
+
+    def _acknowledged(self, promises: Promises) -> None:
+        figures = self._tally.figures["acknowledged"]
+        figures["bodies_compared"] += sum(scan.compared for scan in self._scans)
+        altered = {receipt for scan in self._scans for receipt in scan.altered}
+        for receipt in promises.receipts:
+            start, stop, _ = receipt
+            if start >= self._end and not promises.are_before_cut:
+                figures["after_cut"] += stop - start
+                continue
+            self._tally.checked["acknowledged"] += stop - start
+            absent = list(self._intact.missing(start, stop))
+            if stop > self._end:
+                problem = f"the partition ends at offset {self._end}"
+            elif receipt in altered:
+                problem = "the bodies are not those that were sent"
+            elif any(self._needed.overlaps(*each) for each in absent):
+                problem = "they are neither saved nor settled"
+            else:
+                released = sum(high - low for low, high in absent)
+                figures.update(present=stop - start - released, released=released)
+                continue
+            figures["missing"] += stop - start
+            detail = f"missing: {stop - start} messages from here on were acknowledged: {problem}"
+            self._violation("acknowledged", start, detail)
+
+    def _phantoms(self, promises: Promises) -> None:
+        if (producers := promises.producers) is None:
+            return
+        told: RangeSet = union((start, stop) for start, stop, _ in promises.receipts)
+        for run in (run for scan in self._scans for run in scan.runs):
+            if not producers or run.producer in producers:
+                for start, stop in told.missing(run.start, run.stop):
+                    detail = (
+                        f"phantom: {stop - start} messages of producer {run.producer} were never "
+                        "acknowledged"
+                    )
+                    self._violation("acknowledged", start, detail)
