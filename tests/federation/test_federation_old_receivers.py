@@ -5,11 +5,13 @@ from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 import pytest
-from federation_world import bodies, numbered, simulate, simulated, take_all
+from federation_world import bodies, numbered, simulate, simulated, take_all, until
 
 from raftq.client.transport import pool
 from raftq.federation.exact_move import ExactMove
+from raftq.federation.member import ClusterClient
 from raftq.partition_copy import PartitionCopy
+from raftq.wire import operations as ops
 
 
 class Killed(Exception):
@@ -142,3 +144,31 @@ async def test_a_current_client_finishes_a_fenced_move(world, client):
             await client.move_queue("q", "b")
     (message,) = await client.receive("q", wait=30)
     assert (message.cluster, message.offset) == ("b", 1)
+
+
+def test_every_node_counts_the_old_receivers_of_all_nodes():
+    async def counts(world, queue):
+        found = []
+        for host in world.hosts["home"]:
+            outside = world._environment("app")[1]
+            async with ClusterClient(f"raftq://{host}:7400", outside=outside) as direct:
+                found.append((await direct.call(ops.OLD_RECEIVERS(id=queue)))["count"])
+        return found
+
+    async def scenario(world, _client):
+        with patch.object(pool, "PLACEMENT", "other"):
+            old = world.direct("home")
+        async with old:
+            await until(
+                lambda: all(world.nodes[h].host.identity.level == 3 for h in ("h0", "h1", "h2"))
+            )
+            queue = (await old.create_queue("q")).id
+            assert await counts(world, queue) == [0, 0, 0]
+            await old.receive("q")
+            found = await counts(world, queue)
+            assert found == [found[0]] * 3
+            assert found[0] > 0
+        await asyncio.sleep(1)
+        assert await counts(world, queue) == [0, 0, 0]
+
+    simulate(scenario, homes=3, members="")
