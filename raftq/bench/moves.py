@@ -77,38 +77,40 @@ async def _run_clients(url: str, message_bytes: int, parent: Parent) -> Sequence
         return await asyncio.gather(_repeat(produce, parent), _repeat(consume, parent))
 
 
-async def _fill(client: AsyncClient, messages: int, message_bytes: int, batch: int) -> None:
+async def fill(client: AsyncClient, queue: str, messages: int, message_bytes: int) -> None:
+    """Send random messages in batches of about 1 MiB."""
+    batch = max(MIB // message_bytes, 1)
     bodies = [os.urandom(message_bytes) for _ in range(batch)]
     starts = iter(range(0, messages, batch))
 
     async def publish() -> None:
         for start in starts:
-            await client.send_many(_QUEUE, bodies[: messages - start])
+            await client.send_many(queue, bodies[: messages - start])
 
     await asyncio.gather(*(publish() for _ in range(_IN_FLIGHT)))
 
 
-def _memory(process: int) -> tuple[int, int]:
+def memory_of(process: int) -> tuple[int, int]:
     """A process's resident bytes, and their peak since it started."""
     lines = Path(f"/proc/{process}/status").read_text().splitlines()
     fields = dict(line.split(":", 1) for line in lines)
     return int(fields["VmRSS"].split()[0]) * KIB, int(fields["VmHWM"].split()[0]) * KIB
 
 
-class _ExtraMemory:
+class ExtraMemory:
     """The most that any node's resident memory has grown."""
 
     def __init__(self, processes: Sequence[int]) -> None:
-        self._before = {process: _memory(process) for process in processes}
+        self._before = {process: memory_of(process) for process in processes}
         self.bytes = 0
 
     def sample(self) -> None:
         for process, (before, earlier_peak) in self._before.items():
-            resident, peak = _memory(process)
+            resident, peak = memory_of(process)
             self.bytes = max(self.bytes, (peak if peak > earlier_peak else resident) - before)
 
 
-async def _move(client: AsyncClient, memory: _ExtraMemory) -> None:
+async def _move(client: AsyncClient, memory: ExtraMemory) -> None:
     """Move the partition to any other group, and wait until both groups have finished."""
     (partition,) = (await client.describe_queue(_QUEUE)).partitions
     groups = {each["group"] for each in (await client.status())["groups"]}
@@ -136,7 +138,7 @@ async def _measure(broker: Raftq, size: int, message_bytes: int) -> Row:
     messages = max(size // message_bytes, 1)
     async with AsyncClient(broker.nodes.url, timeout=WAIT_SECONDS) as client:
         await client.create_queue(_QUEUE, partitions=1, max_message_bytes=max(message_bytes, MIB))
-        await _fill(client, messages, message_bytes, max(MIB // message_bytes, 1))
+        await fill(client, _QUEUE, messages, message_bytes)
     await broker.restart()
     await broker.until_balanced()
     async with (
@@ -145,7 +147,7 @@ async def _measure(broker: Raftq, size: int, message_bytes: int) -> Row:
     ):
         await asyncio.sleep(_MARGIN_SECONDS)
         elections = (await broker.counters()).elections
-        memory, before = _ExtraMemory(broker.process_ids()), costs_of(broker.process_ids())
+        memory, before = ExtraMemory(broker.process_ids()), costs_of(broker.process_ids())
         begin = time.monotonic()
         await _move(client, memory)
         end, after = time.monotonic(), costs_of(broker.process_ids())

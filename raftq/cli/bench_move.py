@@ -33,17 +33,7 @@ def move(
         raftq bench move
         raftq bench move --size 200MB --message-size 100 --json
     """
-    if not _MESSAGE_BYTES_MIN <= message_size <= min(size, MAX_MESSAGE_BYTES):
-        raise typer.BadParameter(
-            f"--message-size is {_MESSAGE_BYTES_MIN} to {MAX_MESSAGE_BYTES} bytes, and at most --size"
-        )
-    directory = tempfile.gettempdir()
-    needed, free = 2 * NODES * size + DISK_PRESSED_BYTES, shutil.disk_usage(directory).free
-    if needed > free:
-        raise typer.BadParameter(
-            f"this needs {needed / 1e9:.1f} GB, and {directory} has {free / 1e9:.1f} GB free; "
-            "lower --size or set TMPDIR"
-        )
+    check_sizes(size, message_size, copies=2 * NODES)
     with cleaning_up(), progress_bar() as progress:
         progress.add_task("move", total=1)
         row = loop.run(moves.measure(size, message_size))
@@ -51,6 +41,21 @@ def move(
         print_json(row)
     else:
         print_table(["measure", "result", "target", "met"], _against_targets(row))
+
+
+def check_sizes(size: int, message_size: int, *, copies: int) -> None:
+    """Raises: typer.BadParameter, also if the temporary directory cannot hold the copies."""
+    if not _MESSAGE_BYTES_MIN <= message_size <= min(size, MAX_MESSAGE_BYTES):
+        raise typer.BadParameter(
+            f"--message-size is {_MESSAGE_BYTES_MIN} to {MAX_MESSAGE_BYTES} bytes, and at most --size"
+        )
+    directory = tempfile.gettempdir()
+    needed, free = copies * size + DISK_PRESSED_BYTES, shutil.disk_usage(directory).free
+    if needed > free:
+        raise typer.BadParameter(
+            f"this needs {needed / 1e9:.1f} GB, and {directory} has {free / 1e9:.1f} GB free; "
+            "lower --size or set TMPDIR"
+        )
 
 
 def _against_targets(row: Row) -> list[list[str]]:

@@ -13,6 +13,7 @@ from raftq.cli import (
     audit,
     backup,
     bench,
+    bench_backup,
     bench_features,
     bench_move,
     cluster,
@@ -171,6 +172,7 @@ app.command("export")(export.export)
 app.command("replay")(replay.replay)
 bench.app.command()(bench_features.features)
 bench.app.command()(bench_move.move)
+bench.app.command()(bench_backup.backup)
 bench.app.command()(compare.compare)
 app.add_typer(bench.app, name="bench")
 app.command("simulate")(simulate.simulate)

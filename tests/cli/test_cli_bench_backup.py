@@ -1,0 +1,55 @@
+"""`raftq bench backup`: its arguments, its verdicts and, in the soak tests, a whole run."""
+
+import json
+
+import pytest
+from test_cli_processes import raftq
+
+from raftq.bench import backups
+from raftq.errors import RaftqError
+
+ROW = {
+    "backup_megabytes_per_second": 100.0,
+    "backup_rss_megabytes": 200.1,
+    "restore_megabytes_per_second": 99.9,
+    "restore_rss_megabytes": 200.0,
+    "p99_ms": 2.0,
+    "p99_during_backup_ms": 5.0,
+    "p99_ratio": 2.5,
+    "client_errors": 0,
+}
+
+
+def test_results_are_compared_with_the_targets(run, monkeypatch):
+    async def measure(*arguments):
+        assert arguments == (1_000_000, 1_024, 2)
+        return ROW
+
+    monkeypatch.setattr(backups, "measure", measure)
+    result = run("bench", "backup", "--size", "1MB", "--partitions", 2, env={"COLUMNS": "200"})
+    assert result.exit_code == 0, result.stderr
+    verdicts = [line.split()[-1] for line in result.stdout.splitlines()[1:]]
+    assert verdicts == ["yes", "no", "no", "yes", "no", "yes"]
+
+
+@pytest.mark.parametrize("arguments", [("--size", "1000000GB"), ("--partitions", "0")])
+def test_impossible_sizes_are_usage_errors(run, arguments):
+    assert run("bench", "backup", *arguments).exit_code == 2
+
+
+def test_a_send_counts_for_the_time_in_which_it_began():
+    sends = backups._Sends([(began, began / 1_000) for began in range(1, 301)], [])
+    assert (sends.p99_ms(1, 101), sends.p99_ms(101, 301)) == (99, 298)
+    with pytest.raises(RaftqError, match="no send succeeded"):
+        sends.p99_ms(400, 500)
+
+
+@pytest.mark.soak
+@pytest.mark.cluster
+@pytest.mark.timeout(300)
+def test_a_queue_is_backed_up_and_restored_without_a_client_error():
+    done = raftq("bench", "backup", "--size", "20MB", "--json")
+    assert done.returncode == 0, done.stderr
+    row = json.loads(done.stdout)
+    assert row["client_errors"] == 0
+    assert min(row["backup_rss_megabytes"], row["restore_rss_megabytes"]) > 10
