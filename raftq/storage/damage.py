@@ -19,6 +19,14 @@ def _ignore() -> None:
     """The default listener."""
 
 
+class UnrecordedDamageError(Exception):
+    """The entries `first` to `last` are corrupted, and have not been turned into a hole."""
+
+    def __init__(self, first: Index, last: Index, reason: str) -> None:
+        super().__init__(reason)
+        self.first, self.last = first, last
+
+
 class Damage:
     """The corruption found in one log since it was opened."""
 

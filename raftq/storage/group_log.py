@@ -24,7 +24,7 @@ from raftq.raft.ready import HardState, SnapshotMeta
 from raftq.storage import recovery
 from raftq.storage.batch_index import BatchLocation, highest_arrival, up_to_gap
 from raftq.storage.compaction import Compaction
-from raftq.storage.damage import Damage
+from raftq.storage.damage import Damage, UnrecordedDamageError
 from raftq.storage.imported import PublishTimes
 from raftq.storage.index import Hole, Location
 from raftq.storage.log_writer import LogWriter
@@ -427,11 +427,19 @@ class GroupLog(LogWriter):
     # --- Reading stored batches ---------------------------------------------------------------
 
     def batches(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int
+        self,
+        queue: QueueId,
+        partition: Partition,
+        start: Offset,
+        stop: Offset,
+        max_bytes: int,
+        *,
+        records_damage: bool = True,
     ) -> list[StoredBatch]:
         """Batches that overlap [start, stop), in order: up to `max_bytes`, but at least one.
 
         Raises: Corrupted. A batch that fails its checksum is never returned and never skipped.
+            Without `records_damage`, newly found corruption raises UnrecordedDamageError instead.
         """
         if start >= stop:
             return []
@@ -452,7 +460,11 @@ class GroupLog(LogWriter):
             if arrival:
                 self._times.restore(queue, partition, locations, found)
         except Corrupted as error:
-            self._suspect_batches(locations, str(error))
+            for index in self._entries_of(locations):
+                if records_damage:
+                    self.record_damage(index, index, str(error))
+                elif unsound := self._files.unsound_around(index, Index(index + 1)):
+                    raise UnrecordedDamageError(*unsound, str(error)) from error
             raise
         if waiting:
             size = sum([len(batch.data) for batch in found])
@@ -467,11 +479,20 @@ class GroupLog(LogWriter):
                 found.append(batch)
         return found
 
-    def _suspect_batches(self, locations: list[BatchLocation], reason: str) -> None:
+    def _entries_of(self, locations: list[BatchLocation]) -> Iterator[Index]:
         for batch in locations:
             index = self._contents.entries.index_at(batch.location.segment, batch.location.position)
             if index is not None and self._contents.entries.location(index) is not None:
-                self._damage.suspect(index, Index(index + 1), reason)
+                yield index
+
+    def record_damage(self, first: Index, last: Index, reason: str) -> None:
+        """Turn the first run of invalid entries among these into a hole, which starts a repair."""
+        self._damage.suspect(first, Index(last + 1), reason)
+
+    def is_intact(self, first: Index, last: Index) -> bool:
+        """Whether all these entries are stored and valid. It records no damage."""
+        stored, indexes = self._contents.entries, map(Index, range(first, last + 1))
+        return all(stored.location(each) and self._files.is_sound(each) for each in indexes)
 
     def offsets(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
         """The first stored offset, and the one after the last written."""

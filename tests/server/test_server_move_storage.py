@@ -8,11 +8,12 @@ from functools import partial
 from unittest.mock import patch
 
 import pytest
+from backup_world import back_up, new_repository
 from server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
 from server_world import World, read_bodies
 
 from raftq import batch
-from raftq.errors import Busy
+from raftq.errors import Busy, Corrupted
 from raftq.host.tuning import Tuning
 from raftq.limits import KIB, MAX_MESSAGE_BYTES, MIB
 from raftq.partition_copy import PartitionCopy
@@ -383,6 +384,65 @@ def test_a_damaged_batch_in_the_source_is_repaired_before_it_is_copied(site_with
     site.corrupt(site.world.leader(site.home), site.home, 4)
     site.move(site.other)
     site.check_replicas(site.other, range(10))
+
+
+def corrupt_everywhere(site, offset):
+    site.check_replicas(site.home, [offset])
+    for name in site.world.names:
+        site.corrupt(name, site.home, offset)
+
+
+def check_source_is_unharmed(site):
+    assert site.run(groups_of, "q") == [site.home]
+    assert [(each.raft.term, each.log.holes) for each in site.replicas(site.home)] == [(1, [])] * 3
+    site.send(1)
+
+
+def check_cancelled_for_corruption(site, number):
+    site.world.run(5)
+    (ended,) = site.run(call, ops.PARTITION_MOVES())["moves"]
+    assert (ended["move"], ended["phase"], ended["finished"]) == (number, "cancelled", True)
+    assert "no reachable replica has a good copy" in ended["note"]
+
+
+@pytest.mark.parametrize("step", ["begin", "fence"])
+def test_a_batch_that_is_corrupted_on_all_replicas_cancels_the_move(site_with, step):
+    site = site_with(IDLE, retain_seconds=3_600)
+    site.send(4)
+    with site.move_paused_before(step) as number:
+        site.send(1)
+        site.consume()
+        corrupt_everywhere(site, 4)
+    check_cancelled_for_corruption(site, number)
+    check_source_is_unharmed(site)
+    assert site.consume() == site.sent[5:]
+
+
+def test_a_move_is_cancelled_while_the_only_good_copy_is_down(site_with):
+    site = site_with(IDLE)
+    site.send(10)
+    site.check_replicas(site.home, range(10))
+    leader = site.world.leader(site.home)
+    second, good = (name for name in site.world.names if name != leader)
+    with site.move_paused_before("begin") as number:
+        site.corrupt(leader, site.home, 4)
+        site.corrupt(second, site.home, 4)
+        site.world.kill(good)
+    check_cancelled_for_corruption(site, number)
+    site.send(1)
+    site.world.start(good)
+    site.check_replicas(site.home, [10])
+    site.move(site.other)
+    site.check_replicas(site.other, range(11))
+
+
+def test_a_batch_that_is_corrupted_on_all_replicas_fails_a_backup(site_with):
+    site = site_with(IDLE)
+    site.send(10)
+    corrupt_everywhere(site, 4)
+    with pytest.raises(Corrupted, match="no reachable replica has a good copy"):
+        back_up(site.world, new_repository())
+    check_source_is_unharmed(site)
 
 
 def test_compressed_and_very_many_tiny_batches_move(site_with):

@@ -185,6 +185,7 @@ def use_groups(world, wire, queue):
         ops.MEMBERS(),
         ops.HAS_ROOM(),
         ops.LOG_RANGES(),
+        ops.CHECK_ENTRIES(group=group, first=1, last=1),
         ops.MOVE_COPIES(),
         ops.NODE_OLD_RECEIVERS(id=queue.id),
         ops.GROUP_HOLDINGS(group=group, version=0),

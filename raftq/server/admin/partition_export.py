@@ -17,12 +17,14 @@ from raftq.queue.moving.guests import origin_of
 from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import Export
+from raftq.server.admin.damage_check import DamageCheck, register_entry_checks
 from raftq.server.admin.move_steps import lead_step, machine_of
 from raftq.server.context import NodeContext
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.storage.damage import UnrecordedDamageError
 from raftq.wire import operations as ops
 
 _PIECE_BATCHES: Final = 1_000
@@ -76,6 +78,8 @@ class PartitionExport:
         self._share = CatchUpShare(context.host.catch_up)
         self._timers: dict[Request, TimerHandle] = {}
         self._streams: dict[tuple[GroupId, int, int], _StateStream] = {}
+        self._damage = DamageCheck(context, router)
+        register_entry_checks(context, operations)
         operations.register(ops.EXPORT_BATCHES, self._batches)
         operations.register(ops.FENCE_PARTITION, self._fence)
         operations.register(ops.EXPORT_STATE, self._state)
@@ -85,6 +89,7 @@ class PartitionExport:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
+        self._damage.stop()
 
     def prune(self) -> None:
         """Free the streams of partitions that are no longer fenced under this leader."""
@@ -107,7 +112,7 @@ class PartitionExport:
             retry = self._context.loop.call_later(seconds, self._retry, request)
             self._timers[request] = retry
             return
-        found, stop = read_piece(group, partition, start, end)
+        found, stop = read_piece(group, partition, start, end, self._damage)
         data = pieces.encode(found, fields["start"]) if found else b""
         self._share.spent(len(data) // BUDGET_DIVISOR)
         now = group.raft.log_time()
@@ -168,11 +173,11 @@ def _live(group: Group, fields: ops.InMove) -> PartitionState:
 
 
 def read_piece(
-    group: Group, partition: PartitionState, start: int, end: int
+    group: Group, partition: PartitionState, start: int, end: int, check: DamageCheck
 ) -> tuple[list[pieces.CopiedBatch], int]:
     """The first batches in [start, end) that fill a request, and the offset after them.
 
-    Raises: Busy, ReplicaDamaged.
+    Raises: Busy, Corrupted, ReplicaDamaged.
     """
     if group.log.holes:
         raise Busy(f"the leader of group {group.group} is repairing its log; retry")
@@ -181,7 +186,11 @@ def read_piece(
     where = (partition.queue, partition.number)
     while len(found) < _PIECE_BATCHES and room > 0:
         try:
-            read = group.log.batches(*where, Offset(start), Offset(end), min(limit, room))
+            read = group.log.batches(
+                *where, Offset(start), Offset(end), min(limit, room), records_damage=False
+            )
+        except UnrecordedDamageError as damage:
+            raise check.error_for(group, damage) from damage
         except (RaftqError, OSError) as error:
             raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
         for each in islice(read, _PIECE_BATCHES):

@@ -13,6 +13,7 @@ from raftq.queue.commands import layout
 from raftq.queue.moving import pieces
 from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
+from raftq.server.admin.damage_check import DamageCheck
 from raftq.server.admin.move_steps import machine_of
 from raftq.server.admin.partition_export import BUDGET_DIVISOR, StateReader, read_piece
 from raftq.server.context import NodeContext
@@ -103,6 +104,7 @@ class BackupCuts:
         self._calls = Calls(context, router)
         self._share = CatchUpShare(context.host.catch_up)
         self._cuts: dict[GroupId, _Cut] = {}
+        self._damage = DamageCheck(context, router)
         operations.register(ops.BACKUP_HOLD, self._hold)
         operations.register(ops.BACKUP_CAPTURE, self._capture)
         operations.register(ops.BACKUP_RELEASE, self._release)
@@ -116,6 +118,7 @@ class BackupCuts:
 
     def stop(self) -> None:
         self._calls.stop()
+        self._damage.stop()
         while self._cuts:
             self._cuts.popitem()[1].end()
 
@@ -208,7 +211,9 @@ class BackupCuts:
                 raise SessionExpired(f"queue {partition.queue} was moved after the cut")
             released, end = captured.released, captured.end
         start, stop = max(fields["start"], released), min(fields["stop"], end)
-        found, stop = read_piece(group, partition, start, stop) if start < stop else ([], stop)
+        found, stop = (
+            read_piece(group, partition, start, stop, self._damage) if start < stop else ([], stop)
+        )
         data = pieces.encode(found) if found else b""
         self._share.spent(len(data) // BUDGET_DIVISOR)
         request.answer_map(

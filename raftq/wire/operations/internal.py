@@ -180,6 +180,11 @@ LogRanges = TypedDict("LogRanges", {"ranges": list[LogRange]})
 LOG_RANGES = Operation("log_ranges", Empty, LogRanges, "node")
 """The indexes that each of the node's queue logs still covers."""
 
+CheckEntries = TypedDict("CheckEntries", {"group": GroupId, "first": int, "last": int})
+EntriesChecked = TypedDict("EntriesChecked", {"intact": bool})
+CHECK_ENTRIES = Operation("check_entries", CheckEntries, EntriesChecked, "node")
+"""Whether this node's replica has a good copy of the entries `first` to `last`. It starts no repair."""
+
 Prepared = TypedDict("Prepared", {"incarnation": NodeIncarnation})
 PREPARE_ACCESS_CONTROL = Operation("prepare_access_control", Empty, Prepared, "node")
 """Makes the node store that the cluster is about to be secured."""
