@@ -23,6 +23,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.results import Outlook, QueueDescription, QueueSummary
 from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.parsing import exact_duration, exact_size
+from raftq.wire import operations as ops
 
 app = App(
     no_args_is_help=True,
@@ -127,6 +128,8 @@ def describe(
     if as_json:
         print_json(description_map(found))
         return
+    if found.restoring_from:
+        print_text(ops.unfinished_restore(found.name, found.restoring_from))
     counts = found.counts
     print_text(
         f"{found.name}: {found.depth} unacknowledged for {found.subscription!r} "
@@ -278,6 +281,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
         "name": found.name,
         "id": found.id,
         "config": dict(found.config),
+        **({"restoring_from": found.restoring_from} if found.restoring_from else {}),
         "subscription": found.subscription,
         "depth": found.depth,
         **_counts_map(found.counts),

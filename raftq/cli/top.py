@@ -157,6 +157,8 @@ def _node_row(node: ops.NodeStatus) -> list[str]:
 
 def _queue_rows(queue: QueueStats) -> list[list[str]]:
     label = "!" * bool(queue.unavailable_partitions) + queue.name
+    if queue.restoring_from:
+        return [[f"{queue.name} (restoring)"]]
     return [
         [
             label if name == "default" else f"{label}/{name}",

@@ -104,12 +104,14 @@ class PartitionDescription:
     not_forwarded: Mapping[str, str] = field(default_factory=dict)
 
 
+@added_fields("restoring_from")
 @dataclass(frozen=True, slots=True)
 class QueueDescription:
     """The result of `AsyncClient.describe_queue`.
 
     The counts and `outlook` refer to `subscription`. Messages without a key go to the first
     `open_partitions` partitions; in an elastic queue that number follows the load.
+    `restoring_from` is the id of a backup, until the queue's restore from it has finished.
     """
 
     name: str
@@ -119,6 +121,7 @@ class QueueDescription:
     partitions: tuple[PartitionDescription, ...]
     outlook: Outlook = Outlook()
     open_partitions: int = 0
+    restoring_from: str | None = field(default=None, kw_only=True)
 
     @property
     def options(self) -> QueueOptions:
@@ -181,6 +184,7 @@ class QueueSummary:
     """A queue's name, configuration and partition count, without message counts.
 
     `creator` is the user who created it, or None if none is recorded or that user was deleted.
+    `state` is "restoring" until the queue's restore from a backup has finished.
     """
 
     name: str

@@ -49,6 +49,7 @@ class FederatedQueue(QueueSummary):
     prefer: Preference
 
 
+@added_fields("restoring_from")
 @dataclass(frozen=True, slots=True)
 class FederatedDescription(QueueDescription):
     """The partitions of all parts, except those on the clusters in `unavailable`."""

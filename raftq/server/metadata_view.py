@@ -111,6 +111,16 @@ class MetadataView:
         )
         return True
 
+    def restoring_from(self, queue: Queue) -> str | None:
+        """The id of the backup that it is being restored from, also before the import has begun."""
+        note = queue.config.get(f"label:{ops.RESTORE_LABEL}")
+        return self.restoring.get(queue.queue) or (ops.restored_backup(note) if note else None)
+
+    def state_of(self, queue: Queue) -> str:
+        """The state that clients are shown."""
+        is_restoring = queue.state in {"active", "updating"} and self.restoring_from(queue)
+        return "restoring" if is_restoring else queue.state
+
     def group_of(self, queue: QueueId, partition: Partition) -> GroupId | None:
         return self._groups.get((queue, partition))
 

@@ -104,6 +104,14 @@ def test_describe(client, objects, run):
     assert waits in " ".join(shown)
 
 
+@pytest.mark.usefixtures("client")
+def test_describe_names_an_unfinished_restore(objects, run, monkeypatch):
+    restoring = dataclasses.replace(cli_fakes.DESCRIPTION, restoring_from="B1")
+    monkeypatch.setattr(cli_fakes, "DESCRIPTION", restoring)
+    assert objects("queue", "describe", "orders")[0]["restoring_from"] == "B1"
+    assert "is being restored from backup B1" in run("queue", "describe", "orders").stdout
+
+
 def test_why(client, objects, run):
     (found,) = objects("queue", "why", "orders", "-s", "billing")
     assert client.calls == [("why", ("orders",), {"subscription": "billing"})]

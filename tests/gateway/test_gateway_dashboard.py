@@ -1,5 +1,6 @@
 """The dashboard over HTTP, and one visit in Chromium."""
 
+import asyncio
 import html
 import re
 import shutil
@@ -12,9 +13,12 @@ from dashboard_support import LOGIN, MARKUP, Visitor
 from gateway_support import Site, until
 
 import raftq
+from raftq.backup.cluster import Cluster
+from raftq.backup.restore import _side
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.forms import return_path
 from raftq.gateway.ui.rendering import preview
+from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.sampled
 
@@ -73,6 +77,25 @@ def test_pages_need_a_login(site):
         response = visitor.post("/ui/login", user=user, password=password)
         assert response.status == 401
         assert "<img src=x" not in response.text
+
+
+def test_an_unfinished_restore_is_shown(site):
+    queue, backup = site.admin.create_queue(uuid4().hex), "20300101T000000.000000Z"
+
+    async def begin():
+        async with raftq.AsyncClient(site.url, **LOGIN) as client:
+            note, call = ops.restore_note(backup, 1), Cluster(client).call
+            move = (await call(ops.BEGIN_IMPORT(name=queue.name, id=queue.id, note=note)))["move"]
+            for part in move["parts"]:
+                await call(
+                    ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **_side(move, part))
+                )
+
+    asyncio.run(begin())
+    assert f"{queue.name} restoring" in site.visitor.read(f"/ui?q={queue.name}")
+    assert site.visitor.read(f"/ui/queues/{queue.name}").count(f"from backup {backup}") == 1
+    assert site.visitor.get(f"/ui/queues/{queue.name}/delete").status == 200
+    site.admin.delete_queue(queue.name, force=True)
 
 
 def test_a_session_works_and_ends_on_every_gateway(site):

@@ -202,6 +202,51 @@ def test_an_unfinished_restore_is_reported_and_can_be_deleted(node, monkeypatch,
     assert "queue 'r' is being restored" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("step", ["_begin", "_copied", "_switch"])
+def test_a_queue_is_shown_as_restoring_until_its_restore_has_finished(monkeypatch, step):
+    repository = new_repository()
+
+    def interrupted(*_):
+        raise InterruptedError
+
+    def shown(name):
+        """What that node answers, without a retry."""
+        ask = world.connect(name).try_control
+        states = {each["name"]: each["state"] for each in ask(do="list_queues")["queues"]}
+        stats, described = ask(do="queue_stats")["queues"][1], ask(do="describe_queue", name="r")
+        facts = ask(do="why", name="r", subscription="default")["reasons"][0]["facts"]
+        backups = {
+            stats.get("restoring_from"),
+            described.get("restoring_from"),
+            facts.get("backup"),
+        }
+        return states, described["state"], backups, stats["unavailable_partitions"]
+
+    async def begin(client):
+        await client.create_queue("q", partitions=2)
+        await client.send("q", b"m")
+        manifest = await create(client, repository)
+        with monkeypatch.context() as patch:
+            patch.setattr(restoring._Run, step, interrupted)
+            with pytest.raises(InterruptedError):
+                await restore(client, repository, manifest, names={"q": "r"})
+        assert (await client.describe_queue("r")).restoring_from == manifest.name
+        return manifest
+
+    async def finish(client):
+        await restore(client, repository, manifest, names={"q": "r"})
+        assert (await client.describe_queue("r")).depth == 1
+
+    with World(groups=2) as world:
+        manifest = run(world, begin)
+        for state, backup in ("restoring", manifest.name), ("active", None):
+            if backup is None:
+                run(world, finish)
+            world.run(1)
+            for name in world.names:
+                assert shown(name) == ({"q": "active", "r": state}, state, {backup}, 0)
+
+
 def test_a_message_sent_before_the_import_begins_is_kept(node, monkeypatch):
     repository, begin = new_repository(), restoring._Run._begin
 

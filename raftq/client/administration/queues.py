@@ -242,10 +242,12 @@ class Administration:
             partitions,
             _outlook(reply["outlooks"].get(subscription)),
             reply.get("open_partitions", len(partitions)),
+            restoring_from=reply.get("restoring_from"),
         )
         # The default subscription may have been deleted; the description then still shows the
         # others.
-        if subscription not in (DEFAULT_SUBSCRIPTION, *found.subscriptions):
+        is_known = subscription in (DEFAULT_SUBSCRIPTION, *found.subscriptions)
+        if not is_known and not found.restoring_from:
             raise InvalidArgument(
                 f"queue {name!r} has no subscription {subscription!r}, only "
                 f"{', '.join(sorted(found.subscriptions))}; subscribe or receive to create it"

@@ -29,7 +29,9 @@ class SubscriptionStats:
     lease clients. May be a few seconds old."""
 
 
-@added_fields("id", "dead_letter_queue", "dead_letter_queue_depth", "dead_letter_sources")
+@added_fields(
+    "id", "dead_letter_queue", "dead_letter_queue_depth", "dead_letter_sources", "restoring_from"
+)
 @dataclass(frozen=True, slots=True)
 class QueueStats:
     """One queue and its subscriptions."""
@@ -54,6 +56,8 @@ class QueueStats:
     the user may not see it."""
     dead_letter_sources: tuple[str, ...] | None = field(default=None, kw_only=True)
     """Up to 20 of the user's queues that forward their dead letters here; None if there are none."""
+    restoring_from: str | None = field(default=None, kw_only=True)
+    """The id of a backup, until the queue's restore from it has finished."""
 
     @property
     def depth(self) -> int:
@@ -97,6 +101,7 @@ def queue_stats_of(row: ops.NamedSample) -> QueueStats:
         id=row.get("id"),
         dead_letter_queue=row.get("dead_letter_queue"),
         dead_letter_sources=tuple(row.get("dead_letter_sources", ())) or None,
+        restoring_from=row.get("restoring_from"),
     )
 
 

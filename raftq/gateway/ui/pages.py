@@ -163,7 +163,8 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     description, cursors = None, {}
     if not context["queue"].unavailable_partitions:
         description = await client.describe_queue(name, subscription=subscription)
-        cursors = await client.cursors(name) if may_receive else {}
+        if may_receive and not description.restoring_from:
+            cursors = await client.cursors(name)
     points = await sampler.read([context["queue"]], subscription)
     return context | {
         "reasons": reasons,

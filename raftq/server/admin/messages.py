@@ -5,7 +5,7 @@ from functools import partial
 from itertools import takewhile
 
 from raftq.errors import InvalidArgument, QueueNotFound
-from raftq.ids import Partition
+from raftq.ids import METADATA_GROUP, Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
 from raftq.queue.commands import sweep
@@ -58,11 +58,13 @@ class MessageOperations:
                 "name": queue.name,
                 "id": queue.queue,
                 "config": stored_config(queue),
-                "state": queue.state,
+                "state": self._context.metadata.state_of(queue),
                 "open_partitions": self._stats.elastic.open_partitions(queue),
                 "partitions": [rows[number] for number in sorted(rows)],
                 "outlooks": joined_by_name(reply["outlooks"] for reply in replies),
             }
+            if backup := self._context.metadata.restoring_from(queue):
+                described["restoring_from"] = backup
             if after is None:
                 return described
             # A group may have cut its rows short, so the page ends at the first gap.
@@ -76,11 +78,34 @@ class MessageOperations:
             following = last if last + 1 < len(queue.groups) else None
             return described | {"partitions": page, "next": following}
 
+        if queue.queue in self._context.metadata.restoring:
+            # Its groups have no state to describe. Another node may not know yet that they have.
+            if self._router.leading(METADATA_GROUP) is None:
+                self._router.forward(request, METADATA_GROUP)
+            else:
+                request.answer_map(join([{"partitions": self._empty_rows(queue), "outlooks": {}}]))
+            return
         parts = [
             ops.GROUP_DESCRIBE(**part, after=after, subscription=subscription)
             for part in by_group(queue)
         ]
         self._fan_out.respond(request, parts, join)
+
+    def _empty_rows(self, queue: Queue) -> list[ops.PartitionStatus]:
+        return [
+            {
+                "partition": Partition(number),
+                "group": group,
+                "leader": self._router.leader_node(group) or "",
+                "first_offset": 0,
+                "next_offset": 0,
+                "released": 0,
+                "subscriptions": {},
+                "not_forwarded": {},
+                "moving": True,
+            }
+            for number, group in enumerate(queue.groups)
+        ]
 
     def _sweep(
         self,

@@ -136,7 +136,9 @@ class QueueStatsOperation:
             sample = samples[queue.queue]
             consumers.fill(queue.queue, sample)
             missing = max(len(queue.groups) - sample.partitions, 0)
-            if queue.state in {"creating", "deleting"} and silent.isdisjoint(queue.groups):
+            backup = self._context.metadata.restoring_from(queue)
+            is_closed = backup or queue.state in {"creating", "deleting"}
+            if is_closed and silent.isdisjoint(queue.groups):
                 missing = 0  # Partitions that are not open yet, or no longer, hold no messages.
             rows.append(
                 {
@@ -149,6 +151,8 @@ class QueueStatsOperation:
                     "dead_letter_sources": sorted(sources[queue.name])[:SOURCES_MAX],
                 }
             )
+            if backup:
+                rows[-1]["restoring_from"] = backup
         return rows
 
     def _group_stats(self, request: Request[ops.Samples], fields: ops.GetSamples) -> None:
@@ -161,7 +165,8 @@ class QueueStatsOperation:
         for position, queue in enumerate(fields["queues"]):
             numbers = fields["partitions"][position] if "partitions" in fields else None
             sample = sample_queue(group, queue, numbers, stats.lease_activity, stats.counts)
-            if numbers and sample.partitions < len(numbers):
+            is_restoring = queue in self._context.metadata.restoring
+            if numbers and sample.partitions < len(numbers) and not is_restoring:
                 errors = (machine.unavailable(queue, Partition(each)) for each in numbers)
                 is_outdated |= any(isinstance(each, Busy) for each in errors)
             samples.append(sample)

@@ -66,15 +66,19 @@ class QueueOperations:
 
     def _list_queues(self, request: Request[ops.Queues], fields: ops.PageRequest) -> None:
         machine, after = self._router.metadata(), fields.get("after")
+
+        def row(queue: Queue) -> ops.QueueDefinition:
+            return queue_map(queue) | {"state": self._context.metadata.state_of(queue)}
+
         if after is None:
-            request.answer_map({"queues": list(map(queue_map, visible_queues(machine, request)))})
+            request.answer_map({"queues": list(map(row, visible_queues(machine, request)))})
             return
         rows = (
-            queue_map(each)
+            row(each)
             for each in machine.queues()
             if each.queue > after and _is_listed(each, request)
         )
-        page = take_page(rows, lambda row: len(cbor.encode(row)), PAGE_BYTES)
+        page = take_page(rows, lambda each: len(cbor.encode(each)), PAGE_BYTES)
         request.answer_map({"queues": page, "next": page[-1]["id"] if next(rows, None) else None})
 
     def _create_queue(self, request: Request[ops.Configured], fields: ops.NewQueue) -> None:

@@ -3,6 +3,7 @@
 Message counts come from the group leaders' applied state. Consumer counts come from the node status
 table, and may be a few seconds old. Each reason has a stable code, advice, and the supporting facts.
 
+    being restored            restoring, which `why.py` reports alone
     being deleted             deleting
     unavailable               no_leader, partition_moving, replica_damaged
     rejects publishes         disk_full

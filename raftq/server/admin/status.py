@@ -79,7 +79,8 @@ class StatusOperations:
         if name is not None:
             queue = self._context.metadata.queue(name)
             open_partitions = self._stats.elastic.open_partitions(queue)
-            queues.append({**queue_map(queue), "open_partitions": open_partitions})
+            state = self._context.metadata.state_of(queue)
+            queues.append({**queue_map(queue), "state": state, "open_partitions": open_partitions})
         return {
             "version": machine.version,
             "queues": queues,

@@ -7,7 +7,7 @@ reported as a reason instead of failing the request. The rest comes from the nod
 from collections.abc import Iterator
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
-from raftq.ids import GroupId
+from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.server.admin.fan_out import by_group, send_each
@@ -43,9 +43,18 @@ class WhyOperation:
         operations.register(ops.WHY, self.answer)
 
     def answer(self, request: Request[ops.Findings], fields: ops.OfSubscription) -> None:
-        collector = _Collector(
-            self._context, self._stats, self._health, self._context.metadata.queue(fields["name"])
-        )
+        queue = self._context.metadata.queue(fields["name"])
+        if backup := self._context.metadata.restoring_from(queue):
+            # Another node may not know yet that the restore has finished.
+            if self._router.leading(METADATA_GROUP) is None:
+                self._router.forward(request, METADATA_GROUP)
+            else:
+                text, facts = ops.unfinished_restore(queue.name, backup), {"backup": backup}
+                request.answer_map(
+                    {"reasons": [{"code": "restoring", "text": text, "facts": facts}]}
+                )
+            return
+        collector = _Collector(self._context, self._stats, self._health, queue)
         parts = by_group(collector.queue)
         replies: dict[int, Reply] = {}
 

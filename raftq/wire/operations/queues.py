@@ -77,6 +77,7 @@ class QueueDefinition(TypedDict):
 
     Messages without a key go to the first `open_partitions` partitions. That number varies in an
     elastic queue, so poll it. `placement` rises whenever a partition changes groups, and is absent while it is 0.
+    In `metadata` and `list_queues`, `state` is "restoring" until a restore from a backup has finished.
     """
 
     name: str
@@ -181,6 +182,7 @@ class NamedSample(QueueSample):
     """The statistics of a queue, without those of its `unavailable_partitions`.
 
     `dead_letter_sources` are up to 20 of the caller's queues that forward dead letters to it.
+    `restoring_from` is the id of a backup, until the queue's restore from it has finished.
     """
 
     name: str
@@ -188,6 +190,7 @@ class NamedSample(QueueSample):
     id: NotRequired[QueueId]
     dead_letter_queue: NotRequired[str | None]
     dead_letter_sources: NotRequired[list[str]]
+    restoring_from: NotRequired[str]
 
 
 GetStats = TypedDict("GetStats", {"name": QueueName | None, "after": U32 | None}, total=False)
@@ -248,6 +251,7 @@ class Described(TypedDict):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
     next: NotRequired[int | None]
+    restoring_from: NotRequired[str]
 
 
 DESCRIBE_QUEUE = Operation(
