@@ -74,6 +74,9 @@ def pytest_collection_modifyitems(config, items):
     mark_campaigns(items)
     for item in items:
         mark_spark(item)
+        if "s3_endpoint" in item.fixturenames:  # The server takes 15 s to start.
+            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.together("s3"))
     assign_workers(items, getattr(config, "workerinput", {}).get("workercount", 1))
     # JVM tests are the longest. Started last, they would leave the other workers idle.
     items.sort(key=lambda item: not item.get_closest_marker("spark"))
@@ -215,6 +218,32 @@ def _restore_logging():
     log.handlers[:], log.propagate = handlers, propagate
     if log.level != level:
         log.setLevel(level)
+
+
+@pytest.fixture(scope="session")
+def s3_endpoint(tmp_path_factory):
+    import seaweed
+
+    with seaweed.seaweedfs(tmp_path_factory.mktemp("seaweedfs")) as endpoint:
+        yield endpoint
+
+
+@pytest.fixture
+def s3(s3_endpoint, monkeypatch):
+    """An empty prefix in SeaweedFS, to which the AWS variables lead."""
+    import seaweed
+
+    seaweed.configure(monkeypatch, s3_endpoint)
+    return f"s3://{seaweed.BUCKET}/{next(seaweed.PREFIXES)}"
+
+
+@pytest.fixture
+def s3_proxy(s3, s3_endpoint, monkeypatch):
+    import seaweed
+
+    with seaweed.proxy(s3_endpoint) as proxy:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.url)
+        yield proxy
 
 
 @pytest.fixture(scope="session")

@@ -21,6 +21,9 @@ PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input")
 LATER_BOUNDS: dict[str, str] = {"cbor2": "6.1.0"}
 """The oldest allowed version of a later major release, which gets a second run of the tests."""
 
+EXTRAS = ("s3",)
+"""Those whose lower bounds are tested too."""
+
 TEST_TOOLS = (
     "pytest",
     "pytest-benchmark",
@@ -32,12 +35,13 @@ TEST_TOOLS = (
 )
 FORMAT_TESTS = (
     "tests/env/test_env_dependencies.py",
+    "tests/env/test_env_s3.py",
     "tests/golden",
     "tests/metadata",
     "tests/queue/test_queue_commands.py",
     "tests/wire",
 )
-"""The tests that depend most on what msgspec and cbor2 return and raise."""
+"""The tests that depend most on what msgspec, cbor2 and obstore return and raise."""
 
 RENDER_ALL_HELP = """
 import typer.main, typer.testing
@@ -127,7 +131,8 @@ def run_format_tests(programs: Path) -> None:
 def main() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    pins = [lowest(declared) for declared in project["dependencies"]]
+    extras = [each for name in EXTRAS for each in project["optional-dependencies"][name]]
+    pins = [lowest(declared) for declared in (*project["dependencies"], *extras)]
     print("lower bounds:", ", ".join(pin.partition(";")[0] for pin in pins), flush=True)
     with tempfile.TemporaryDirectory(prefix="raftq-lower-bounds-") as name:
         programs = install(Path(name), pins)

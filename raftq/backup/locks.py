@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.backup.store import Store
-from raftq.errors import Busy, RaftqError
+from raftq.errors import Busy, InvalidArgument, RaftqError
 from raftq.limits import SECOND
 
 LOCK_MICROS: Final = 600 * SECOND
@@ -38,7 +38,7 @@ class Lock:
 
     def renew(self) -> None:
         """Take or renew the lock. Raises: Busy, and what the store raises."""
-        now, folder = self._now(), self.name.partition("/")[0]
+        now, (folder, _, own) = self._now(), self.name.partition("/")
         self._store.write(self.name, b"%d" % now)
         if self._is_released:  # By another thread, during the write.
             self.release()
@@ -46,9 +46,15 @@ class Lock:
         if self._renewed_at is not None and self._now() - self._renewed_at >= LOCK_MICROS:
             self.has_lapsed = True
         self._renewed_at = now
-        for each in self._store.names(folder):
+        locks = self._store.names(folder)
+        if own not in locks:
+            raise InvalidArgument(
+                f"{self._store} does not list {self.name}, which was just written; raftq needs a "
+                "store whose listings are consistent"
+            )
+        for each in locks:
             name = f"{folder}/{each}"
-            if name != self.name and each.startswith(self._excludes) and self._is_live(name):
+            if each != own and each.startswith(self._excludes) and self._is_live(name):
                 raise Busy(
                     f"`raftq {self._command}` is running on {self._store}. If it was killed, wait "
                     f"{LOCK_MICROS // SECOND // 60} minutes, or delete {name}"
@@ -60,10 +66,14 @@ class Lock:
         if self.has_lapsed:
             raise Busy(f"the lock on {self._store} expired while the command ran; repeat it")
 
-    def release(self) -> None:
+    def release(self) -> bool:
+        """Returns whether its file was deleted. If not, it expires."""
         self._is_released = True
-        with suppress(RaftqError, OSError):  # It expires.
+        try:
             self._store.delete(self.name)
+        except (RaftqError, OSError):
+            return False
+        return True
 
     def _is_live(self, name: str) -> bool:
         """Deletes an expired lock."""

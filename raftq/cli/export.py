@@ -12,7 +12,10 @@ from raftq.cli.progress import Progress
 
 def export(
     to: Annotated[
-        str, typer.Option(metavar="DIRECTORY", help="A new directory, or an earlier export.")
+        str,
+        typer.Option(
+            metavar="DEST", help="A new directory or s3://BUCKET/PREFIX, or an earlier export."
+        ),
     ],
     source: Annotated[
         list[str] | None,
@@ -39,6 +42,7 @@ def export(
     ```
     raftq export --to history
     raftq export raftq://broker:7400 --to history --queue orders
+    raftq export --to s3://archive/raftq
     raftq export raftq-data --to history --json
     ```
     """

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -10,9 +11,9 @@ from raftq.errors import AuthenticationFailed, InvalidArgument
 
 _USE_ROLE: Final = "RAFTQ_S3_USE_ROLE"
 _TIMEOUT: Final = "RAFTQ_S3_TIMEOUT"
-_TIMEOUT_SECONDS: Final = 30
-_TIMEOUT_SECONDS_MAX: Final = 240
-"""A request's signature is valid for five minutes."""
+_TIMEOUT_SECONDS: Final = 20
+_TIMEOUT_SECONDS_MAX: Final = 180
+"""Retries reuse a signature, which some servers accept for only five minutes."""
 _KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
 
@@ -24,8 +25,10 @@ class S3Settings:
     bucket: str
     prefix: str
     endpoint: str
+    metadata_endpoint: str
     region: str
     timeout_seconds: float
+    ca_bundle: bytes = field(repr=False)
     access_key: str = field(repr=False)
     secret_key: str = field(repr=False)
     session_token: str = field(repr=False)
@@ -34,8 +37,16 @@ class S3Settings:
 def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
     """Raises: InvalidArgument, AuthenticationFailed. No message repeats what may be a secret."""
     bucket, prefix = _location(url)
-    endpoint, region, timeout = _endpoint(variables), _region(variables), _timeout(variables)
-    return S3Settings(bucket, prefix, endpoint, region, timeout, *_credentials(variables))
+    return S3Settings(
+        bucket,
+        prefix,
+        _endpoint(variables, "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+        _endpoint(variables, "AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT"),
+        _region(variables),
+        _timeout(variables),
+        _ca_bundle(variables),
+        *_credentials(variables),
+    )
 
 
 def _location(url: str) -> tuple[str, str]:
@@ -47,14 +58,16 @@ def _location(url: str) -> tuple[str, str]:
             "credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
     parts = prefix.removesuffix("/").split("/") if prefix else []
-    if any(part in {"", ".", ".."} or not part.isprintable() for part in parts):
-        raise InvalidArgument("an S3 prefix cannot have control characters, '//', '.' or '..'")
+    if any(part in {"", ".", ".."} or "\\" in part or not part.isprintable() for part in parts):
+        raise InvalidArgument(
+            "an S3 prefix cannot have control characters, backslashes, '//', '.' or '..'"
+        )
     return bucket, "".join(f"{part}/" for part in parts)
 
 
-def _endpoint(variables: Mapping[str, str]) -> str:
+def _endpoint(variables: Mapping[str, str], *names: str) -> str:
     """Empty for AWS itself. An empty variable is refused, or data would go there by mistake."""
-    for name in "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT":
+    for name in names:
         if name in variables:
             if not _is_endpoint(text := variables[name].strip().rstrip("/")):
                 raise InvalidArgument(
@@ -89,6 +102,18 @@ def _timeout(variables: Mapping[str, str]) -> float:
     return seconds
 
 
+def _ca_bundle(variables: Mapping[str, str]) -> bytes:
+    if not (path := variables.get("AWS_CA_BUNDLE")):
+        return b""
+    try:
+        data = Path(path).read_bytes()
+    except OSError as error:
+        raise InvalidArgument(f"cannot read AWS_CA_BUNDLE: {error}") from error
+    if b"-----BEGIN CERTIFICATE-----" not in data:
+        raise InvalidArgument("AWS_CA_BUNDLE must be a file with PEM certificates")
+    return data
+
+
 def _credentials(variables: Mapping[str, str]) -> tuple[str, str, str]:
     access_key, secret_key, token = values = [variables.get(name, "").strip() for name in _KEYS]
     for name, value in zip(_KEYS, values, strict=True):
@@ -101,4 +126,6 @@ def _credentials(variables: Mapping[str, str]) -> tuple[str, str, str]:
             f"S3 needs credentials: set {_KEYS[0]} and {_KEYS[1]}, or {_USE_ROLE}=1 to get them "
             "from the role of this instance, task or pod"
         )
+    if not access_key and any(name in variables for name in _KEYS[:2]):
+        raise AuthenticationFailed(f"to use a role, unset the empty {_KEYS[0]} and {_KEYS[1]}")
     return access_key, secret_key, token

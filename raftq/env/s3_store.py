@@ -5,8 +5,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from importlib import import_module
-from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 from raftq.env.s3_settings import S3Settings
 from raftq.errors import (
@@ -31,7 +30,7 @@ _WRONG_CREDENTIALS: Final = frozenset(
 class S3Store:
     """Safe for threads. It pickles with its credentials, so Spark's executors need none of their own.
 
-    A request is retried for the timeout, so it ends within twice that time. Besides
+    A request that stalls is retried once, and each ends within three times the timeout. Besides
     FileNotFoundError, methods raise AuthenticationFailed, AccessDenied, InvalidArgument (no such
     bucket), Timeout and ConnectionFailed.
     """
@@ -74,7 +73,7 @@ class S3Store:
         with self._translated("read", name):
             return bytes(self._bucket.get_range(self._prefix + name, start=start, end=stop))
 
-    def write(self, name: str, data: bytes | Path) -> None:
+    def write(self, name: str, data: bytes | IO[bytes]) -> None:
         """A large file is sent in parts, and appears only once it is complete."""
         with self._translated("write", name):
             self._bucket.put(
@@ -131,8 +130,11 @@ class S3Store:
                 f"{what}: {server} did not answer in {settings.timeout_seconds:g} s; "
                 "RAFTQ_S3_TIMEOUT sets that limit"
             )
-        causes = re.findall(r'message: "([^"]+)"|(InvalidCertificate)', text)
-        reason = "".join(causes[-1]) if causes else text.partition("\n")[0].partition("<")[0]
+        if "redirect without LOCATION" in text:
+            return InvalidArgument(f"{what}: the bucket is in another region; set AWS_REGION")
+        causes = re.findall(r'message: "([^"]+)"|(Invalid(?:Certificate|Message)\(\s*\w+)', text)
+        summary = text.partition("\n")[0].partition("<")[0].rpartition(" - ")[2]
+        reason = re.sub(r"\(\s+", ": ", "".join(causes[-1])) if causes else summary
         return ConnectionFailed(f"{what} at {server}: {printable(reason)}", outcome="unknown")
 
 
@@ -146,6 +148,7 @@ def _bucket(settings: S3Settings) -> Any:
     config = {
         "endpoint": settings.endpoint,
         "aws_endpoint_url_s3": settings.endpoint,
+        "metadata_endpoint": settings.metadata_endpoint,
         "region": settings.region,
         "access_key_id": settings.access_key,
         "secret_access_key": settings.secret_key,
@@ -153,15 +156,22 @@ def _bucket(settings: S3Settings) -> Any:
     }
     timeout = timedelta(seconds=settings.timeout_seconds)
     backoff = {"init_backoff": timeout / 300, "max_backoff": timeout / 10, "base": 3}
+    options: dict[str, Any] = {
+        "allow_http": settings.endpoint.startswith("http:"),
+        "timeout": timeout,
+    }
+    if settings.ca_bundle:
+        options["root_certificate"] = settings.ca_bundle
     try:
         return library.S3Store(
             settings.bucket,
             config={name: value for name, value in config.items() if value},
-            client_options={
-                "allow_http": settings.endpoint.startswith("http:"),
-                "timeout": timeout,
+            client_options=options,
+            retry_config={
+                "max_retries": _RETRIES,
+                "retry_timeout": timeout * 1.5,
+                "backoff": backoff,
             },
-            retry_config={"max_retries": _RETRIES, "retry_timeout": timeout, "backoff": backoff},
         )
     except import_module("obstore.exceptions").BaseError as error:
         reason = str(error).partition("\n")[0]

@@ -20,6 +20,7 @@ LOADED_BY_NAME = {
     "lz4",
     "zstandard",
     "cryptography",
+    "obstore",
     "hdrh",
     "matplotlib",
     "confluent_kafka",

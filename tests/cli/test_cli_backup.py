@@ -96,3 +96,24 @@ def test_create_warns_of_queues_that_it_lacks(tmp_path, run, monkeypatch):
     monkeypatch.setattr(create, "create", creating)
     result = run("backup", "create", tmp_path)
     assert (result.exit_code, "lacks the messages of orders" in result.stderr) == (0, True)
+
+
+@pytest.mark.usefixtures("client")
+def test_where_a_passphrase_comes_from(tmp_path, run, monkeypatch):
+    given, file = [], tmp_path / "passphrase"
+
+    async def creating(*_, passphrase, **__):
+        given.append(passphrase)
+        return Manifest("0", 1, False, {}, "0" * 64, [])
+
+    monkeypatch.setattr(create, "create", creating)
+    monkeypatch.setenv("RAFTQ_BACKUP_PASSPHRASE", "from the variable")
+    file.write_bytes(b"\xef\xbb\xbf from a file\r\n")
+    run("backup", "create", tmp_path)
+    run("backup", "create", tmp_path, "--passphrase-file", file)
+    file.write_text("\n")
+    assert run("backup", "create", tmp_path, "--passphrase-file", file).exit_code == 2
+    assert run("backup", "create", tmp_path, "--passphrase-file", tmp_path / "no").exit_code == 1
+    monkeypatch.setenv("RAFTQ_BACKUP_PASSPHRASE", "")
+    assert run("backup", "create", tmp_path).exit_code == 2
+    assert given == ["from the variable", " from a file"]

@@ -5,18 +5,20 @@
 
 `date` is the UTC day of the log time. A file gets its name only when it is complete and synced, in
 offset order, so the names tell where an interrupted export continues. The manifest is updated last;
-it tells that files are missing.
+it tells that files are missing. For S3, a file is written to an unnamed local one and then uploaded.
 """
 
 import asyncio
 import os
 import re
 import secrets
+import tempfile
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from datetime import date, timedelta
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any, Final, NamedTuple
+from typing import IO, Annotated, Any, Final, NamedTuple, cast
 
 import msgspec
 import numpy as np
@@ -24,7 +26,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftq.client.partitions import PartitionClient
-from raftq.errors import Corrupted, UnsupportedVersion
+from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_PARTITIONS, MIB, SECOND
 from raftq.queue.config import check_queue_name
 from raftq.security.permissions import SYSTEM_QUEUES
@@ -38,6 +40,9 @@ from raftq.spark.pipeline.recording import (
     select,
 )
 from raftq.spark.pipeline.repeat_records import RepeatRecord
+from raftq.spark.pipeline.s3_files import S3Path
+
+Location = Path | S3Path
 
 MANIFEST: Final = "_raftq_export.json"
 FILE_BYTES: Final = 256 * MIB
@@ -74,7 +79,7 @@ class Manifest(msgspec.Struct):
     format: int = _FORMAT
 
 
-def read_manifest(root: Path) -> Manifest:
+def read_manifest(root: Location) -> Manifest:
     """Raises: Corrupted, UnsupportedVersion, InvalidQueueName."""
     try:
         manifest = msgspec.json.decode((root / MANIFEST).read_bytes(), type=Manifest)
@@ -88,10 +93,14 @@ def read_manifest(root: Path) -> Manifest:
     return manifest
 
 
-def write_manifest(root: Path, manifest: Manifest) -> None:
-    temporary = _temporary(root)
-    temporary.write_bytes(msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
-    _commit(temporary, root / MANIFEST)
+def write_manifest(root: Location, manifest: Manifest) -> None:
+    data = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
+    if isinstance(root, S3Path):
+        (root / MANIFEST).upload(data)
+    else:
+        temporary = _temporary(root)
+        temporary.write_bytes(data)
+        _commit(temporary, root / MANIFEST)
 
 
 def _temporary(root: Path) -> Path:
@@ -125,7 +134,11 @@ class Part(NamedTuple):
 
     start: int
     stop: int
-    path: Path
+    path: Location
+
+    @property
+    def size(self) -> int:
+        return self.path.size if isinstance(self.path, S3Path) else self.path.stat().st_size
 
 
 class ExportedPartition(NamedTuple):
@@ -150,18 +163,27 @@ class ExportedPartition(NamedTuple):
             if part.stop <= resume[self.key]:
                 continue
             try:
-                with pq.ParquetFile(part.path, page_checksum_verification=True) as file:
+                with (
+                    part.path.open()
+                    if isinstance(part.path, S3Path)
+                    else nullcontext(part.path) as source,
+                    pq.ParquetFile(
+                        source, page_checksum_verification=True, pre_buffer=False
+                    ) as file,
+                ):
                     for group in range(file.num_row_groups):
                         table = file.read_row_group(group, blocks.BLOCK.names, use_threads=False)
                         if table.schema != blocks.BLOCK or (np.diff(table["offset"]) != 1).any():
                             raise Corrupted(f"{part.path} was changed after it was exported")
                         yield {self.key: table.to_batches()}
                         await asyncio.sleep(0)
+            except RaftqError:  # Some of those of S3 are also OSErrors.
+                raise
             except (pa.ArrowException, OSError) as error:
                 raise Corrupted(f"{part.path} cannot be read: {error}") from error
 
 
-def exported_partitions(root: Path, name: str, queue: ExportedQueue) -> list[ExportedPartition]:
+def exported_partitions(root: Location, name: str, queue: ExportedQueue) -> list[ExportedPartition]:
     """The partitions of a queue that have files or an entry in the manifest."""
     files: dict[int, list[Part]] = {partition: [] for partition in queue.offsets}
     for path in (root / f"queue_name={name}").glob("date=*/*.parquet"):
@@ -175,7 +197,7 @@ def exported_partitions(root: Path, name: str, queue: ExportedQueue) -> list[Exp
     return found
 
 
-def open_export(root: Path, wanted: Sequence[str], *, allow_gaps: bool) -> Recording:
+def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> Recording:
     """Raises: OffsetOutOfRange if a file is missing, QueueNotFound, Corrupted, UnsupportedVersion."""
     manifest, queues, shards = read_manifest(root), {}, []
     for name in select(manifest.queues, wanted, str(root)):
@@ -201,10 +223,10 @@ def open_export(root: Path, wanted: Sequence[str], *, allow_gaps: bool) -> Recor
 class PartWriter:
     """Appends the blocks of one partition. A new day, a gap or `FILE_BYTES` starts a new file."""
 
-    def __init__(self, root: Path, key: QueuePartition) -> None:
+    def __init__(self, root: Location, key: QueuePartition) -> None:
         self._root = root
         self._queue, self._partition = key
-        self._temporary = _temporary(root)
+        self._temporary: Path | IO[bytes] | None = None
         self._file: pq.ParquetWriter | None = None
         self._buffer: list[pa.RecordBatch] = []
         self._start = self._stop = self._day = self._size = self._buffered = 0
@@ -230,6 +252,9 @@ class PartWriter:
 
     def _flush(self) -> None:
         if self._buffer:
+            self._temporary = self._temporary or (
+                _temporary(self._root) if isinstance(self._root, Path) else tempfile.TemporaryFile()  # noqa: SIM115 - see `discard`.
+            )
             self._file = self._file or pq.ParquetWriter(
                 self._temporary,
                 _SCHEMA,
@@ -247,7 +272,22 @@ class PartWriter:
             self._file.close()
             day = date(1970, 1, 1) + timedelta(self._day)
             name = f"part-{self._partition}-{self._start:020}-{self._stop:020}.parquet"
-            _commit(
-                self._temporary, self._root / f"queue_name={self._queue}" / f"date={day}" / name
-            )
-            self._file, self._size = None, 0
+            final = self._root / f"queue_name={self._queue}" / f"date={day}" / name
+            if isinstance(final, S3Path):
+                file = cast("IO[bytes]", self._temporary)
+                file.seek(0)
+                final.upload(file)
+            else:
+                _commit(cast("Path", self._temporary), final)
+            self.discard()
+
+    def discard(self) -> None:
+        """Close the current file, and leave it unfinished."""
+        file, temporary = self._file, self._temporary
+        self._file, self._temporary, self._size = None, None, 0
+        with suppress(OSError, pa.ArrowException):
+            if file is not None:
+                file.close()
+        with suppress(OSError):
+            if temporary is not None and not isinstance(temporary, Path):
+                temporary.close()

@@ -2,7 +2,7 @@
 
 import fcntl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -11,9 +11,12 @@ from typing import Any, Final
 
 from pyspark.sql import SparkSession
 
+from raftq.env.offload import offload
+from raftq.env.stores import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline import archive
+from raftq.spark.pipeline import archive, s3_files
+from raftq.spark.pipeline.archive import Location
 from raftq.spark.pipeline.recording import Cursor, QueuePartition, Recording
 from raftq.spark.pipeline.sources import Source, local_path, open_recording
 
@@ -61,6 +64,7 @@ def export(
     Args:
         source: A cluster's URL or `Connection`, data directories, or another export.
         to: A new or empty directory, or an earlier export. Executors must see it at the same path.
+            Or `s3://BUCKET/PREFIX`, with this process's AWS variables.
         queues: The queues to export; all if empty.
         allow_gaps: Continue if retention removed messages since the last export.
         spark: The session to run on. Without one, a session is started and stopped.
@@ -74,9 +78,10 @@ def export(
         RaftqError: The source cannot be read (QueueNotFound, ConnectionFailed, Corrupted).
 
     """
-    begun, root = time.monotonic(), local_path(to)
+    begun = time.monotonic()
+    destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
     recording = open_recording(source, queues, allow_gaps=allow_gaps)
-    with _locked(root):
+    with _locked(destination) as root:
         manifest = _prepare(root, recording)
         progress("starting Spark", 0, None)
         with spark_tasks.executors(spark, master, "raftq export") as executors:
@@ -106,22 +111,32 @@ def export(
 
 
 @contextmanager
-def _locked(root: Path) -> Iterator[None]:
-    root.mkdir(parents=True, exist_ok=True)
-    if not (root / archive.MANIFEST).exists() and any(root.glob("[!.]*")):
+def _locked(root: Location) -> Iterator[Location]:
+    if not (root / archive.MANIFEST).exists() and not _is_empty(root):
         raise InvalidArgument(f"{root} is neither empty nor an export; choose another directory")
+    if isinstance(root, s3_files.S3Path):
+        with s3_files.locked(root) as writable:
+            yield writable
+        return
+    root.mkdir(parents=True, exist_ok=True)
     with (root / _LOCK).open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise Busy(f"another export is writing to {root}; wait for it to finish") from None
         try:
-            yield
+            yield root
         finally:
             archive.remove_unfinished(root)
 
 
-def _prepare(root: Path, recording: Recording) -> archive.Manifest:
+def _is_empty(root: Location) -> bool:
+    if isinstance(root, Path):
+        return not any(root.glob("[!.]*"))
+    return all(name.startswith((".", s3_files.LOCKS)) for name, _ in root.store.walk())
+
+
+def _prepare(root: Location, recording: Recording) -> archive.Manifest:
     """Enter the recording's queues in the manifest."""
     exists = (root / archive.MANIFEST).exists()
     manifest = archive.read_manifest(root) if exists else archive.Manifest({})
@@ -145,7 +160,7 @@ def _prepare(root: Path, recording: Recording) -> archive.Manifest:
     return manifest
 
 
-def _partitions(root: Path, recording: Recording) -> list[archive.ExportedPartition]:
+def _partitions(root: Location, recording: Recording) -> list[archive.ExportedPartition]:
     """What is exported of the recording's partitions."""
     if not (root / archive.MANIFEST).exists():
         raise InvalidArgument(f"an executor cannot see {root}; export to a shared file system")
@@ -159,21 +174,33 @@ def _partitions(root: Path, recording: Recording) -> list[archive.ExportedPartit
     ]
 
 
-async def _export(root: Path, recording: Recording) -> tuple[dict[QueuePartition, int], int]:
+async def _export(root: Location, recording: Recording) -> tuple[dict[QueuePartition, int], int]:
     """One task. Returns where each partition ends, and how many offsets were skipped."""
     resume = {each.key: each.held.stop for each in _partitions(root, recording)}
     async with recording.client() as client:
         cursor = Cursor(recording, client, resume)
         for shard in recording.shards:
             writers = {key: archive.PartWriter(root, key) for key in shard.offsets}
-            async with aclosing(cursor.read(shard)) as windows:
-                async for window in windows:
-                    for key, found in window.items():
-                        for block in found:
-                            writers[key].write(block)
-            for writer in writers.values():
-                writer.close()
+            try:
+                async with aclosing(cursor.read(shard)) as windows:
+                    async for window in windows:
+                        for key, found in window.items():
+                            for block in found:
+                                await _call(root, writers[key].write, block)
+                for writer in writers.values():
+                    await _call(root, writer.close)
+            finally:
+                for writer in writers.values():
+                    writer.discard()
     return cursor.positions, cursor.skipped
+
+
+async def _call(root: Location, work: Callable[..., None], *arguments: Any) -> None:
+    """An upload can take longer than the client's connections may be silent."""
+    if isinstance(root, Path):
+        work(*arguments)
+    else:
+        await offload(work, *arguments)
 
 
 def _summary(
@@ -185,6 +212,6 @@ def _summary(
         name=name,
         messages=sum(part.stop - part.start for part in added),
         files=len(added),
-        bytes=sum(part.path.stat().st_size for part in added),
+        bytes=sum(part.size for part in added),
         total_messages=sum(part.stop - part.start for part in parts),
     )

@@ -10,7 +10,7 @@ from urllib.parse import unquote, urlsplit
 
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.env.stores import is_s3
+from raftq.env.stores import is_s3, open_s3
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_path
 from raftq.spark.backups.location import BackupLocation, find_backup
@@ -18,6 +18,7 @@ from raftq.spark.pipeline import archive, blocks, log_files, repeat_records
 from raftq.spark.pipeline.backup_files import open_backup
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.recording import QueuePartition, RecordedQueue, Recording, Window
+from raftq.spark.pipeline.s3_files import S3Path
 
 Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
 
@@ -61,7 +62,9 @@ def open_recording(
         found = connection.call(lambda client: _open_cluster(client, connection, queues))
     elif isinstance(source, BackupLocation):
         found = open_backup(source, queues)
-    elif backup := backup_at(given := [source] if isinstance(source, str | Path) else source):
+    elif root := _export_in_s3(given := [source] if isinstance(source, str | Path) else source):
+        found = archive.open_export(root, queues, allow_gaps=allow_gaps)
+    elif backup := backup_at(given):
         found = open_backup(backup, queues)
     else:
         paths = list(map(local_path, given))
@@ -70,6 +73,13 @@ def open_recording(
         else:
             found = log_files.open_directories(paths, queues)
     return replace(found, allow_gaps=allow_gaps)
+
+
+def _export_in_s3(paths: Sequence[str | Path]) -> S3Path | None:
+    if len(paths) != 1 or not is_s3(paths[0]):
+        return None
+    root = S3Path(open_s3(str(paths[0])))
+    return root if (root / archive.MANIFEST).exists() else None
 
 
 class _LivePartition(NamedTuple):

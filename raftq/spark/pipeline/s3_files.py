@@ -1,0 +1,143 @@
+"""The files of an export in S3, and the lock that keeps two runs from writing them at once."""
+
+import fcntl
+import io
+import re
+import secrets
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import IO, Any, Final
+
+from raftq.backup.locks import Lock
+from raftq.env.clock import RealClock
+from raftq.env.s3_store import S3Store
+from raftq.env.threads import RealThread
+from raftq.errors import Busy, RaftqError
+from raftq.limits import MIB
+
+LOCKS: Final = "_raftq_locks"
+"""Parquet readers skip a name that begins with an underscore."""
+_LOCK_NAME: Final = re.compile(r"export-[0-9a-f]{32}")
+_RENEW_SECONDS: Final = 30
+_READ_BYTES: Final = 4 * MIB
+
+
+@dataclass(frozen=True, order=True)
+class S3Path:
+    """What an export needs of a `Path`. A listing sets `size`, and `locked` sets `lock`."""
+
+    store: S3Store = field(compare=False)
+    key: str = ""
+    size: int = field(default=0, compare=False)
+    lock: str = field(default="", compare=False)
+
+    def __str__(self) -> str:
+        return f"{self.store}/{self.key}".removesuffix("/")
+
+    def __truediv__(self, name: str) -> "S3Path":
+        return replace(self, key=f"{self.key}/{name}".removeprefix("/"))
+
+    @property
+    def name(self) -> str:
+        return self.key.rpartition("/")[2]
+
+    def read_bytes(self) -> bytes:
+        return self.store.read(self.key)
+
+    def exists(self) -> bool:
+        try:
+            self.read_bytes()
+        except FileNotFoundError:
+            return False
+        return True
+
+    def glob(self, pattern: str) -> Iterator["S3Path"]:
+        for name, size in self.store.walk(self.key):
+            if name.count("/") == pattern.count("/") and Path(name).match(pattern):
+                yield replace(self / name, size=size)
+
+    def open(self) -> IO[bytes]:
+        """For reading, in ranges."""
+        return io.BufferedReader(_Ranges(self), _READ_BYTES)
+
+    def upload(self, data: bytes | IO[bytes]) -> None:
+        """Raises: Busy if the lock is gone, because another run may have written these messages."""
+        self.check_lock()
+        self.store.write(self.key, data)
+
+    def check_lock(self) -> None:
+        if not S3Path(self.store, self.lock).exists():
+            raise Busy(f"this export has lost its lock on {self.store}; repeat it")
+
+
+class _Ranges(io.RawIOBase):
+    def __init__(self, path: S3Path) -> None:
+        self._path, self._position = path, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = (0, self._position, self._path.size)[whence] + offset
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        path, start = self._path, self._position
+        stop = min(start + len(buffer), path.size)
+        data = path.store.read_range(path.key, start, stop) if start < stop else b""
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+
+@contextmanager
+def locked(root: S3Path) -> Iterator[S3Path]:
+    """Yields `root`, now writable. Raises: Busy.
+
+    The lock of a killed run expires. Each run also holds a lock on a local file, so that the next
+    run on the same machine need not wait for that.
+    """
+    store, name, ended = root.store, f"export-{secrets.token_hex(16)}", threading.Event()
+    _remove_abandoned(store)
+    lock = Lock(store, f"{LOCKS}/{name}", excludes="export", command="export", now=RealClock().wall)
+    root = replace(root, lock=lock.name)
+
+    def keep_renewing() -> None:
+        while not ended.wait(_RENEW_SECONDS):
+            with suppress(RaftqError, OSError):  # The next upload notices a lost lock.
+                root.check_lock()
+                lock.renew()
+
+    with _local_file(name).open("x") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        try:
+            lock.renew()
+            RealThread(keep_renewing, name="raftq-export-lock")
+            yield root
+        finally:
+            ended.set()
+            if lock.release():
+                _local_file(name).unlink(missing_ok=True)
+
+
+def _local_file(name: str) -> Path:
+    return Path(tempfile.gettempdir()) / f"raftq-{name}.lock"
+
+
+def _remove_abandoned(store: S3Store) -> None:
+    for name in filter(_LOCK_NAME.fullmatch, store.names(LOCKS)):
+        try:
+            with _local_file(name).open() as file:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError:  # It is running, or ran on another machine.
+            continue
+        store.delete(f"{LOCKS}/{name}")
+        with suppress(OSError):
+            _local_file(name).unlink()
