@@ -408,5 +408,5 @@ def test_every_code_is_explained_to_operators():
     source = (root / "raftq" / "server" / "admin" / "reasons.py").read_text(encoding="utf-8")
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
-    assert len(codes) == 16
+    assert len(codes) == 17
     assert codes == set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))

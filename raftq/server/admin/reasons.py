@@ -3,7 +3,7 @@
 Message counts come from the group leaders' applied state. Consumer counts come from the node status
 table, and may be a few seconds old. Each reason has a stable code, advice, and the supporting facts.
 
-    being restored            restoring, which `why.py` reports alone
+    being restored            restoring, and no other reason
     being deleted             deleting
     unavailable               no_leader, partition_moving, replica_damaged
     rejects publishes         disk_full
@@ -281,6 +281,10 @@ def _no_leader(group: Leaderless) -> Reason:
         f"for {_duration(group.since_us)}: {advice}",
         group._asdict(),
     )
+
+
+def restoring(queue: str, backup: str) -> Reason:
+    return Reason("restoring", ops.unfinished_restore(queue, backup), {"backup": backup})
 
 
 def _partition_moving(partitions: Sequence[int]) -> Reason:

@@ -11,7 +11,7 @@ from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.server.admin.fan_out import by_group, send_each
-from raftq.server.admin.reasons import Connected, Damage, Leaderless, Situation, reasons
+from raftq.server.admin.reasons import Connected, Damage, Leaderless, Situation, reasons, restoring
 from raftq.server.admin.subscription_status import joined_by_name
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations
@@ -49,10 +49,8 @@ class WhyOperation:
             if self._router.leading(METADATA_GROUP) is None:
                 self._router.forward(request, METADATA_GROUP)
             else:
-                text, facts = ops.unfinished_restore(queue.name, backup), {"backup": backup}
-                request.answer_map(
-                    {"reasons": [{"code": "restoring", "text": text, "facts": facts}]}
-                )
+                code, text, facts = restoring(queue.name, backup)
+                request.answer_map({"reasons": [{"code": code, "text": text, "facts": facts}]})
             return
         collector = _Collector(self._context, self._stats, self._health, queue)
         parts = by_group(collector.queue)
