@@ -125,4 +125,5 @@ nav:
       - 0018 Save and load large state in steps: decisions/0018-snapshots-in-steps.md
       - 0019 Partition moves: decisions/0019-partition-moves.md
       - 0020 Online backup: decisions/0020-online-backup.md
+      - 0022 Fair queues and limits: decisions/0022-fair-queues-and-limits.md
       - Differences from the Raft paper: decisions/raft-divergence.md

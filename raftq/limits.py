@@ -248,6 +248,10 @@ MAX_TIMED_SPANS = 10_000_000
 Adjacent messages with the same time count as one."""
 MAX_IN_FLIGHT_MESSAGES = 10_000_000
 """Messages in flight in one subscription of a partition, at which receives get Busy."""
+MAX_DELIVERY_RATE = 1_000_000
+"""The highest `delivery_rate` and `delivery_rate_per_key`, per second. The lowest is one a day."""
+MAX_DELIVERY_BURST = 1_000_000
+"""The highest `delivery_burst` and `delivery_burst_per_key`. A burst is at most a year's worth."""
 MAX_SUBSCRIBE_RANGES = 10_000
 """Separate ranges of delayed or finished messages that a new subscription starts with. Above it, an ordered
 or bounded queue refuses the subscription, and another adds them in steps."""

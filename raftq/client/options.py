@@ -21,7 +21,15 @@ from raftq.limits import (
     TIMESTAMP_MICROS_MAX,
     VISIBILITY_MICROS_MAX,
 )
-from raftq.parsing import Duration, Size, normalize_choice, parse_choice, parse_duration, parse_size
+from raftq.parsing import (
+    Duration,
+    Rate,
+    Size,
+    normalize_choice,
+    parse_choice,
+    parse_duration,
+    parse_size,
+)
 from raftq.wire import operations as ops
 from raftq.wire.requests import ACKS_NAMES, ACKS_QUEUE
 
@@ -164,6 +172,14 @@ class QueueOptions(TypedDict, total=False):
         dedicated: Give each partition its own Raft group.
         protected: Refuse `delete_queue`.
         semantics: "native", or "sqs" to follow Amazon SQS on retention, retries and message groups.
+        fair: Deliver next from the key with the fewest messages in flight.
+        paused: Deliver nothing; sends go on.
+        max_in_flight: The most unsettled messages of each subscription.
+        max_in_flight_per_key: The same for each key.
+        delivery_rate: The most deliveries of each subscription: a number per second, or like "600/m".
+        delivery_rate_per_key: The same for each key.
+        delivery_burst: Deliveries that `delivery_rate` allows at once; by default one second's worth.
+        delivery_burst_per_key: The same for `delivery_rate_per_key`.
         labels: Up to 64 names and values for your own use.
     """
 
@@ -198,6 +214,14 @@ class QueueOptions(TypedDict, total=False):
     dedicated: bool
     protected: bool
     semantics: str
+    fair: bool
+    paused: bool
+    max_in_flight: int | None
+    max_in_flight_per_key: int | None
+    delivery_rate: Rate | None
+    delivery_rate_per_key: Rate | None
+    delivery_burst: int | None
+    delivery_burst_per_key: int | None
     labels: dict[str, str]
 
 

@@ -294,9 +294,21 @@ class Ties(Struct, frozen=True, forbid_unknown_fields=True):
     """0 if only `colocate_with` ties it to a family."""
 
 
+_DELIVERY_OPTIONS: Final = frozenset(
+    (
+        "fair",
+        "paused",
+        "max_in_flight",
+        "max_in_flight_per_key",
+        "delivery_rate",
+        "delivery_rate_per_key",
+    )
+)
+
+
 def _level_of(config: dict[str, Any]) -> int:
     """The feature level that a queue's options need."""
-    if "semantics" in config:
+    if "semantics" in config or not _DELIVERY_OPTIONS.isdisjoint(config):
         return 3
     return 2 if "partition_size" in config else 1
 

@@ -106,6 +106,8 @@ Rules
 17. [3] With semantics="sqs", settings apply to the backlog (`administration.reconfigure`), the delivery limit
     acts at the next receive (`consuming.receive_limit`), handles outlive their leases (`consuming.leases`), and
     keys are served one at a time (`ordering.message_groups`).
+18. [3] No delivery exceeds the partition's share of `max_in_flight` or `delivery_rate`, or a key's limits
+    (`delivery_limits`, `consuming.limited`). A fair queue serves keys in turn (`ordering.fair`).
 
 Files
 -----
@@ -120,5 +122,5 @@ Files
     ordering/        the ready queues
     structures/      compact containers
     commands/        commands and their encoding; `replies`, `effects` and `journal` are the outputs
-    config           queue options
+    config           queue options; `delivery_limits` has a partition's share of some
 """

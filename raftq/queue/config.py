@@ -20,7 +20,10 @@ from raftq.limits import (
     DEDUP_MICROS_MAX,
     DEFAULT_MESSAGE_BYTES,
     DELAY_MICROS_MAX,
+    MAX_DELIVERY_BURST,
     MAX_DELIVERY_LIMIT,
+    MAX_DELIVERY_RATE,
+    MAX_IN_FLIGHT_MESSAGES,
     MAX_MESSAGE_BYTES,
     MAX_PARTITIONS,
     MAX_PRIORITIES,
@@ -30,6 +33,7 @@ from raftq.limits import (
     SECOND,
     VISIBILITY_MICROS_MAX,
 )
+from raftq.parsing import exact_rate, parse_rate
 
 DEFAULT_SUBSCRIPTION: Final = "default"
 COUNT_MAX: Final = 1 << 50
@@ -51,6 +55,13 @@ DISCARD: Final = "discard"
 NATIVE: Final = "native"
 SQS: Final = "sqs"
 """Values of `semantics`. SQS needs feature level 3."""
+DELIVERY_OPTIONS: Final = frozenset(
+    {
+        "fair", "paused", "max_in_flight", "max_in_flight_per_key", "delivery_rate",
+        "delivery_rate_per_key", "delivery_burst", "delivery_burst_per_key",
+    }
+)  # fmt: skip
+"""They need feature level 3."""
 DEFAULT_REORDER_MICROS: Final = SECOND
 _NAME: Final = re.compile(rf"(?!\.|__)[A-Za-z0-9._-]{{1,{MAX_QUEUE_NAME}}}", re.ASCII)
 _LABEL_PREFIX: Final = "label:"
@@ -93,11 +104,15 @@ class _Choice(NamedTuple):
     """None selects the first."""
 
 
+class _Rate(NamedTuple):
+    """Stored as `exact_rate` writes it, or 0 for none."""
+
+
 class _Queue(NamedTuple):
     """The name of another queue, or none."""
 
 
-_OPTIONS: Final[dict[str, _Duration | _Count | _Flag | _Choice | _Queue]] = {
+_OPTIONS: Final[dict[str, _Duration | _Count | _Flag | _Choice | _Rate | _Queue]] = {
     "partitions": _Count(1, MAX_PARTITIONS, or_none=False),
     "min_partitions": _Count(1, MAX_PARTITIONS),
     "max_partitions": _Count(1, MAX_PARTITIONS),
@@ -129,6 +144,14 @@ _OPTIONS: Final[dict[str, _Duration | _Count | _Flag | _Choice | _Queue]] = {
     "dedicated": _Flag(),
     "protected": _Flag(),
     "semantics": _Choice((NATIVE, SQS)),
+    "fair": _Flag(),
+    "paused": _Flag(),
+    "max_in_flight": _Count(1, MAX_IN_FLIGHT_MESSAGES),
+    "max_in_flight_per_key": _Count(1, MAX_IN_FLIGHT_MESSAGES),
+    "delivery_rate": _Rate(),
+    "delivery_rate_per_key": _Rate(),
+    "delivery_burst": _Count(1, MAX_DELIVERY_BURST),
+    "delivery_burst_per_key": _Count(1, MAX_DELIVERY_BURST),
 }
 
 
@@ -167,6 +190,14 @@ class QueueConfig:
     dedicated: bool = False
     protected: bool = False
     semantics: str = NATIVE
+    fair: bool = False
+    paused: bool = False
+    max_in_flight: int = 0
+    max_in_flight_per_key: int = 0
+    delivery_rate: int | str = 0
+    delivery_rate_per_key: int | str = 0
+    delivery_burst: int = 0
+    delivery_burst_per_key: int = 0
     labels: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -210,6 +241,9 @@ class QueueConfig:
             )
         if changed.get("retain") == UNTIL_SETTLED:
             changed = dict.fromkeys(_LOG_BOUNDS, 0) | changed
+        for rate, burst in _BURSTS.items():
+            if not changed.get(rate, True):
+                changed.setdefault(burst, 0)
         return _consistent(replace(self, **changed))
 
     def to_map(self) -> dict[str, str | int | bool]:
@@ -249,12 +283,23 @@ class QueueConfig:
             and not self.delay_us
             and not self.message_ttl_us
             and not self.is_sqs
+            and not self.needs_keys
         )
 
     @property
     def is_sqs(self) -> bool:
         """Whether the queue follows the rules of Amazon SQS where those differ."""
         return self.semantics == SQS
+
+    @property
+    def needs_keys(self) -> bool:
+        """Whether deliveries are scheduled or limited by key."""
+        return bool(self.fair or self.max_in_flight_per_key or self.delivery_rate_per_key)
+
+    @property
+    def is_sqs_standard(self) -> bool:
+        """Whether it is fair as soon as a message has a key, whatever `fair` says."""
+        return self.semantics == SQS and self.ordering == BY_ARRIVAL
 
     @property
     def is_sqs_fifo(self) -> bool:
@@ -268,15 +313,15 @@ class QueueConfig:
 
     def retained_bytes_share(self, partition: Partition) -> int:
         """The partition's share of retain_bytes; 0 is no limit."""
-        return _share(self.retain_bytes, self.partitions, partition)
+        return share(self.retain_bytes, self.partitions, partition)
 
     def messages_share(self, partition: Partition) -> int:
         """The partition's share of max_messages; 0 is no limit."""
-        return _share(self.max_messages, self.partitions, partition)
+        return share(self.max_messages, self.partitions, partition)
 
     def bytes_share(self, partition: Partition) -> int:
         """The partition's share of max_bytes; 0 is no limit."""
-        return _share(self.max_bytes, self.partitions, partition)
+        return share(self.max_bytes, self.partitions, partition)
 
 
 _DEFAULTS: Final[dict[str, Any]] = {
@@ -287,6 +332,13 @@ _DEFAULTS: Final[dict[str, Any]] = {
 _FIXED: Final = ("ordering", "priorities")
 _LOG_BOUNDS: Final = ("retain_seconds_us", "retain_bytes")
 _SHARED_LIMITS: Final = ("max_messages", "max_bytes", "retain_bytes")
+_SHARED_DELIVERY_LIMITS: Final = ("max_in_flight", "delivery_burst")
+_BY_KEY: Final = ("fair", "max_in_flight_per_key", "delivery_rate_per_key")
+_BURSTS: Final = {
+    "delivery_rate": "delivery_burst",
+    "delivery_rate_per_key": "delivery_burst_per_key",
+}
+_DAY_SECONDS: Final = 86_400
 
 
 def _read(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -320,6 +372,12 @@ def _check_growth(before: QueueConfig, after: QueueConfig) -> None:
             "partitions cannot be raised with a dedup_window: ids would move to other partitions, "
             "which breaks deduplication; create another queue"
         )
+    for name in "max_in_flight", "max_in_flight_per_key", "delivery_rate_per_key":
+        if getattr(before, name) and getattr(after, name):
+            raise InvalidArgument(
+                f"partitions cannot be raised with {name}: the old and the new partitions together "
+                "could exceed it; remove it, raise the partitions, and set it again"
+            )
     for name in ("retain_bytes",) if after.overflow == REJECT else _SHARED_LIMITS:
         needed = -(-getattr(before, name) // before.partitions) * after.partitions
         if 0 < getattr(after, name) < needed:
@@ -341,7 +399,8 @@ def _consistent(config: QueueConfig) -> QueueConfig:
             "compression cannot be combined with encrypted=True: encrypted data cannot be compressed"
         )
     config = _consistent_order(_consistent_partitions(config))
-    for name in _SHARED_LIMITS:
+    _check_delivery_limits(config)
+    for name in _SHARED_LIMITS + _SHARED_DELIVERY_LIMITS:
         limit = getattr(config, name)
         if limit and limit < config.partitions:
             raise InvalidArgument(
@@ -349,6 +408,26 @@ def _consistent(config: QueueConfig) -> QueueConfig:
                 f"{config.partitions} partitions"
             )
     return config
+
+
+def _check_delivery_limits(config: QueueConfig) -> None:
+    for name in [name for name in _BY_KEY if getattr(config, name)]:
+        if config.priorities > 1 or config.ordering == BY_TIME:
+            other = "priorities" if config.priorities > 1 else "ordering='timestamp'"
+            raise InvalidArgument(
+                f"{name} cannot be combined with {other}: both decide which message is next"
+            )
+        if config.is_sqs_fifo:
+            raise InvalidArgument(
+                f"{name} cannot be combined with an SQS FIFO queue: SQS serves its message groups "
+                "one at a time; use semantics='native'"
+            )
+    for rate, name in _BURSTS.items():
+        burst, stored = getattr(config, name), getattr(config, rate)
+        if burst and not stored:
+            raise InvalidArgument(f"{name} needs a {rate}")
+        if burst > parse_rate(stored, rate) * 365 * _DAY_SECONDS:
+            raise InvalidArgument(f"{name} must be at most a year's worth of {rate}")
 
 
 def _consistent_partitions(config: QueueConfig) -> QueueConfig:
@@ -370,7 +449,7 @@ def _consistent_partitions(config: QueueConfig) -> QueueConfig:
         return replace(
             config, partitions=most, min_partitions=0, max_partitions=0, partition_size=0
         )
-    for name in _SHARED_LIMITS:
+    for name in (*_SHARED_LIMITS, "max_in_flight", "delivery_rate"):
         if getattr(config, name):
             raise InvalidArgument(
                 f"{name} is split evenly over the partitions, and an elastic queue does not "
@@ -395,7 +474,7 @@ def _consistent_order(config: QueueConfig) -> QueueConfig:
     return replace(config, reorder_window_us=DEFAULT_REORDER_MICROS)
 
 
-def _share(limit: int, partitions: int, partition: Partition) -> int:
+def share(limit: int, partitions: int, partition: Partition) -> int:
     return limit // partitions + (partition < limit % partitions)
 
 
@@ -434,6 +513,11 @@ def _checked(name: str, value: object) -> object:
         if value is None or value == "" or (isinstance(value, str) and _NAME.fullmatch(value)):
             return value or ""
         raise InvalidArgument(f"{shown} must be the name of another queue, not {value!r:.100}")
+    if isinstance(option, _Rate):
+        rate = parse_rate(0 if value is None else value, shown)
+        if rate and not 1 <= rate * _DAY_SECONDS <= MAX_DELIVERY_RATE * _DAY_SECONDS:
+            raise InvalidArgument(f"{shown} must be 1/d to {MAX_DELIVERY_RATE}/s, or 0 for none")
+        return exact_rate(rate)
     if isinstance(option, _Choice):
         value = option.values[0] if value is None else value
         if value in option.values:

@@ -358,7 +358,7 @@ class QueueMachine:
     def ready_in(self, queue: QueueId, subscription: str) -> list[Partition]:
         """The partitions for which `has_ready` holds."""
         found = ((each, each.subscriptions.get(subscription)) for each in self.partitions_of(queue))
-        return [each.number for each, sub in found if sub and sub.ready_queue.deliverable]
+        return [each.number for each, sub in found if sub and sub.deliverable]
 
     def guests_of(self, origin: int, session: SessionId) -> list[Session]:
         """The guests here that stand for a session; read only."""

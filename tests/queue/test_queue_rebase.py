@@ -26,11 +26,11 @@ FIELDS = {
         (
             "available config cursors digest epoch floor holds is_plain journal log_start message_bytes "
             "messages missing_target needed_from number origins queue released retention_us sealed "
-            "sizes unevictable version void arrival last_move lease_keys"
+            "sizes unevictable version void arrival last_move lease_keys is_fair limits"
         ),
     ),
     "Subscription": (
-        "check_at dead delayed in_flight lease_requests ready_queue sweep_at sweeps used",
+        "check_at dead delayed in_flight lease_requests ready_queue sweep_at sweeps throttle used",
         (
             "available delayed_messages discarded discarded_ranges expires_us finished "
             "in_flight_messages name released settled slot start"
@@ -74,10 +74,21 @@ FIELDS = {
         "_fifos _stored",
         (
             "_chosen _finished _heads _key_of _loose_tried _more_outstanding _outstanding _ready "
-            "_ready_from _runs _scheduled _scheduler _staged _staged_stop _stored_starts _taking "
+            "_ready_from _successors _scheduled _scheduler _staged _staged_stop _stored_starts _taking "
             "_taking_ranges _traits first in_fifos last messages"
         ),
     ),
+    "FairQueue": (
+        "rates ready",
+        (
+            "_changed _chosen _clock _column _eligible _heap _is_ordered _keys _limits _successors "
+            "_taking _unkeyed postponed unindexed"
+        ),
+    ),
+    "ReadySpans": ("waiting", "new"),
+    "KeyBacklog": ("", "at entry key offsets outstanding retrying turn"),
+    "KeyRates": ("_empty _full_at _now", "rates"),
+    "Throttle": ("full_at now", "limits"),
     "StoredFifos": ("_added rows", "_key_of _level_of heads starts"),
     "MessageGroups": ("", "_available _last_taken _taken"),
     "Turns": ("", "_first _key_at _later _next _numbers"),

@@ -49,7 +49,7 @@ def test_every_number_and_text_is_restored(machine):
     for owner in owners(original._state):
         for name in set(owner.__slots__) - DERIVED[type(owner)]:
             value = getattr(owner, name)
-            if value == 0 and name not in {"start", "number"}:
+            if value == 0 and name not in {"start", "number", "is_fair"}:
                 setattr(owner, name, type(value)(1))
                 changed.append(name)
     assert {"owner", "retention_us", "sealed"} <= set(changed)

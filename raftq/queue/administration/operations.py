@@ -38,6 +38,8 @@ from raftq.queue.commands.forward import Forward
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.sweep import Sweep
+from raftq.queue.config import DELIVERY_OPTIONS
+from raftq.queue.consuming.fairness import apply_limits
 from raftq.queue.consuming.receive_limit import return_dead_letters
 from raftq.queue.consuming.settle import NOT_FAILED, dead_letter, requeue
 from raftq.queue.effects import Effect, Ended, Result
@@ -87,6 +89,10 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         return Applied(
             UnsupportedVersion("semantics='sqs' needs feature level 3; upgrade every node")
         )
+    if state.level < 3 and not DELIVERY_OPTIONS.isdisjoint(config.to_map()):
+        return Applied(
+            UnsupportedVersion("delivery limits need feature level 3; upgrade every node")
+        )
     effects: tuple[Effect, ...] = ()
     if state.was_dropped(queue, number):
         return Applied(no_partition(queue, number))
@@ -108,8 +114,10 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         state.touch(partition)
         if state.level >= 3:
             partition.origins.reconfigure(partition.next_offset, partition.config, config)
-        old = partition.config
+        old, limits = partition.config, partition.limits
         partition.configure(version, config, sealed=sealed)
+        if partition.is_fair or partition.limits != limits:
+            effects = apply_limits(state, partition, meta.log_time, was_paused=old.paused)
         if old.is_sqs or config.is_sqs:
             effects = apply_to_backlog(state, partition, old, meta.log_time)
             state.watch_sweeps(partition)

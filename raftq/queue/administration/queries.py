@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from raftq.ids import Micros, Offset, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.queue.commands.forward import Shipment
+from raftq.queue.ordering.fair import FairQueue, KeyStats
 from raftq.queue.ordering.per_key import Blocked, PerKeyQueue
 from raftq.queue.state.dead_letters import DeadLetter
 from raftq.queue.state.group import State
@@ -66,6 +67,8 @@ class SubscriptionStatus(NamedTuple):
     """The sessions with the most messages in flight."""
     blocked: Blocked | None = None
     """Set if there are ready messages, but each waits for an earlier one of its key."""
+    limit: str = ""
+    """The option that holds deliveries back: "paused", or a limit that has been reached."""
 
 
 class PartitionStats(NamedTuple):
@@ -170,13 +173,14 @@ def _status(partition: Partition, subscription: Subscription) -> SubscriptionSta
         None if expiry is None else Micros(expiry.deadline),
         tuple(Holder(SessionId(each), held[each], Micros(deadlines[each])) for each in largest),
         _blocked(partition, subscription),
+        subscription.limit_reached(),
     )
 
 
 def _blocked(partition: Partition, subscription: Subscription) -> Blocked | None:
     ready_queue = subscription.ready_queue
     if (
-        not isinstance(ready_queue, PerKeyQueue)
+        not isinstance(ready_queue, PerKeyQueue | FairQueue)
         or not ready_queue.messages
         or ready_queue.deliverable
     ):
@@ -198,10 +202,17 @@ def _blocked(partition: Partition, subscription: Subscription) -> Blocked | None
     return ready_queue.blocked(outstanding)
 
 
+def largest_keys(partition: Partition, name: str, count: int) -> list[KeyStats]:
+    """The keys with the most waiting messages; none unless the queue is fair or has limits per key."""
+    subscription = partition.subscriptions.get(name)
+    ready_queue = subscription.ready_queue if subscription else None
+    return ready_queue.largest(count) if isinstance(ready_queue, FairQueue) else []
+
+
 def has_ready(state: State, queue: QueueId, subscription: str) -> bool:
     for partition in state.queues.get(queue, ()):
         found = partition.subscriptions.get(subscription)
-        if found is not None and found.ready_queue.deliverable:
+        if found is not None and found.deliverable:
             return True
     return False
 
@@ -229,7 +240,7 @@ def ready_count(state: State, queue: QueueId, subscription: str) -> int:
     for partition in state.queues.get(queue, ()):
         found = partition.subscriptions.get(subscription)
         if found is not None:
-            count += found.ready_queue.deliverable
+            count += found.deliverable
     return count
 
 

@@ -61,7 +61,7 @@ def apply_to_backlog(
 ) -> tuple[Effect, ...]:
     """Call it after the partition has its new configuration, if that or `old` has SQS semantics."""
     config, is_fifo = partition.config, partition.config.ordering == BY_KEY
-    if is_fifo and config.is_sqs != old.is_sqs:
+    if is_fifo and config.is_sqs != old.is_sqs and not partition.is_fair:
         _replace_ready_queues(partition)
     if config.is_sqs:
         if not old.is_sqs:

@@ -34,6 +34,7 @@ from raftq.queue.consuming.settle import (
 )
 from raftq.queue.effects import Effect, Expired, Result
 from raftq.queue.ordering.by_time import ByTime
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import SweepStep, Ticked
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -44,6 +45,7 @@ from raftq.queue.structures.deadlines import (
     DELIVERY,
     LIFETIME,
     PRODUCER,
+    REFILL,
     RELEASING,
     SCHEDULED,
     SESSION,
@@ -197,8 +199,13 @@ def _release(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, l
 def _sort_backlog(state: State, _: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     partition, subscription = _subscription_of(state, due)
     state.touch(partition)
-    assert isinstance(subscription.ready_queue, ByTime), "only timestamps are sorted"
-    work = subscription.ready_queue.sort_some(most)
+    ready_queue = subscription.ready_queue
+    assert isinstance(ready_queue, ByTime | FairQueue), "only timestamps and keys are sorted"
+    work = (
+        ready_queue.sort_some(most)
+        if isinstance(ready_queue, ByTime)
+        else ready_queue.index_some(most)
+    )
     state.watch_unsorted(partition, subscription)
     return work, list(subscription.available)
 
@@ -291,10 +298,18 @@ def _end_lifetimes(state: State, meta: Meta, due: Deadline, most: int) -> tuple[
     return end_lifetimes(state, meta, state.partitions[due.queue, due.partition], most)
 
 
+def _refill(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
+    partition, subscription = _subscription_of(state, due)
+    state.touch(partition)
+    subscription.refill(meta.log_time)
+    state.watch_limits(partition, subscription)
+    return subscription.available
+
+
 def _expire_subscription(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
     partition, subscription = _subscription_of(state, due)
     state.touch(partition)
-    if subscription.in_flight:
+    if subscription.in_flight or subscription.limit_reached():
         subscription.used = meta.log_time
     expires = subscription.used + subscription.expires_us
     if expires <= meta.log_time:
@@ -354,6 +369,7 @@ _ON_DEADLINE: Final[dict[int, Callable[[State, Meta, Deadline], Iterable[Effect]
     SESSION: _expire_session,
     PRODUCER: _expire_producer,
     SUBSCRIPTION: _expire_subscription,
+    REFILL: _refill,
 }
 
 

@@ -14,10 +14,10 @@ from raftq.limits import MAX_IN_FLIGHT_MESSAGES
 from raftq.machine import Applied, Meta
 from raftq.queue.commands import By, Deliver, Taker
 from raftq.queue.commands.layout import DELIVER
-from raftq.queue.consuming.overdue import source_for, too_many_in_flight
+from raftq.queue.consuming.limited import take_messages, turns
+from raftq.queue.consuming.overdue import too_many_in_flight
 from raftq.queue.effects import Effect, Result
 from raftq.queue.ordering.priorities import PriorityQueue
-from raftq.queue.ordering.ready_queue import take_ready
 from raftq.queue.replies import Delivered, Delivery, Range, Received, StoredReply, TakerResult
 from raftq.queue.state import deliveries as in_flight
 from raftq.queue.state.deliveries import InFlight
@@ -113,9 +113,9 @@ def _pick(
 ) -> list[Delivery]:
     messages, message_bytes = taker.max_messages, taker.max_bytes
     deliveries: list[Delivery] = []
-    for partition in _in_rotation(state, taker, session):
-        subscription = partition.subscriptions.get(taker.subscription)
-        if subscription is None or not subscription.ready_queue.messages:
+    for turn in turns(_in_rotation(state, taker, session), taker.subscription, messages):
+        partition, subscription, _ = turn
+        if not subscription.ready_queue.messages:
             continue
         first = not deliveries
         state.touch(partition)
@@ -124,15 +124,11 @@ def _pick(
         if scattered := _take_scattered(state, partition, subscription, messages, message_bytes):
             held, messages, message_bytes = scattered
         else:
-            held, messages, message_bytes = take_ready(
-                source_for(state, partition, subscription, meta.log_time, effects),
-                partition.sizes,
-                messages=messages,
-                message_bytes=message_bytes,
-                first=first,
+            held, messages, message_bytes = take_messages(
+                state, turn, meta.log_time, effects, wanted=(messages, message_bytes), first=first
             )
         if not held:
-            if subscription.ready_queue.deliverable:
+            if subscription.deliverable:
                 break  # The next message exceeds the remaining byte budget.
             continue
         if is_fragmented:
@@ -141,8 +137,7 @@ def _pick(
         if first:
             state.touch(state.shared)
             if len(state.queues[taker.queue]) > 1:
-                turn = (taker.queue, taker.subscription)
-                state.shared.rotation[turn] = partition.number + 1
+                state.shared.rotation[taker.queue, taker.subscription] = partition.number + 1
         visibility = taker.visibility_us or partition.config.visibility_timeout_us
         flight = _new_flight(session, held, now=meta.log_time, visibility=visibility)
         if taker.prefetch and state.level >= 2:
@@ -187,7 +182,12 @@ def _take_scattered(
     is_guarded = (
         state.shared.unfinished_tick or subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
     )
-    if count < _SCATTERED_MESSAGES_MIN or is_guarded or subscription.is_joining:
+    if (
+        count < _SCATTERED_MESSAGES_MIN
+        or is_guarded
+        or subscription.is_joining
+        or subscription.throttle
+    ):
         return None
     found = ready_queue.take_new(partition.sizes, messages=count, message_bytes=message_bytes)
     if found is None:

@@ -20,7 +20,8 @@ from raftq.queue.commands import NO_SESSION, Ack, By, Item
 from raftq.queue.commands.leases import ACK, PURGE, LeaseChange, SettleLeases, TakeLeases
 from raftq.queue.config import BY_KEY
 from raftq.queue.consuming.deliver import moved_away
-from raftq.queue.consuming.overdue import source_for, too_many_in_flight
+from raftq.queue.consuming.limited import may_lease_again, take_messages, turns
+from raftq.queue.consuming.overdue import too_many_in_flight
 from raftq.queue.consuming.settle import (
     RELEASED,
     Held,
@@ -31,8 +32,8 @@ from raftq.queue.consuming.settle import (
     time_out,
 )
 from raftq.queue.effects import Effect, Result
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.message_groups import MessageGroups
-from raftq.queue.ordering.ready_queue import take_ready
 from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import PURGED, Partition
@@ -137,17 +138,15 @@ def _pick(
     effects: list[Effect],
 ) -> Iterator[tuple[int, Held]]:
     messages, size, now = command.max_messages, MAX_RECEIVE_BYTES, meta.log_time
-    for partition, subscription in subscriptions:
+    firsts: dict[Subscription, int] = {}
+    for turn in turns([each for each, _ in subscriptions], command.subscription, messages):
+        partition, subscription, _ = turn
         if not (messages and size > 0 and subscription.ready_queue.messages):
             continue
         state.touch(partition)
         is_first = messages == command.max_messages
-        spans, messages, size = take_ready(
-            source_for(state, partition, subscription, now, effects),
-            partition.sizes,
-            messages=messages,
-            message_bytes=size,
-            first=is_first,
+        spans, messages, size = take_messages(
+            state, turn, now, effects, wanted=(messages, size), first=is_first
         )
         if not spans:
             continue
@@ -157,7 +156,8 @@ def _pick(
         visibility = command.visibility_us
         if visibility < 0:
             visibility = partition.config.visibility_timeout_us
-        first = delivery = state.shared.next_delivery
+        delivery = state.shared.next_delivery
+        first = firsts.setdefault(subscription, delivery)
         ready_queue = subscription.ready_queue
         if isinstance(ready_queue, MessageGroups):
             spans = ready_queue.in_taken_order(spans)
@@ -308,6 +308,8 @@ def _change_waiting(
     start, stop = change.offset, change.offset + 1
     if partition.scheduled.waiting.overlaps(start, stop):
         return EXPIRED
+    if change.action > 0 and not may_lease_again(subscription, start):
+        return EXPIRED
     state.touch(partition)
     waiting = state.withdraw(partition, subscription, start, stop)
     if not waiting:
@@ -327,6 +329,8 @@ def _change_waiting(
     # The new lease continues the one that timed out, and will count its failure again.
     span = span._replace(failures=max(span.failures - 1, 0))
     _begin(partition, subscription, delivery, span, meta.log_time, change.action)
+    if isinstance(subscription.ready_queue, FairQueue):
+        subscription.ready_queue.count_outstanding(start, stop)
     state.crowded[subscription] = None
     state.watch_deliveries(partition, subscription)
     return OK
@@ -365,7 +369,7 @@ def would_be_empty(state: State, command: TakeLeases) -> bool:
     """Whether the command would now neither deliver nor fail, and so needs no log entry."""
     subscriptions = _subscriptions(state, command.queue, command.subscription)
     return bool(subscriptions) and not any(
-        (each.ready_queue.messages and each.ready_queue.deliverable)
+        (each.ready_queue.messages and each.deliverable)
         or command.request_id in each.lease_requests
         for _, each in subscriptions
     )

@@ -10,6 +10,7 @@ from typing import Final
 from raftq.errors import Corrupted, RaftqError
 from raftq.ids import SessionId
 from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS
+from raftq.queue.consuming.fairness import adapt
 from raftq.queue.effects import Effect, Opened
 from raftq.queue.moving import state_stream
 from raftq.queue.moving.guests import guest_id
@@ -126,6 +127,7 @@ def install(state: State, transit: Transit, now: int) -> tuple[Effect, ...]:
     partition.arrival, partition.last_move = transit.arrival, transit.move
     if transit.replaced:
         partition.configure(*transit.replaced, sealed=False)
+        adapt(partition)
     # Consumers could not settle during the pause, as after a leader change.
     if (grace := min(DEADLINE_FLOOR_MICROS, now - export.fenced_at)) > 0:
         for subscription in partition.subscriptions.values():

@@ -13,6 +13,7 @@ from typing import Final
 from raftq.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
 from raftq.queue.moving.rewrite import STEP_ROWS, rewrite_column, rewritten
 from raftq.queue.ordering.by_time import ByTime
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.ordering.priorities import PriorityQueue
 from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
@@ -109,6 +110,8 @@ class Shift:
         subscription.used = time(subscription.used)
         subscription.check_at = time(subscription.check_at)
         subscription.sweep_at = time(subscription.sweep_at)
+        if subscription.throttle is not None:
+            subscription.throttle.shift(self._micros)
         for sweep in subscription.sweeps:
             sweep.started, sweep.polled = time(sweep.started), time(sweep.polled)
         requests = subscription.lease_requests
@@ -131,6 +134,11 @@ class Shift:
         row = self._ready_row
         if isinstance(queue, FifoQueue):
             queue.waiting._rows = yield from rewritten(queue.waiting._rows, SpanRows(), row)
+        elif isinstance(queue, FairQueue):
+            waiting = queue.ready.waiting
+            waiting._rows = yield from rewritten(waiting._rows, SpanRows(), row)
+            if queue.rates is not None:
+                yield from queue.rates.shift(self._micros)
         elif isinstance(queue, PriorityQueue):
             for level in queue._fifos:
                 yield from self._ready(level)

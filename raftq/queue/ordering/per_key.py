@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 from raftq.queue.ordering.priorities import PriorityScheduler
 from raftq.queue.ordering.ready_queue import OFFSETS_END
 from raftq.queue.ordering.stored_fifos import StoredFifos
+from raftq.queue.ordering.successors import Successors
 from raftq.queue.ordering.traits import Traits
 from raftq.queue.structures.chunks import Steps, batches
 from raftq.queue.structures.ranges import RangeSet
@@ -74,13 +75,13 @@ class PerKeyQueue:
         "_outstanding",
         "_ready",
         "_ready_from",
-        "_runs",
         "_scheduled",
         "_scheduler",
         "_staged",
         "_staged_stop",
         "_stored",
         "_stored_starts",
+        "_successors",
         "_taking",
         "_taking_ranges",
         "_traits",
@@ -115,8 +116,7 @@ class PerKeyQueue:
         self._taking: list[int] = []
         """The key of each message in the delivery that is being built."""
         self._taking_ranges: list[tuple[int, int]] = []
-        self._runs: tuple[list[Span], dict[int, list[tuple[int, int]]]] | None = None
-        """A cache for `successors`: a delivery's spans, and its ranges by key."""
+        self._successors = Successors(traits.keys)
         self._chosen = (0, 0)
         self._ready: list[int] = []
         self._ready_from = 0
@@ -262,7 +262,7 @@ class PerKeyQueue:
                 self._stored.block(key)
         self._taking.clear()
         self._taking_ranges.clear()
-        self._runs = None
+        self._successors.forget()
 
     def _note_outstanding(self, keys: list[int], offsets: Iterable[int]) -> None:
         if len(self._outstanding) < LOOSE_KEYS:
@@ -532,24 +532,7 @@ class PerKeyQueue:
         return found
 
     def successors(self, held: list[Span], given: list[Span]) -> list[tuple[int, int]]:
-        """`held` is the rest of a whole delivery, which only shrinks. The caller removes the result from it."""
-        if self._runs is None or self._runs[0] is not held:
-            self._runs = held, {}
-            for span in held:
-                for start, stop, key in self._keys(span.start, span.stop):
-                    self._runs[1].setdefault(key, []).append((start, stop))
-        found = []
-        for span in given:
-            for first, _, key in self._keys(span.start, span.stop):
-                runs = self._runs[1].get(key)
-                while runs and runs[-1][1] > first:
-                    start, stop = runs.pop()
-                    found.append((max(start, first), stop))
-                    if start < first:
-                        runs.append((start, first))
-        if not held:
-            self._runs = None
-        return sorted(found)
+        return self._successors.of(held, given)
 
     def oldest(self) -> int | None:
         ready = [first[0]] if (first := self._first_ready()) else []
@@ -625,6 +608,19 @@ class PerKeyQueue:
             fifos = [self._fifos[key] for key in keys if key in self._fifos]
         spans = chain(chain.from_iterable(fifos), self._stored.overlapping(start, stop))
         return (s for s in spans if s.delivery_count and s.start < stop and start < s.stop)
+
+    def spans(self) -> Iterable[Span]:
+        """All its messages, due or not, in any order."""
+        new = [(self._staged, self._staged_stop), *self._finished.missing(self.first, self.last)]
+        return chain(
+            chain.from_iterable(self._fifos.values()),
+            self._stored.overlapping(0, OFFSETS_END),
+            [Span(start, stop, 0, 0, ()) for start, stop in new if start < stop],
+        )
+
+    def begin_at(self, offset: int, outstanding: Iterable[Span]) -> Steps:
+        """Make a new queue one that has scanned all messages below `offset`, and has none of them."""
+        return self.restore([offset, offset, *self.encoded()[2:5], []], outstanding)
 
     def encoded(self) -> list[Any]:
         spans = list(chain.from_iterable(self._fifos.values()))

@@ -8,6 +8,7 @@ a limit. A delivered message is *outstanding* until it is requeued or finished; 
     PerKeyQueue    strict order per key: an outstanding message blocks the later ones of its key
     MessageGroups  the same for SQS FIFO queues: one key at a time, and only later messages are blocked
     ByTime         producer timestamp order
+    FairQueue      keys take turns or have limits, with or without order per key
 """
 
 from collections.abc import Iterable

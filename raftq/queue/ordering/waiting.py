@@ -8,6 +8,7 @@ from raftq.queue.structures.chunks import Chunks, Steps, batches
 from raftq.queue.structures.packed_rows import Row
 from raftq.queue.structures.span_rows import (
     SpanRows,
+    bounds,
     fresh_row,
     narrowed,
     read_row,
@@ -48,6 +49,11 @@ class WaitingSpans:
     def tried(self, start: int, stop: int) -> Iterator[Span]:
         """The spans with messages in [start, stop) that have been delivered before."""
         return (span for span in _spans(self._rows.overlapping(start, stop)) if span.delivery_count)
+
+    def ranges(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The messages in [start, stop), ascending."""
+        found = map(bounds, self._rows.overlapping(start, stop))
+        return ((max(low, start), min(high, stop)) for low, high in found)
 
     def reach(self, start: int, stop: int, most: int) -> int:
         """See `SpanRows.reach`."""

@@ -31,6 +31,8 @@ _REQUEUED_MICROS: Final = 25
 """Per message, because adjacent messages can differ in their keys or their earlier attempts."""
 _DELIVERED_RANGE_MICROS: Final = 8
 _DELIVERED_PRIORITY_MICROS: Final = 1
+_LISTED_MICROS: Final = 1
+"""Per published message and subscription of a fair queue."""
 _OPTION_MICROS: Final = 6
 """Per published message, for each of a due time, an expiry, a dedup id and a timestamp to sort by."""
 
@@ -56,11 +58,15 @@ def delivery_micros(state: State, queue: QueueId, subscription: str, messages: i
 def publish_micros(state: State, batch: Header) -> int:
     """The estimated time to apply a publish. It is 0 unless each message needs work of its own."""
     columns = batch.flags & (DUE | EXPIRE | DEDUP | TIMES)
-    if columns & TIMES:
-        partition = state.partitions.get((batch.queue, batch.partition))
-        if partition is None or partition.traits.times is None:
-            columns ^= TIMES
-    return columns.bit_count() * batch.count * _OPTION_MICROS
+    if not (columns or batch.key_bytes):
+        return 0
+    partition = state.partitions.get((batch.queue, batch.partition))
+    if partition is None or partition.traits.times is None:
+        columns &= ~TIMES
+    listing = (
+        _LISTED_MICROS * len(partition.subscriptions) if partition and partition.is_fair else 0
+    )
+    return batch.count * (columns.bit_count() * _OPTION_MICROS + listing)
 
 
 def command_micros(state: State, header: bytes, command: Command | None) -> int:

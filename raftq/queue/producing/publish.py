@@ -24,7 +24,7 @@ from raftq.errors import MessageTooLarge, RaftqError
 from raftq.ids import Offset
 from raftq.machine import Applied, Commands, Meta
 from raftq.queue.config import REJECT, QueueConfig
-from raftq.queue.consuming import eviction
+from raftq.queue.consuming import eviction, fairness
 from raftq.queue.effects import Effect, Result
 from raftq.queue.producing import delivery_options, overflow
 from raftq.queue.replies import Published
@@ -101,6 +101,8 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
         assert stamp[:4] == (queue, number, base_offset, count), f"{stamp} is of another batch"
     state.touch(partition)
     config, now = partition.config, meta.log_time
+    if not partition.is_plain:
+        _choose_ready_queues(partition, header, body)
     excess = eviction.excess(partition) if config.overflow != REJECT else eviction.NO_EXCESS
     if partition.publish(*message_sizes(header, body, config)):
         _thin(state, partition, (count,))
@@ -126,6 +128,13 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
     if config.overflow != REJECT and eviction.is_over(partition):
         effects = (*effects, *overflow.make_room(state, partition, now, excess))
     return Applied(Published(base_offset, count, False, repeated), effects)
+
+
+def _choose_ready_queues(partition: Partition, header: Header, body: Buffer) -> None:
+    if partition.is_fair:
+        fairness.revert_if_unused(partition)
+    elif partition.config.is_sqs_standard and any(column(body, header, "key_hash") or ()):
+        fairness.make_fair(partition, partition.next_offset)
 
 
 def _thin(state: State, partition: Partition, batches: Sequence[int]) -> None:

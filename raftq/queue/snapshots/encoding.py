@@ -26,6 +26,7 @@ from raftq.ids import Partition as PartitionNumber
 from raftq.limits import FEATURE_LEVEL
 from raftq.queue.commands.forward import Shipment
 from raftq.queue.config import QueueConfig
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import decode_stored, encode_stored
 from raftq.queue.snapshots import extensions, inline
 from raftq.queue.snapshots.chunks import CHUNKED_LEVEL, FRAME, Captured, read_item
@@ -60,7 +61,7 @@ _TRANSIT_NUMBERS: Final = (
 DERIVED: Final[dict[type, set[str]]] = {
     Shared: {"digest"},
     Session: {"digest", "held", "stored"},
-    Partition: {"available", "digest", "is_plain", "journal", "unevictable"},
+    Partition: {"available", "digest", "is_plain", "journal", "limits", "unevictable"},
     Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
     Producer: set(),
     Evicted: set(),
@@ -293,6 +294,7 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
         QueueId(queue), PartitionNumber(number), version, QueueConfig.from_map(config)
     )
     # Restore these first, because restoring a ready queue reads them.
+    partition.set_fair(is_fair=bool(added.get("fair")))
     yield from partition.sizes.restore(*sizes)
     yield from partition.traits.restore(traits)
     yield from partition.scheduled.restore(*scheduled)
@@ -338,6 +340,9 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
     subscription.dead.shipment = Shipment(*shipment) if shipment else None
     subscription.ready_queue = partition.new_ready_queue(subscription)
     yield from subscription.ready_queue.restore(ready_queue, subscription.outstanding()) or ()
+    if isinstance(subscription.ready_queue, FairQueue):
+        retries = subscription.delayed.ranges(0, partition.next_offset)
+        yield from subscription.ready_queue.count_retries(retries)
     for scheduled in batches(partition.scheduled.waiting.covered(start, partition.next_offset)):
         for low, high in scheduled:
             for part in subscription.finished.missing(low, high):

@@ -12,6 +12,7 @@ from raftq.errors import UnsupportedVersion
 from raftq.machine import NO_LEAD, Lead
 from raftq.queue.state.sessions import Guest, Releasing
 from raftq.queue.state.sweeps import Progress
+from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.chunks import Steps
 
 
@@ -64,6 +65,7 @@ PARTITION: Final[dict[str, Field]] = {
         lambda partition, values: partition.arrivals.restore(*values),
     ),
     "arrival": attribute("arrival"),
+    "fair": attribute("is_fair"),
     "last_move": attribute("last_move"),
     "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
@@ -76,6 +78,10 @@ PARTITION: Final[dict[str, Field]] = {
 
 SUBSCRIPTION: Final[dict[str, Field]] = {
     "sweep_at": attribute("sweep_at"),
+    "throttle": Field(
+        lambda owner: owner.throttle and owner.throttle.encoded(),
+        lambda owner, values: setattr(owner, "throttle", Throttle(*values)),
+    ),
     "sweeps": Field(
         lambda owner: [each.encoded() for each in owner.sweeps],
         lambda owner, rows: owner.sweeps.extend(map(Progress.restored, rows)),

@@ -20,6 +20,7 @@ from raftq.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_
 from raftq.machine import NO_LEAD
 from raftq.queue.journal import Change
 from raftq.queue.ordering.by_time import ByTime
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.state.in_flight import InFlight
 from raftq.queue.state.incremental_digest import IncrementalDigest
 from raftq.queue.state.incremental_snapshot import IncrementalSnapshot
@@ -34,6 +35,7 @@ from raftq.queue.structures.deadlines import (
     DELIVERY,
     LIFETIME,
     PRODUCER,
+    REFILL,
     RELEASING,
     SCHEDULED,
     SESSION,
@@ -444,6 +446,12 @@ class State:
             where = (partition.queue, partition.number, subscription.name)
             self.deadlines.push(Deadline(0, UNSORTED, 0, *where))
 
+    def watch_limits(self, partition: Partition, subscription: Subscription) -> None:
+        """Schedule the refill of the subscription's empty token buckets, if it has any."""
+        if time := subscription.refill_at():
+            where = (partition.queue, partition.number, subscription.name)
+            self.deadlines.push(Deadline(time, REFILL, 0, *where))
+
     def watch_delayed(self, partition: Partition, subscription: Subscription) -> None:
         """Schedule the subscription's earliest retry, which may have changed."""
         if first := subscription.delayed.first():
@@ -508,8 +516,11 @@ class State:
         if entry.kind in {SUBSCRIPTION, SWEEP}:
             is_sweep = entry.kind == SWEEP
             return entry.time == (subscription.sweep_at if is_sweep else subscription.check_at)
-        if entry.kind == UNSORTED:
-            return _is_unsorted(subscription)
+        if entry.kind in {UNSORTED, REFILL}:
+            is_refill = entry.kind == REFILL
+            return (
+                entry.time == subscription.refill_at() if is_refill else _is_unsorted(subscription)
+            )
         if entry.kind == DELIVERY:
             return subscription.in_flight.first_expiry() == (entry.time, entry.number)
         return subscription.delayed.first() == (entry.time, entry.number)
@@ -543,6 +554,7 @@ class State:
             self.watch_subscription(partition, subscription)
             self.watch_deliveries(partition, subscription)
             self.watch_unsorted(partition, subscription)
+            self.watch_limits(partition, subscription)
             holders.append(self._holders(partition, subscription))
             yield
 
@@ -577,7 +589,10 @@ class State:
 
 
 def _is_unsorted(subscription: Subscription) -> bool:
-    return isinstance(subscription.ready_queue, ByTime) and bool(subscription.ready_queue.unsorted)
+    ready_queue = subscription.ready_queue
+    if isinstance(ready_queue, FairQueue):
+        return ready_queue.unindexed is not None
+    return isinstance(ready_queue, ByTime) and bool(ready_queue.unsorted)
 
 
 def partition_key(queue: QueueId, partition: PartitionNumber) -> int:

@@ -18,9 +18,11 @@ from typing import Final
 from raftq.ids import Partition as PartitionNumber
 from raftq.ids import QueueId
 from raftq.queue.config import BY_KEY, BY_TIME, REJECT, QueueConfig
+from raftq.queue.delivery_limits import limits_of
 from raftq.queue.effects import Available
 from raftq.queue.journal import Change
 from raftq.queue.ordering.by_time import ByTime
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.message_groups import MessageGroups
 from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.ordering.priorities import PriorityQueue
@@ -58,11 +60,13 @@ class Partition:
         "evicted",
         "floor",
         "holds",
+        "is_fair",
         "is_plain",
         "journal",
         "last_move",
         "lease_keys",
         "lifetimes",
+        "limits",
         "log_start",
         "message_bytes",
         "messages",
@@ -92,7 +96,10 @@ class Partition:
         self.version = version
         self.config = config
         self.is_plain = config.is_plain
-        """A cached copy of `config.is_plain`, which every publish reads."""
+        """Whether `config.is_plain` and not `is_fair`, which every publish reads."""
+        self.is_fair = config.needs_keys
+        """Whether its ready queues are `FairQueue`s; see `consuming.fairness`."""
+        self.limits = limits_of(config, number)
         self.sealed = False
         """The queue is being deleted: publishes are rejected until a new configuration unseals it."""
         self.needed_from = 0
@@ -111,7 +118,7 @@ class Partition:
         self.evicted = Evicted()
         self.producers = Producers()
         self.traits = Traits(
-            keys=config.ordering == BY_KEY,
+            keys=config.ordering == BY_KEY or self.is_fair,
             levels=config.priorities > 1,
             times=config.ordering == BY_TIME,
         )
@@ -219,13 +226,18 @@ class Partition:
 
     @property
     def freed(self) -> tuple[Available, ...]:
-        """The effects of finishing messages: with per-key ordering, that may unblock others."""
-        return () if self.traits.keys is None else self.available
+        """The effects of finishing messages: with keys or a limit in flight, that may unblock others."""
+        return () if self.traits.keys is None and not self.config.max_in_flight else self.available
+
+    def set_fair(self, *, is_fair: bool) -> None:
+        self.is_fair = is_fair
+        self.is_plain = self.config.is_plain and not is_fair
 
     def configure(self, version: int, config: QueueConfig, *, sealed: bool) -> None:
         self.version = version
         self.config = config
-        self.is_plain = config.is_plain
+        self.is_plain = config.is_plain and not self.is_fair
+        self.limits = limits_of(config, self.number)
         self.sealed = sealed
         if config.is_sqs:
             self.retention_us = config.message_ttl_us
@@ -255,6 +267,10 @@ class Partition:
     def new_ready_queue(self, subscription: Subscription) -> ReadyQueue:
         """An empty ready queue for the queue's ordering."""
         traits, levels = self.traits, self.config.priorities
+        if traits.keys is not None and self.is_fair:
+            fair = FairQueue(traits.keys, is_ordered=self.config.ordering == BY_KEY)
+            fair.configure(self.limits)
+            return fair
         if traits.keys is not None:
             waiting, finished = self.scheduled.waiting, subscription.finished
             if self.config.is_sqs:
@@ -330,7 +346,8 @@ class Partition:
     def begin(self, subscription: Subscription, *, sorts_later: bool) -> None:
         """Add a new subscription, and enqueue the existing messages that it can still receive.
 
-        With `sorts_later`, a queue ordered by timestamp leaves them to `ByTime.sort_some`.
+        With `sorts_later`, a queue ordered by timestamp leaves them to `ByTime.sort_some`, and a fair one
+        to `FairQueue.index_some`.
         """
         messages, message_bytes = self.would_count(subscription.start)
         if messages:
@@ -341,6 +358,8 @@ class Partition:
         self.message_bytes += message_bytes
         subscription.ready_queue = self.new_ready_queue(subscription)
         first, finished = subscription.start, subscription.finished
+        if sorts_later and isinstance(subscription.ready_queue, FairQueue):
+            subscription.ready_queue.unindexed = first
         for start, stop in self.gone(first, self.next_offset):
             finished.add(start, stop)
             subscription.note_discarded(start, stop, SETTLED_BEFORE)
@@ -380,6 +399,7 @@ class Partition:
     def add(self, subscription: Subscription) -> None:
         """Register a restored or new subscription."""
         self.subscriptions[subscription.name] = subscription
+        subscription.limit(self.limits)
         self._note_subscriptions()
 
     def remove(self, subscription: Subscription) -> None:

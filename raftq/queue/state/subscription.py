@@ -13,12 +13,15 @@ from itertools import islice
 from typing import Final
 
 from raftq.ids import QueueId
+from raftq.queue.delivery_limits import DeliveryLimits
 from raftq.queue.effects import Available
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.deliveries import Deliveries
 from raftq.queue.state.retries import Retries
 from raftq.queue.state.sweeps import JOIN, RUNNING, Progress
+from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import START, Span
 
@@ -53,6 +56,7 @@ class Subscription:
         "start",
         "sweep_at",
         "sweeps",
+        "throttle",
         "used",
     )
 
@@ -88,6 +92,8 @@ class Subscription:
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
         self.sweep_at = 0
         """The log time of their next step; 0 is none."""
+        self.throttle: Throttle | None = None
+        """None unless the queue is paused, or limits messages in flight or their rate."""
         self.available = (Available(queue, name),)
         self.slot = 0
         """The key by which sessions refer to this subscription; assigned at the first delivery. Derived."""
@@ -96,6 +102,45 @@ class Subscription:
     def unfinished(self) -> int:
         """Ready, delayed and in flight."""
         return self.ready_queue.messages + self.delayed_messages + self.in_flight_messages
+
+    @property
+    def deliverable(self) -> int:
+        """An estimate of how many messages can be delivered now; 0 exactly if none can."""
+        if self.throttle is None:
+            return self.ready_queue.deliverable
+        return min(self.ready_queue.deliverable, self.throttle.room(self.in_flight_messages))
+
+    def limit(self, limits: DeliveryLimits) -> None:
+        """Apply the partition's delivery limits."""
+        self.throttle = (self.throttle or Throttle()) if limits.limits_all else None
+        if self.throttle is not None:
+            self.throttle.configure(limits)
+        if isinstance(self.ready_queue, FairQueue):
+            self.ready_queue.configure(limits)
+
+    def limit_reached(self) -> str:
+        """The option that holds deliveries back, if any."""
+        found = self.throttle.reached(self.in_flight_messages) if self.throttle else ""
+        if not found and isinstance(self.ready_queue, FairQueue):
+            return self.ready_queue.reached()
+        return found
+
+    def refill(self, now: int) -> None:
+        """Add the tokens that its rates have earned. Then call `State.watch_limits`."""
+        if self.throttle is not None:
+            self.throttle.advance(now)
+        if isinstance(self.ready_queue, FairQueue):
+            self.ready_queue.advance(now)
+
+    def refill_at(self) -> int:
+        """The log time at which an empty token bucket is to be refilled; 0 if there is none."""
+        rates = self.ready_queue.rates if isinstance(self.ready_queue, FairQueue) else None
+        times = [each.refill_at() for each in (self.throttle, rates) if each is not None]
+        return min(filter(None, times), default=0)
+
+    def _count_retrying(self, span: Span, step: int) -> None:
+        if type(self.ready_queue) is FairQueue:
+            self.ready_queue.count_retrying(span.start, span.stop, step)
 
     @property
     def failed_spans(self) -> int:
@@ -183,6 +228,7 @@ class Subscription:
                 self.delayed_messages -= part[1] - part[0]
         for span in self.delayed.withdraw(start, stop):
             found.append(span)
+            self._count_retrying(span, -1)
             self.ready_queue.end(span.start, span.stop)
             self.delayed_messages -= span.stop - span.start
         return sorted(found, key=START)
@@ -196,6 +242,7 @@ class Subscription:
     def delay(self, due: int, span: Span) -> bool:
         """Hold a failed span until `due`; return whether it is now the earliest."""
         self.delayed.add([(due, span)])
+        self._count_retrying(span, 1)
         self.delayed_messages += span.stop - span.start
         return self.delayed.first() == (due, span.start)
 
@@ -206,6 +253,7 @@ class Subscription:
             self.ready_queue.requeue_all(spans)
         else:
             for span in spans:
+                self._count_retrying(span, -1)
                 self.ready_queue.requeue(span)
 
     def outstanding(self) -> Iterator[Span]:

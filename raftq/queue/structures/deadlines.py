@@ -24,6 +24,7 @@ SUBSCRIPTION: Final = 6
 SWEEP: Final = 7
 RELEASING: Final = 8
 UNSORTED: Final = 9
+REFILL: Final = 10
 
 _CLEARED_MIN: Final = 1_024
 """A smaller heap is not worth compacting."""

@@ -6,7 +6,7 @@ This suits a structure that is not kept in chunks, but can promise that what it 
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, overload
 
 import cbor2
@@ -63,6 +63,11 @@ def read_bytes(stored: Chunks | bytes) -> Iterator[bytes]:
         return iter(stored.parts)
     size = chunks.CHUNK_BYTES
     return (stored[at : at + size] for at in range(0, len(stored), size))
+
+
+def read_numbers(stored: Chunks | bytes) -> Iterator[int]:
+    """What `array_chunks` wrote of an array of unsigned 64-bit integers."""
+    return chain.from_iterable(array("Q", part) for part in read_bytes(stored))
 
 
 def row_chunks(

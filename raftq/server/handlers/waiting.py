@@ -10,6 +10,7 @@ from typing import Final
 
 from raftq.host import Group
 from raftq.ids import QueueId, SessionId
+from raftq.queue.config import BY_KEY
 from raftq.queue.machine import QueueMachine
 from raftq.server.context import NodeContext
 from raftq.server.routing.request import Request
@@ -83,17 +84,15 @@ class Waiters:
         )
 
     def blocked(self) -> int:
-        """Messages that wait for an earlier one of their key."""
+        """Messages that wait for an earlier one of their key, or for a delivery limit."""
         found = (
             each.subscriptions.get(self.name) for each in self.machine.partitions_of(self.queue)
         )
-        return sum(
-            [each.ready_queue.messages - each.ready_queue.deliverable for each in found if each]
-        )
+        return sum([each.ready_queue.messages - each.deliverable for each in found if each])
 
     def is_by_key(self) -> bool:
         partitions = self.machine.partitions_of(self.queue)
-        return bool(partitions) and partitions[0].traits.keys is not None
+        return bool(partitions) and partitions[0].config.ordering == BY_KEY
 
     def consumers(self) -> int:
         """How many consumers wait. One with credit has a watch too, under the same session."""

@@ -31,7 +31,8 @@ OfSubscription = TypedDict("OfSubscription", {"name": QueueName, "subscription":
 class StoredConfig(TypedDict, total=False):
     """The options of a queue that differ from their defaults.
 
-    Durations are microseconds, and 0 means none. Each label is one more key, `label:NAME`.
+    Durations are microseconds, and 0 means none. A rate is a whole number per second, or text such as
+    "30/m". Each label is one more key, `label:NAME`.
     """
 
     partitions: int
@@ -65,6 +66,14 @@ class StoredConfig(TypedDict, total=False):
     dedicated: bool
     protected: bool
     semantics: str
+    fair: bool
+    paused: bool
+    max_in_flight: int
+    max_in_flight_per_key: int
+    delivery_rate: int | str
+    delivery_rate_per_key: int | str
+    delivery_burst: int
+    delivery_burst_per_key: int
 
 
 PartitionRoute = TypedDict(

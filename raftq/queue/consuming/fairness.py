@@ -1,0 +1,99 @@
+"""Gives a partition the ready queues and limits that its configuration asks for.
+
+Rules:
+1. Fairness and limits per key need `FairQueue`s. A standard SQS queue gets them with its first key.
+2. A plain queue's backlog is adopted as it is, as one key. One that is ordered by key is listed in steps.
+3. When they are no longer needed, they serve in offset order until little is left to convert back.
+"""
+
+from raftq.queue.config import BY_KEY
+from raftq.queue.effects import Effect
+from raftq.queue.ordering.fair import FairQueue
+from raftq.queue.ordering.per_key import PerKeyQueue
+from raftq.queue.ordering.ready_queue import FifoQueue
+from raftq.queue.ordering.traits import Column
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.chunks import run
+
+CONVERTED_BACK = 1_000
+"""The most unfinished messages of all subscriptions that are converted at once."""
+
+
+def apply_limits(
+    state: State, partition: Partition, now: int, *, was_paused: bool
+) -> tuple[Effect, ...]:
+    """Call it after a change of configuration."""
+    adapt(partition)
+    for subscription in partition.subscriptions.values():
+        if was_paused:
+            subscription.used = now  # It could not have been used.
+        state.watch_limits(partition, subscription)
+        state.watch_unsorted(partition, subscription)
+    return partition.available
+
+
+def adapt(partition: Partition) -> None:
+    """`apply_limits` for a partition that is in no group."""
+    if partition.config.needs_keys and not partition.is_fair:
+        make_fair(partition, partition.next_offset)
+    revert_if_unused(partition)
+    for subscription in partition.subscriptions.values():
+        subscription.limit(partition.limits)
+
+
+def make_fair(partition: Partition, first_keyed: int) -> None:
+    """In a plain queue, keys are recorded from the offset `first_keyed` on."""
+    partition.set_fair(is_fair=True)
+    if partition.traits.keys is None:
+        partition.traits.keys = Column("Q", first_keyed)
+    for subscription in partition.subscriptions.values():
+        old, new = subscription.ready_queue, partition.new_ready_queue(subscription)
+        assert isinstance(new, FairQueue), "the partition is fair"
+        subscription.ready_queue = new
+        if isinstance(old, PerKeyQueue):
+            _adopt_ordered(partition, subscription, old, new)
+            continue
+        assert isinstance(old, FifoQueue), "other orders cannot be fair"
+        new.ready.waiting = old.waiting
+        for span in old.new(old.first, old.last):
+            new.ready.add(span)
+        retrying = subscription.delayed.messages
+        outstanding = subscription.in_flight_messages + retrying
+        new.adopt_unkeyed(outstanding=outstanding, retrying=retrying)
+
+
+def _adopt_ordered(
+    partition: Partition, subscription: Subscription, old: PerKeyQueue, new: FairQueue
+) -> None:
+    new.unindexed, scheduled = partition.needed_from, partition.scheduled.waiting
+    for span in sorted(old.spans()):
+        for part in scheduled.covered(span.start, span.stop):
+            new.postpone(*part)
+        for start, stop in scheduled.missing(span.start, span.stop):
+            new.revive(span._replace(start=start, stop=stop))
+    run(new.count_all(subscription.outstanding()))
+    run(new.count_retries(subscription.delayed.ranges(0, partition.next_offset)))
+
+
+def revert_if_unused(partition: Partition) -> None:
+    config, subscriptions = partition.config, partition.subscriptions.values()
+    if not partition.is_fair or config.needs_keys or config.is_sqs_standard:
+        return
+    # The backlog of a queue that gets SQS semantics has been checked.
+    if not config.is_sqs and sum([each.unfinished for each in subscriptions]) > CONVERTED_BACK:
+        return
+    partition.set_fair(is_fair=False)
+    if config.ordering != BY_KEY:
+        partition.traits.keys = None
+    for subscription in subscriptions:
+        old, new = subscription.ready_queue, partition.new_ready_queue(subscription)
+        assert isinstance(old, FairQueue), "the partition was fair"
+        subscription.ready_queue = new
+        if isinstance(new, PerKeyQueue):
+            run(new.begin_at(partition.next_offset, subscription.outstanding()))
+        for part in old.postponed:
+            new.postpone(*part)
+        for span in old.ready.withdraw(0, partition.next_offset):
+            new.revive(span)

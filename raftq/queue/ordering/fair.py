@@ -1,0 +1,533 @@
+"""The ready queue of a fair queue, or of one with limits per key.
+
+The state is the set of ready messages, each key's turn and the token buckets. Every key's list of
+offsets is derived from those and the key column, so a key behind any backlog is found at once.
+
+Rules:
+1. A key is *eligible* if it has a ready message and is within its limits. With order per key, that
+   message must be its first, and none may be outstanding except in the delivery that is being built.
+2. A fair queue serves the eligible key with the fewest messages in flight, and then the lowest turn.
+   Any other serves the lowest offset.
+3. A key that was served gets the highest turn. A new key goes just before the last one served, so it
+   passes that key's backlog, and yet a stream of new keys starves nobody. A key that collects
+   `_BACKLOG` messages before it is served counts as served then.
+4. Messages without a key, and those from before the key column began, belong to key 0. The latter are
+   in no list, because they are the lowest of the ready messages.
+5. A backlog that arrives at once is listed in steps (`index_some`), and delivered only as far as it is.
+6. No decision depends on the heap's stale entries, or on when `_refresh` runs.
+"""
+
+from array import array
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from heapq import heapify, heappop, heappush, merge, nlargest
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from raftq.queue.delivery_limits import UNLIMITED, DeliveryLimits
+from raftq.queue.ordering.key_backlog import NOT_OFFERED, KeyBacklog
+from raftq.queue.ordering.key_rates import KeyRates
+from raftq.queue.ordering.per_key import Blocked
+from raftq.queue.ordering.ready_queue import OFFSETS_END
+from raftq.queue.ordering.ready_spans import ReadySpans
+from raftq.queue.ordering.successors import Successors
+from raftq.queue.ordering.traits import Column
+from raftq.queue.structures.chunks import BATCH_ROWS, Steps, batches
+from raftq.queue.structures.deferred import array_chunks, read_numbers
+from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.spans import ROWS_PER_SPAN, Span, SpanFields
+
+MAX_IN_FLIGHT_PER_KEY: Final = "max_in_flight_per_key"
+DELIVERY_RATE_PER_KEY: Final = "delivery_rate_per_key"
+
+_BACKLOG: Final = 64
+_OFFSET_MASK: Final = OFFSETS_END - 1
+_INDEXED_PER_WORK: Final = 8
+"""Listing this many messages costs as much as requeuing one span."""
+_STALE_MIN: Final = 1_024
+
+
+class KeyStats(NamedTuple):
+    """One key of one subscription in one partition."""
+
+    key_hash: int
+    """0 for the messages without a key, and the backlog from before keys were recorded."""
+    waiting: int
+    in_flight: int
+    first_offset: int
+
+
+class FairQueue:
+    """A subscription's ready messages, listed by key."""
+
+    __slots__ = (
+        "_changed", "_chosen", "_clock", "_column", "_eligible", "_heap", "_is_ordered", "_keys",
+        "_limits", "_successors", "_taking", "_unkeyed", "postponed", "rates", "ready",
+        "unindexed",
+    )  # fmt: skip
+
+    def __init__(self, column: Column, *, is_ordered: bool) -> None:
+        self._column, self._is_ordered = column, is_ordered
+        self._limits = DeliveryLimits()
+        self.ready = ReadySpans()
+        self.postponed = RangeSet()
+        """With order per key, the messages that are not yet due. They are listed too."""
+        self.unindexed: int | None = None
+        """The messages from this offset on are not listed yet."""
+        self.rates: KeyRates | None = None
+        self._keys: dict[int, KeyBacklog] = {}
+        """Those with waiting or outstanding messages."""
+        self._unkeyed = 0
+        """The ready messages from before the key column."""
+        self._clock = 0
+        """Twice the number of messages served."""
+        self._heap: list[int] = []
+        """Entries that sort as rule 2 says, and end with the key's first offset."""
+        self._eligible = 0
+        self._changed: dict[KeyBacklog, None] = {}
+        """The keys whose entries may be out of date."""
+        self._taking: dict[KeyBacklog, None] = {}
+        """With order per key, the keys of the delivery that is being built."""
+        self._chosen: KeyBacklog | None = None
+        self._successors = Successors(column)
+
+    # --- Limits -------------------------------------------------------------------------------
+
+    def configure(self, limits: DeliveryLimits) -> None:
+        """A new rate per key starts with full buckets."""
+        old, self._limits = self._limits, limits
+        keyless, key = limits.keyless.rate, limits.key.rate
+        if keyless is None or key is None:
+            self.rates = None
+        elif self.rates is None or self.rates.rates != (keyless, key):
+            self.rates = KeyRates(keyless, key)
+        if (old.is_fair, old.key, old.keyless) != (limits.is_fair, limits.key, limits.keyless):
+            self._changed = dict.fromkeys(self._keys.values())
+
+    def advance(self, log_time: int) -> None:
+        """Refill the keys' buckets."""
+        for key in self.rates.advance(log_time) if self.rates is not None else ():
+            if key in self._keys:
+                self._changed[self._keys[key]] = None
+
+    def _room(self, backlog: KeyBacklog) -> int:
+        """How many messages the key's limits allow."""
+        limits = self._limits.key if backlog.key else self._limits.keyless
+        room = limits.in_flight - backlog.outstanding + backlog.retrying
+        return room if self.rates is None else min(room, self.rates.tokens(backlog.key))
+
+    def has_room(self, offset: int) -> bool:
+        """Whether this message's key may have one more in flight, whatever its rate."""
+        key = self._key_of(offset)
+        backlog, limits = self._keys.get(key), self._limits.key if key else self._limits.keyless
+        return backlog is None or backlog.outstanding - backlog.retrying < limits.in_flight
+
+    # --- Picking messages ---------------------------------------------------------------------
+
+    @property
+    def messages(self) -> int:
+        return self.ready.messages
+
+    @property
+    def deliverable(self) -> int:
+        self._refresh()
+        limits = self._limits.key
+        is_free = not self._is_ordered and limits.in_flight == UNLIMITED and limits.rate is None
+        return self.messages if is_free and self._eligible else self._eligible
+
+    @property
+    def encoding_cost(self) -> int:
+        rows = len(self._keys) + len(self.ready.waiting) + len(self.rates or ())
+        return 2 + rows // ROWS_PER_SPAN
+
+    def next_in_flight(self) -> int:
+        """The messages in flight of the key that is served next."""
+        backlog = self._top()
+        return backlog.outstanding - backlog.retrying if backlog else 0
+
+    def _key_of(self, offset: int) -> int:
+        return self._column[offset] if offset >= self._column.first else 0
+
+    def _first(self, backlog: KeyBacklog) -> int | None:
+        if self._unkeyed and not backlog.key:
+            return self.ready.first()
+        return backlog.offsets[backlog.at] if backlog.at < len(backlog.offsets) else None
+
+    def _waiting(self, backlog: KeyBacklog) -> int:
+        return len(backlog.offsets) - backlog.at + (0 if backlog.key else self._unkeyed)
+
+    def _offer(self, backlog: KeyBacklog) -> None:
+        """Bring the key's entry up to date."""
+        entry = offset = self._first(backlog)
+        if offset is None or self._room(backlog) <= 0 or self._is_behind(backlog, offset):
+            entry = NOT_OFFERED
+        elif self._limits.is_fair:
+            entry = ((backlog.outstanding - backlog.retrying) << 64 | backlog.turn) << 64 | offset
+        if entry is not None and entry != backlog.entry:
+            self._eligible += (entry >= 0) - (backlog.entry >= 0)
+            backlog.entry = entry
+            if entry >= 0:
+                heappush(self._heap, entry)
+
+    def _is_behind(self, backlog: KeyBacklog, first: int) -> bool:
+        """Whether order per key holds back the key's first message."""
+        return self._is_ordered and bool(
+            (backlog.outstanding and backlog not in self._taking)
+            or (self.postponed and self.postponed.first_missing(first) > first)
+        )
+
+    def _refresh(self) -> None:
+        if self._changed:
+            for backlog in self._changed:
+                self._offer(backlog)
+            self._changed = {}
+        if len(self._heap) > 2 * len(self._keys) + _STALE_MIN:
+            self._heap = [each.entry for each in self._keys.values() if each.entry >= 0]
+            heapify(self._heap)
+
+    def _top(self) -> KeyBacklog | None:
+        """The key to serve next. Its entry is then the first of the heap."""
+        if self._changed:
+            self._refresh()
+        heap = self._heap
+        while heap:
+            backlog = self._keys.get(self._key_of(heap[0] & _OFFSET_MASK))
+            if backlog is not None and backlog.entry == heap[0]:
+                return backlog
+            heappop(heap)
+        return None
+
+    def head(self) -> Span | None:
+        """One message, since the next may be another key's."""
+        self._chosen = self._top()
+        return self._chosen and self.ready.one(self._chosen.entry & _OFFSET_MASK)
+
+    def take_head(self, stop: int) -> None:
+        assert self._chosen is not None, "there is a head"
+        assert self._chosen.entry & _OFFSET_MASK == stop - 1, "the head is one message"
+        self.take(1, [])
+
+    def take(self, count: int, taken: list[SpanFields]) -> int:
+        offsets: list[int] = []
+        left = count
+        while left and (backlog := self._top()) is not None:
+            heappop(self._heap)
+            some = 1
+            if self._eligible == 1 and not self.postponed:
+                some = min(left, self._room(backlog), self._waiting(backlog))
+            if self._unkeyed and not backlog.key:
+                some = min(some, self._unkeyed)
+                self._take_unkeyed(some, taken)
+            else:
+                offsets += backlog.offsets[backlog.at : backlog.at + some]
+                backlog.skip(some)
+            left -= some
+            backlog.outstanding += some
+            self._clock += 2 * some
+            backlog.turn = self._clock + 1
+            if self.rates is not None:
+                self.rates.spend(backlog.key, some)
+            if self._is_ordered:
+                self._taking[backlog] = None
+            self._offer(backlog)
+        for start, stop in _runs(sorted(offsets)):
+            self.ready.take(start, stop, taken)
+        return count - left
+
+    def _take_unkeyed(self, count: int, taken: list[SpanFields]) -> None:
+        self._unkeyed -= count
+        for start, stop in _first_of(self.ready.ranges(0), count):
+            self.ready.take(start, stop, taken)
+
+    def finish_delivery(self) -> None:
+        self._changed |= self._taking
+        self._taking, self._chosen = {}, None
+        self._successors.forget()
+
+    # --- Adding and removing messages ---------------------------------------------------------
+
+    def _backlog(self, key: int) -> KeyBacklog:
+        """The key's record, which the caller is about to change."""
+        backlog = self._keys.get(key)
+        if backlog is None:
+            backlog = self._keys[key] = KeyBacklog(key, self._clock)
+        self._changed[backlog] = None
+        return backlog
+
+    def _counts(self, start: int, stop: int) -> Iterable[tuple[int, int]]:
+        """Each key in [start, stop) with its number of messages, in the order of their first."""
+        if stop - start == 1:
+            return ((self._key_of(start), 1),)
+        keyed = min(max(start, self._column.first), stop)
+        counts = Counter({0: keyed - start} if start < keyed else {})
+        counts.update(self._column.values(keyed, stop) if keyed < stop else ())
+        return counts.items()
+
+    def _indexed(self, start: int, stop: int) -> tuple[int, int, int]:
+        """The start and end of the unkeyed part of a range, and the end of its listed part."""
+        if self.unindexed is not None:
+            stop = max(min(stop, self.unindexed), start)
+        return start, min(max(start, self._column.first), stop), stop
+
+    def _list(self, start: int, stop: int) -> None:
+        """Add messages to their keys' lists."""
+        start, keyed, stop = self._indexed(start, stop)
+        if start < keyed:
+            self._unkeyed += keyed - start
+            self._note_backlog(self._backlog(0))
+        if keyed == stop:
+            return
+        keys = self._column.values(keyed, stop)
+        if keys.count(keys[0]) == len(keys):
+            backlog = self._backlog(keys[0])
+            if not backlog.offsets or backlog.offsets[-1] < keyed:
+                backlog.offsets.extend(range(keyed, stop))
+                self._note_backlog(backlog)
+                return
+        for offset, key in enumerate(keys, keyed):
+            backlog = self._backlog(key)
+            offsets = backlog.offsets
+            if offsets and offsets[-1] >= offset:
+                backlog.insert(offset)
+            else:
+                offsets.append(offset)
+            if len(offsets) >= _BACKLOG or not key:
+                self._note_backlog(backlog)
+
+    def _note_backlog(self, backlog: KeyBacklog) -> None:
+        if not backlog.turn & 1 and self._waiting(backlog) >= _BACKLOG:
+            backlog.turn = self._clock + 1
+
+    def _unlist(self, start: int, stop: int) -> None:
+        start, keyed, stop = self._indexed(start, stop)
+        if start < keyed:
+            self._unkeyed -= keyed - start
+            self._forget_if_idle(self._backlog(0))
+        for key, _ in self._counts(keyed, stop) if keyed < stop else ():
+            backlog = self._backlog(key)
+            backlog.remove(keyed, stop)
+            self._forget_if_idle(backlog)
+
+    def _forget_if_idle(self, backlog: KeyBacklog) -> None:
+        if not (backlog.outstanding or self._waiting(backlog)):
+            self._eligible -= backlog.entry >= 0
+            del self._keys[backlog.key], self._changed[backlog]
+
+    def index_some(self, work: int) -> int:
+        """List more of a backlog; returns the work done."""
+        assert self.unindexed is not None, "there is a backlog to list"
+        most, first = work * _INDEXED_PER_WORK, self.unindexed
+        ranges = _first_of(islice(self._ranges(first, _OFFSET_MASK), work), most)
+        self.unindexed = ranges[-1][1] if ranges else None
+        for part in ranges:
+            self._list(*part)
+        return 1 + len(ranges) + sum([stop - start for start, stop in ranges]) // _INDEXED_PER_WORK
+
+    def _ranges(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        return merge(self.ready.ranges(start, stop), self.postponed.covered(start, stop))
+
+    def publish(self, start: int, stop: int) -> None:
+        self.ready.new.add(start, stop)
+        self._list(start, stop)
+        if len(self._changed) > _STALE_MIN:  # Or the next receive would do it all.
+            self._refresh()
+
+    def postpone(self, start: int, stop: int) -> None:
+        if self._is_ordered:
+            self.postponed.add(start, stop)
+            self._list(start, stop)
+
+    def wake(self, ranges: list[tuple[int, int]]) -> None:
+        for start, stop in sorted(ranges):
+            if not self._is_ordered:
+                self.publish(start, stop)
+                continue
+            self.postponed.remove(start, stop)
+            self.ready.new.add(start, stop)
+            for key, _ in self._counts(start, stop):
+                if key in self._keys:
+                    self._changed[self._keys[key]] = None
+
+    def revive(self, span: Span) -> None:
+        self.ready.add(span)
+        self._list(span.start, span.stop)
+
+    def requeue(self, span: Span) -> None:
+        self.revive(span)
+        self.end(span.start, span.stop)
+
+    def end(self, start: int, stop: int) -> None:
+        for key, count in self._counts(start, stop):
+            backlog = self._keys[key]
+            backlog.outstanding -= count
+            self._changed[backlog] = None
+            if not backlog.outstanding:
+                self._forget_if_idle(backlog)
+
+    def count_outstanding(self, start: int, stop: int) -> None:
+        """Record messages that are in flight or waiting for a retry without having been taken here."""
+        for key, count in self._counts(start, stop):
+            self._backlog(key).outstanding += count
+
+    def count_retrying(self, start: int, stop: int, step: int) -> None:
+        """Record that outstanding messages begin (1) or end (-1) waiting for a retry."""
+        for key, count in self._counts(start, stop):
+            self._backlog(key).retrying += step * count
+
+    def adopt_unkeyed(self, *, outstanding: int, retrying: int) -> None:
+        """Begin with `ready` and these other messages, all from before the key column."""
+        self._unkeyed = self.ready.messages
+        backlog = self._backlog(0)
+        backlog.outstanding, backlog.retrying = outstanding, retrying
+        self._note_backlog(backlog)
+        self._forget_if_idle(backlog)
+
+    def withdraw(self, start: int, stop: int) -> list[Span]:
+        found = self.ready.withdraw(start, stop)
+        postponed = list(self.postponed.covered(start, stop))
+        for part in postponed:
+            self.postponed.remove(*part)
+        for low, high in [span[:2] for span in found] + postponed:
+            self._unlist(low, high)
+        return found
+
+    # --- Deliveries and queries ---------------------------------------------------------------
+
+    def in_delivery_order(self, held: list[Span]) -> list[Span]:
+        """In a fair queue, the first message of each key, then the second of each, and so on."""
+        if not self._limits.is_fair:
+            return held
+        seen: dict[int, int] = {}
+        ranked = []
+        for span in held:
+            for offset in range(span.start, span.stop):
+                key = self._key_of(offset)
+                seen[key] = rank = seen.get(key, 0) + 1
+                ranked.append((rank, offset, span))
+        if len(seen) in {1, len(ranked)}:
+            return held
+        found: list[Span] = []
+        for _, offset, span in sorted(ranked):
+            if found and found[-1].stop == offset and span.start < offset:
+                found[-1] = Span(found[-1].start, offset + 1, *span[2:])
+            else:
+                found.append(Span(offset, offset + 1, *span[2:]))
+        return found
+
+    def successors(self, held: list[Span], given: list[Span]) -> list[tuple[int, int]]:
+        return self._successors.of(held, given) if self._is_ordered else []
+
+    def oldest(self) -> int | None:
+        return self.ready.first()
+
+    def tried(self, start: int = 0, stop: int = OFFSETS_END) -> Iterable[Span]:
+        return self.ready.waiting.tried(start, stop)
+
+    def reached(self) -> str:
+        """The limit per key that holds back the oldest ready message, if any."""
+        offset = self.oldest()
+        backlog = None if offset is None else self._keys.get(self._key_of(offset))
+        if offset is None or backlog is None or self._room(backlog) > 0:
+            return ""
+        return DELIVERY_RATE_PER_KEY if self.has_room(offset) else MAX_IN_FLIGHT_PER_KEY
+
+    def blocked(
+        self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
+    ) -> Blocked | None:
+        """See `PerKeyQueue.blocked`."""
+        offset = self.oldest()
+        backlog = None if offset is None else self._keys.get(key := self._key_of(offset))
+        first = None if backlog is None else self._first(backlog)
+        if offset is None or backlog is None or first is None:
+            return None
+        if not self._is_behind(backlog, first):
+            return None
+        parts = outstanding(key, offset) if backlog.outstanding else ()
+        before = [start for part in parts for start, _, of in self._column.runs(*part) if of == key]
+        return Blocked(offset, min(before, default=first), self.messages)
+
+    def largest(self, count: int) -> list[KeyStats]:
+        """The keys with the most waiting messages."""
+        found = []
+        for each in nlargest(count, self._keys.values(), key=self._waiting):
+            if (first := self._first(each)) is not None:
+                in_flight = each.outstanding - each.retrying
+                found.append(KeyStats(each.key, self._waiting(each), in_flight, first))
+        return found
+
+    # --- Snapshots ----------------------------------------------------------------------------
+
+    def encoded(self) -> list[Any]:
+        turns = [each.turn for each in self._keys.values()]
+        return [
+            self.ready.encoded(),
+            self.postponed.chunks(),
+            self.unindexed,
+            self._clock,
+            array_chunks(array("Q", self._keys), 0),
+            array_chunks(array("Q", turns), 0),
+            None if self.rates is None else self.rates.encoded(),
+        ]
+
+    def restore(self, encoded: list[Any], outstanding: Iterable[Span]) -> Steps:
+        """Call `configure` first, and `count_retries` afterwards."""
+        ready, postponed, self.unindexed, self._clock, keys, turns, rates = encoded
+        yield from self.ready.restore(ready)
+        yield from self.postponed.restore(*postponed)
+        if self.rates is not None:
+            yield from self.rates.restore(rates)
+        for some in batches(read_numbers(keys)):
+            self._keys |= {key: KeyBacklog(key, 0) for key in some}
+            yield
+        end = _OFFSET_MASK if self.unindexed is None else self.unindexed
+        for parts in batches(self._ranges(0, end)):
+            for start, keyed, stop in (self._indexed(*part) for part in parts):
+                self._list(start, keyed)
+                for low in range(keyed, stop, BATCH_ROWS):
+                    self._list(low, min(low + BATCH_ROWS, stop))
+                    yield from (None,) if stop - keyed > _BACKLOG else ()
+            yield
+        yield from self.count_all(outstanding)
+        self._changed = {}
+        for stored in batches(zip(self._keys.values(), read_numbers(turns), strict=True)):
+            for backlog, turn in stored:
+                backlog.turn = turn
+                self._offer(backlog)
+            yield
+
+    def count_all(self, outstanding: Iterable[Span]) -> Steps:
+        """Count the subscription's outstanding messages, in a queue that has none yet."""
+        for spans in batches(outstanding):
+            for span in spans:
+                self.count_outstanding(span.start, span.stop)
+            yield
+
+    def count_retries(self, retries: Iterable[tuple[int, int]]) -> Steps:
+        """Count those of them that wait for a retry."""
+        for parts in batches(retries):
+            for start, stop in parts:
+                self.count_retrying(start, stop, 1)
+            yield
+
+
+def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
+    """Ascending offsets as ranges."""
+    start = stop = offsets[0] if offsets else 0
+    for offset in offsets:
+        if offset != stop:
+            yield start, stop
+            start = offset
+        stop = offset + 1
+    if offsets:
+        yield start, stop
+
+
+def _first_of(ranges: Iterable[tuple[int, int]], count: int) -> list[tuple[int, int]]:
+    """The ranges of the first `count` members."""
+    found = []
+    for start, stop in ranges:
+        found.append((start, min(stop, start + count)))
+        count -= stop - start
+        if count <= 0:
+            break
+    return found

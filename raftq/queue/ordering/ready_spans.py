@@ -1,0 +1,72 @@
+"""A set of ready messages from which any can be taken: ranges of new ones, and spans of the others."""
+
+from collections.abc import Iterator
+from heapq import merge
+from typing import Any
+
+from raftq.queue.ordering.waiting import WaitingSpans
+from raftq.queue.structures.chunks import Steps
+from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.spans import START, Span, SpanFields
+
+_END = (1 << 64) - 1
+
+
+class ReadySpans:
+    """Ready messages by offset."""
+
+    __slots__ = ("new", "waiting")
+
+    def __init__(self) -> None:
+        self.new = RangeSet()
+        self.waiting = WaitingSpans()
+
+    @property
+    def messages(self) -> int:
+        return self.new.count() + self.waiting.messages
+
+    def add(self, span: Span) -> None:
+        if span.delivery_count or span.failures or span.history:
+            self.waiting.add([span])
+        else:
+            self.new.add(span.start, span.stop)
+
+    def first(self) -> int | None:
+        new = next(iter(self.new))[0] if self.new else None
+        if not self.waiting:
+            return new
+        return self.waiting.first().start if new is None else min(new, self.waiting.first().start)
+
+    def one(self, offset: int) -> Span:
+        """The span of one member."""
+        if self.new.first_missing(offset) > offset:
+            return Span(offset, offset + 1, 0, 0, ())
+        span = self.waiting.at(offset)
+        assert span is not None, "the message is ready"
+        return span._replace(start=offset, stop=offset + 1)
+
+    def ranges(self, start: int, stop: int = _END) -> Iterator[tuple[int, int]]:
+        """The members in [start, stop), ascending."""
+        return merge(self.new.covered(start, stop), self.waiting.ranges(start, stop))
+
+    def take(self, start: int, stop: int, taken: list[SpanFields]) -> None:
+        """Move a range of members to `taken`."""
+        if self.waiting and self.new.first_missing(start) < stop:
+            taken += self.withdraw(start, stop)
+        else:
+            self.new.remove(start, stop)
+            taken.append((start, stop, 0, 0, ()))
+
+    def withdraw(self, start: int, stop: int) -> list[Span]:
+        """Remove and return the members in [start, stop), ascending."""
+        found = [Span(*part, 0, 0, ()) for part in self.new.covered(start, stop)]
+        for span in found:
+            self.new.remove(span.start, span.stop)
+        return sorted(found + self.waiting.withdraw(start, stop), key=START)
+
+    def encoded(self) -> list[Any]:
+        return [self.new.chunks(), self.waiting.encoded()]
+
+    def restore(self, encoded: list[Any]) -> Steps:
+        yield from self.new.restore(*encoded[0])
+        yield from self.waiting.restore(encoded[1])

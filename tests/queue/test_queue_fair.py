@@ -1,0 +1,277 @@
+"""Fair queues and delivery limits in the state machine."""
+
+from collections import Counter
+
+import pytest
+from queue_world import QUEUE, SECOND, Client, World, copy_of, offsets
+
+from raftq.errors import InvalidArgument, UnsupportedVersion
+from raftq.queue import commands
+from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.config import QueueConfig
+from raftq.queue.ordering.fair import FairQueue
+from raftq.queue.ordering.per_key import PerKeyQueue
+from raftq.queue.ordering.ready_queue import FifoQueue
+
+
+class Keyed(World):
+    """Remembers each message's key, which is one letter; "-" is none."""
+
+    def __init__(self, *, partitions=1, **options):
+        super().__init__(partitions=partitions, configure=False)
+        self.apply(encode_activate_level())
+        self.configure(**options)
+        self.client = Client(self)
+        self.keys = [[] for _ in range(partitions)]
+
+    def send(self, keys, partition=0, **options):
+        self.keys[partition] += keys
+        encoded = [None if key == "-" else key.encode() for key in keys]
+        self.publish(len(keys), keys=encoded, partition=partition, **options)
+
+    def letters(self, deliveries):
+        return "".join(self.keys[d.partition][at] for d in deliveries for at in offsets(*d.ranges))
+
+    def get(self, count=100, **options):
+        self.held = self.client.receive(count, **options)
+        return self.letters(self.held)
+
+    def work(self, count=100):
+        """Receives and acks."""
+        found = self.get(count)
+        for delivery in self.held:
+            self.client.ack(delivery)
+        return found
+
+    def subscription(self, name="default"):
+        return self.machine._state.partitions[QUEUE, 0].subscriptions[name]
+
+    def settle_timers(self):
+        while (due := self.machine._state.deadlines.first()) is not None and due <= self.now:
+            self.tick()
+
+
+def test_equals_take_turns():
+    world = Keyed(fair=True)
+    world.send("aaabbc--")
+    assert "".join(world.work(1) for _ in range(8)) == "abc-ab-a"
+
+
+def test_a_batch_is_in_turns_too():
+    world = Keyed(fair=True)
+    world.send("aaaabbbc")
+    assert world.get(6) == "abcaba"
+
+
+@pytest.mark.parametrize("ordering", ["arrival", "key"])
+@pytest.mark.parametrize("served", [0, 3])
+def test_a_quiet_key_is_next_behind_a_backlog(ordering, served):
+    world = Keyed(fair=True, ordering=ordering)
+    for _ in range(10):
+        world.send("h" * 10_000)
+    assert world.work(served) == "h" * served
+    world.send("q")
+    assert world.get(1) == "q"
+
+
+def test_a_slow_key_does_not_take_every_worker():
+    world = Keyed(fair=True)
+    world.send("s" * 20 + "f" * 20)
+    assert world.get(1) == "s"
+    assert "".join(world.work(1) for _ in range(21)) == "f" * 20 + "s"
+
+
+def test_new_keys_do_not_starve_an_old_one():
+    world, served = Keyed(fair=True), ""
+    world.send("a" * 10)
+    for key in "bcdefghij":
+        world.send(key)
+        served += world.work(1)
+    assert served.count("a") >= 3
+
+
+def test_the_partitions_of_a_group_share_a_receive():
+    world = Keyed(fair=True, partitions=2)
+    world.send("h" * 50)
+    assert world.get(1) == "h"
+    world.send("q" * 9, partition=1)
+    assert world.work(1) + world.work(1) == "qq"
+    assert Counter(world.get(20)) == {"q": 7, "h": 13}
+
+
+def test_a_backlog_from_before_is_one_key():
+    world = Keyed()
+    world.send("abcabc")
+    assert world.get(1) == "a"
+    world.update(fair=True, max_in_flight_per_key=2)
+    world.send("zz")
+    assert sorted(world.get()) == ["b", "z", "z"]
+
+
+@pytest.mark.parametrize(("ordering", "kind"), [("arrival", FifoQueue), ("key", PerKeyQueue)])
+def test_turned_off_it_delivers_in_order_and_then_costs_nothing(ordering, kind):
+    world = Keyed(fair=True, ordering=ordering)
+    world.send("a" * 1_200 + "b")
+    world.update(fair=False)
+    assert isinstance(world.subscription().ready_queue, FairQueue)
+    assert world.work(1_000) == "a" * 1_000
+    world.send("c")
+    assert type(world.subscription().ready_queue) is kind
+    assert world.work(1_000) == "a" * 200 + "bc"
+
+
+def test_an_ordered_backlog_keeps_its_keys():
+    world = Keyed(ordering="key")
+    for _ in range(7):
+        world.send("h" * 10_000)
+    world.send("q")
+    assert world.get(1) + world.get(1) == "h"
+    world.update(fair=True)
+    world.settle_timers()
+    assert world.get() == "q"
+
+
+def test_a_standard_sqs_queue_is_fair_from_its_first_key():
+    world = Keyed(semantics="sqs")
+    world.send("-" * 100)
+    assert type(world.subscription().ready_queue) is FifoQueue
+    world.send("q")
+    assert world.get(1) == "q"
+
+
+@pytest.mark.parametrize("options", [{}, {"priorities": 3}, {"ordering": "key"}, {"fair": True}])
+def test_max_in_flight_counts_messages_for_each_subscription(options):
+    world = Keyed(max_in_flight=3, **options)
+    world.subscribe("other")
+    world.send("abcdefgh" * 10)
+    assert len(world.get()) == 3
+    (first,) = world.held
+    assert world.get() == ""
+    assert world.subscription().limit_reached() == "max_in_flight"
+    assert len(world.get(subscription="other")) == 3
+    world.client.nack(first, (0, 1), delay_us=SECOND)
+    assert len(world.get()) == 1
+
+
+def test_partitions_split_the_limits():
+    world = Keyed(partitions=2, max_in_flight=5, max_in_flight_per_key=4)
+    world.send("-" * 9 + "a" * 9)
+    world.send("-" * 9, partition=1)
+    assert Counter(world.get()) == {"-": 4, "a": 1}
+
+
+def test_one_in_flight_per_key_makes_an_ordered_batch_parallel():
+    world = Keyed(ordering="key", max_in_flight_per_key=1)
+    world.send("aabbbc")
+    assert [world.work() for _ in range(4)] == ["abc", "ab", "b", ""]
+
+
+@pytest.mark.parametrize(
+    ("rate", "burst", "expected"), [(10, 0, 10 + 100), ("30/m", 0, 1 + 5), ("600/m", 2, 2 + 100)]
+)
+def test_a_rate_holds_over_time_and_leader_changes(rate, burst, expected):
+    world = Keyed(delivery_rate=rate, delivery_burst=burst, visibility_timeout=3_600)
+    world.send("-" * 1_000)
+    delivered = len(world.get())
+    for step in range(100):
+        world.tick(0.1)
+        if step % 30 == 0:
+            world.machine = copy_of(world.machine)
+            world.change_leader(0)
+        delivered += len(world.get())
+    assert delivered == expected
+
+
+def test_idle_time_earns_only_the_burst():
+    world = Keyed(delivery_rate=5, delivery_rate_per_key=2)
+    world.tick(60)
+    world.send("aaaabbbbcccc")
+    assert world.work() == "aabbc"
+    assert not world.machine.has_ready(QUEUE, "default")
+    world.tick(0.4)
+    assert world.machine.has_ready(QUEUE, "default")
+    assert world.work() == "c"
+    assert world.subscription().limit_reached() == "delivery_rate"
+
+
+def test_a_higher_rate_applies_at_once():
+    world = Keyed(delivery_rate="1/h")
+    world.send("abc")
+    assert world.work() + world.work() == "a"
+    world.update(delivery_rate=1)
+    world.tick(1)
+    assert world.work() == "b"
+
+
+def test_a_pause_stops_deliveries_and_keeps_an_expiring_subscription():
+    world = Keyed()
+    world.operate(commands.encode_subscribe, subscription="brief", expires_us=10 * SECOND)
+    world.update(paused=True)
+    world.send("ab")
+    assert world.get() == ""
+    world.tick(15)
+    world.tick(9)
+    world.update(paused=False)
+    world.tick(2)
+    assert (world.get(), world.get(subscription="brief")) == ("ab", "ab")
+
+
+@pytest.mark.parametrize("options", [{"fair": True}, {"paused": True}, {"delivery_rate": 1}])
+def test_they_need_feature_level_3(options):
+    assert isinstance(World().update(**options), UnsupportedVersion)
+
+
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [(10, 10), ("600/m", 10), (0.5, "30/m"), (1 / 3_600, "1/h"), ("100 / 7s", "100/7s"), (None, 0)],
+)
+def test_a_rate_is_stored_exactly(given, stored):
+    config = QueueConfig.from_user({"delivery_rate": given})
+    assert config.delivery_rate == stored
+    assert QueueConfig.from_map(config.to_map()) == config
+
+
+@pytest.mark.parametrize(
+    "rate",
+    [
+        -1,
+        True,
+        1e-9,
+        10**400,
+        float("nan"),
+        "inf",
+        "",
+        "/m",
+        "5/",
+        "5/0s",
+        "5/2",
+        "5/M",
+        "1,5/s",
+        [],
+    ],
+)
+def test_a_bad_rate_is_refused(rate):
+    with pytest.raises(InvalidArgument, match="delivery_rate"):
+        QueueConfig.from_user({"delivery_rate": rate})
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"fair": True, "priorities": 2}, "priorities"),
+        ({"max_in_flight_per_key": 1, "ordering": "timestamp"}, "timestamp"),
+        ({"fair": True, "ordering": "key", "semantics": "sqs"}, "FIFO"),
+        ({"max_in_flight": 3, "partitions": 4}, "split"),
+        ({"delivery_rate": 3, "max_partitions": 4}, "elastic"),
+        ({"delivery_burst": 3}, "needs a delivery_rate"),
+        ({"delivery_burst": 1_000, "delivery_rate": "1/d"}, "year"),
+    ],
+)
+def test_a_combination_that_cannot_work_is_refused(options, reason):
+    with pytest.raises(InvalidArgument, match=reason):
+        QueueConfig.from_user(options)
+
+
+def test_partitions_cannot_grow_under_a_limit_that_they_could_exceed():
+    with pytest.raises(InvalidArgument, match="max_in_flight"):
+        QueueConfig.from_user({"max_in_flight": 8}).updated({"partitions": 2})
