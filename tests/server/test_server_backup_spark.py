@@ -241,7 +241,7 @@ DAMAGE = {
     "missing users": (lambda b: b.file(b.repository.manifest().users).unlink(), {"integrity"}),
     "unlisted piece": (lambda b: b.rewrite(lambda p: [p[0], p[2]]), {"offsets", *LOST}),
     "unlisted last piece": (lambda b: b.rewrite(lambda p: p[:2]), {"offsets", *LOST}),
-    "repeated piece": (lambda b: b.rewrite(lambda p: [*p, p[1]]), {"offsets"}),
+    "repeated piece": (lambda b: b.rewrite(lambda p: [*p, p[1]]), {"offsets", "duplicates"}),
     "misplaced piece": (
         lambda b: b.rewrite(lambda p: [p[0], replace(p[1], digest=p[2].digest), p[2]]),
         {"integrity", *LOST},
@@ -337,3 +337,16 @@ def test_spark_reads_and_audits_a_backup(backups, spark):
     backups.file(backups.orders.pieces[1].digest).unlink()
     report = audit_with(spark, backups.path, ledger=backups.ledger)
     assert (violated(report), figures(report)["missing"]) == ({"integrity", *LOST}, 10)
+
+
+def test_a_backup_in_s3_is_read_and_audited(backups, s3):
+    store = open_store(s3)
+    for path in backups.path.glob("*/*"):
+        store.write(str(path.relative_to(backups.path)), path.read_bytes())
+    first = backups.repository.backups()[0]
+    assert bodies(s3, queue="orders") == ORDERS
+    assert bodies(f"{s3}/backups/{first}", queue="orders") == ORDERS[:10]
+    assert open_recording(s3).messages == SAVED
+    store.delete(f"objects/{backups.orders.pieces[1].digest}")
+    report = audit(s3, ledger=backups.ledger)
+    assert (report.directories, violated(report)) == ((s3,), {"integrity", *LOST})

@@ -11,7 +11,15 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.coverage import Coverage
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
-from raftq.spark.backups.scan import Needs, Receipt, Scanned, ScanPieces, ScanState, run_scans
+from raftq.spark.backups.scan import (
+    Expected,
+    Needs,
+    Receipt,
+    Scanned,
+    ScanPieces,
+    ScanState,
+    run_scans,
+)
 from raftq.spark.backups.shares import Place
 from raftq.spark.backups.verdict import BACKUP_AUDITS, PartitionAudit, Promises, Tally
 from raftq.spark.report import AUDITS, AuditReport
@@ -134,43 +142,51 @@ class BackupAudit:
         except Corrupted as error:
             self._tally.violation("integrity", None, None, f"the users cannot be read: {error}")
 
-    def _scans_of(self, place: Place, saved: SavedPartition) -> Iterator[ScanPieces]:
+    def _scans_of(
+        self, place: Place, saved: SavedPartition, named: set[int]
+    ) -> Iterator[ScanPieces]:
         receipts = self._receipts.get((place.queue, place.partition), [])
+        # Where the ledgers name no producer of a queue, they stand for all.
+        is_anonymous = self._producers.get(place.queue) == {0}
+        told = None
+        if self._claims.is_complete and (named or is_anonymous):
+            told = shares.union(each[:2] for each in receipts)
+        producers = () if is_anonymous else named
         for share in shares.split(place, saved):
             bounds = (
                 (share.pieces[0].ranges[0][0], share.pieces[-1].stop) if share.pieces else (0, 0)
             )
             first, stop = (bisect_left(receipts, at, key=lambda r: r.start) for at in bounds)
-            yield ScanPieces(share, [r for r in receipts[first:stop] if r.digest is not None])
+            digested = [each for each in receipts[first:stop] if each.digest is not None]
+            expected = None if told is None else Expected(producers, list(told.covered(*bounds)))
+            yield ScanPieces(share, digested, expected)
 
     def _check_partitions(self, manifest: Manifest, tasks: Tasks) -> int:
         """Returns the number of intact messages."""
         scans: list[ScanPieces | ScanState] = []
         weights, partitions = [], []
+        named = set[int]().union(*self._producers.values()) - {0}
         for place, saved in shares.partitions_of(manifest.queues):
-            pieces = list(self._scans_of(place, saved))
+            pieces = list(self._scans_of(place, saved, named))
             partitions.append((place, saved, len(pieces)))
             scans += [ScanState(place, saved.state), *pieces]
             weights += [saved.state_bytes * _STATE_WEIGHT, *(each.share.weight for each in pieces)]
         work = [partial(run_scans, self._location, scans[part]) for part in shares.pack(weights)]
         results = (each for found in tasks.run(work) for each in found)
-        messages, named = 0, set[int]().union(*self._producers.values()) - {0}
+        messages = 0
         for place, saved, count in partitions:
             state = cast("Needs | str", next(results))
             scanned = [cast("Scanned", next(results)) for _ in range(count)]
             partition = PartitionAudit(self._tally, place, saved, state, scanned)
-            partition.run(self._promises(place, named))
+            partition.run(self._promises(place))
             messages += partition.messages
         return messages
 
-    def _promises(self, place: Place, named: set[int]) -> Promises | None:
+    def _promises(self, place: Place) -> Promises | None:
         if self._claims.ledgers is None:
             return None
-        producers = None
-        if self._claims.is_complete:
-            producers = set() if self._producers.get(place.queue) == {0} else named or None
         receipts = self._receipts.pop((place.queue, place.partition), [])
-        return Promises(receipts, producers, self._claims.is_before_cut)
+        return Promises(receipts, self._claims.is_before_cut)
 
     def _coverage(self, manifest: Manifest) -> Coverage:
         """Call it last: the receipts that are left name partitions that the backup lacks."""

@@ -1,6 +1,6 @@
 """What one task of an audit finds in a backup's pieces and states. Bodies never leave the task."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -26,13 +26,20 @@ class Receipt(NamedTuple):
 
 
 class Run(NamedTuple):
-    """Messages of one producer whose sequence numbers and offsets are both consecutive."""
+    """Consecutive sequence numbers of one producer, and the offset of the first."""
 
     producer: int
     epoch: int
-    sequence: int
     start: int
     stop: int
+    offset: int
+
+
+class Expected(NamedTuple):
+    """These producers sent nothing but these offsets. No producers stands for all."""
+
+    producers: Collection[int]
+    offsets: Ranges
 
 
 @dataclass
@@ -44,6 +51,8 @@ class Scanned:
     offsets: Ranges = field(default_factory=list)
     batches: int = 0
     runs: list[Run] = field(default_factory=list)
+    phantoms: Ranges = field(default_factory=list)
+    """The offsets that were not `Expected`."""
     altered: list[Receipt] = field(default_factory=list)
     compared: int = 0
     """The messages whose bodies have the digest of their receipt."""
@@ -62,10 +71,13 @@ class ScanPieces(NamedTuple):
     share: Share
     receipts: Sequence[Receipt]
     """Those with a digest that begin in the share, by offset."""
+    expected: Expected | None
 
     def run(self, repository: Repository) -> Scanned:
         found = Scanned()
-        digests = _Digests(self.receipts, found)
+        digests, runs = _Digests(self.receipts, found), dict[tuple[int, int], list[Run]]()
+        producers, offsets = self.expected or ((), [])
+        told = shares.union(offsets)
         for piece in self.share.pieces:
             try:
                 batches = shares.read_piece(repository, self.share.place, piece)
@@ -77,7 +89,12 @@ class ScanPieces(NamedTuple):
             found.offsets += piece.ranges
             found.batches += len(batches)
             for (offset, _, _), header in batches:
-                _add_run(found.runs, offset, header)
+                if header.producer:
+                    _add_run(runs.setdefault((header.producer, header.epoch), []), offset, header)
+                if self.expected and (not producers or header.producer in producers):
+                    found.phantoms += told.missing(offset, offset + header.count)
+        found.runs = [run for each in runs.values() for run in each]
+        found.phantoms = list(shares.union(found.phantoms))
         return found
 
 
@@ -106,14 +123,12 @@ def run_scans(
 
 
 def _add_run(runs: list[Run], offset: int, header: batch.Header) -> None:
-    run = Run(header.producer, header.epoch, header.sequence, offset, offset + header.count)
-    if runs:
-        last = runs[-1]
-        following = last.sequence + last.stop - last.start if last.producer else run.sequence
-        if run[:4] == (last.producer, last.epoch, following, last.stop):
-            runs[-1] = last._replace(stop=run.stop)
-            return
-    runs.append(run)
+    """`runs` are those of the batch's producer and epoch."""
+    stop = header.sequence + header.count
+    if runs and runs[-1].stop == header.sequence:
+        runs[-1] = runs[-1]._replace(stop=stop)
+    else:
+        runs.append(Run(header.producer, header.epoch, header.sequence, stop, offset))
 
 
 class _Digests:

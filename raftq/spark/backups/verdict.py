@@ -1,11 +1,10 @@
 """Checks each partition of a backup against what the scans of its pieces and its state found."""
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftq.backup.manifest import SavedPartition
-from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.backups.scan import Needs, Receipt, Run, Scanned
 from raftq.spark.backups.shares import Place, union
 from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
@@ -23,8 +22,6 @@ class Promises(NamedTuple):
     """What the ledgers say about one partition."""
 
     receipts: Sequence[Receipt]
-    producers: Collection[int] | None
-    """Those that sent nothing else, where that is known. Empty stands for all."""
     are_before_cut: bool
 
 
@@ -88,7 +85,7 @@ class PartitionAudit:
         self._duplicates()
         if promises is not None:
             self._acknowledged(promises)
-            self._phantoms(promises)
+            self._phantoms()
 
     def _integrity(self) -> None:
         self._tally.checked["integrity"] += len(self._saved.pieces) + len(self._saved.state)
@@ -125,19 +122,17 @@ class PartitionAudit:
     def _duplicates(self) -> None:
         self._tally.checked["duplicates"] += sum(scan.batches for scan in self._scans)
         furthest: Run | None = None
-        # A piece that is listed twice is an overlap, not a duplicate.
-        for run in sorted(run for scan in self._scans for run in scan.runs if run.producer):
+        for run in sorted(run for scan in self._scans for run in scan.runs):
             if furthest is None or furthest[:2] != run[:2]:
                 furthest = run
                 continue
-            same = furthest.start + run.sequence - furthest.sequence
-            if same < furthest.stop and same != run.start:
+            if run.start < furthest.stop:
                 detail = (
-                    f"sequence {run.sequence} of producer {run.producer}, epoch {run.epoch}, is "
-                    f"also at offset {same}"
+                    f"sequence {run.start} of producer {run.producer}, epoch {run.epoch}, is also "
+                    f"at or after offset {furthest.offset}"
                 )
-                self._violation("duplicates", run.start, detail)
-            if same + run.stop - run.start > furthest.stop:
+                self._violation("duplicates", run.offset, detail)
+            if run.stop > furthest.stop:
                 furthest = run
 
     def _acknowledged(self, promises: Promises) -> None:
@@ -165,15 +160,7 @@ class PartitionAudit:
             detail = f"missing: {stop - start} messages from here on were acknowledged: {problem}"
             self._violation("acknowledged", start, detail)
 
-    def _phantoms(self, promises: Promises) -> None:
-        if (producers := promises.producers) is None:
-            return
-        told: RangeSet = union((start, stop) for start, stop, _ in promises.receipts)
-        for run in (run for scan in self._scans for run in scan.runs):
-            if not producers or run.producer in producers:
-                for start, stop in told.missing(run.start, run.stop):
-                    detail = (
-                        f"phantom: {stop - start} messages of producer {run.producer} were never "
-                        "acknowledged"
-                    )
-                    self._violation("acknowledged", start, detail)
+    def _phantoms(self) -> None:
+        for start, stop in (each for scan in self._scans for each in scan.phantoms):
+            detail = f"phantom: {stop - start} messages from here on were never acknowledged"
+            self._violation("acknowledged", start, detail)
