@@ -37,8 +37,9 @@ class Tally:
     def violation(self, audit: str, place: Place | None, offset: int | None, detail: str) -> None:
         self.violations[audit] += 1
         if self.violations[audit] <= FINDINGS_MAX:
-            where = (place.group, place.queue, place.partition) if place else (None, None, None)
-            self._findings[audit].append(Finding(audit, False, None, *where, offset, detail))
+            queue, _, partition, group = place or (None, None, None, None)
+            found = Finding(audit, False, None, group, queue, partition, offset, detail)
+            self._findings[audit].append(found)
 
     def summary(self, name: str, skipped: str = "") -> AuditSummary:
         return AuditSummary(
