@@ -69,7 +69,7 @@ def test_a_quiet_key_is_next_behind_a_backlog(ordering, served):
     world = Keyed(fair=True, ordering=ordering)
     for _ in range(10):
         world.send("h" * 10_000)
-    assert world.work(served) == "h" * served
+    assert "".join(world.work(1) for _ in range(served)) == "h" * served
     world.send("q")
     assert world.get(1) == "q"
 
