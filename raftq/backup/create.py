@@ -136,7 +136,11 @@ class _Run:
             manifest = await self._save()
             await self._uploads.finish()
             await offload(lock.renew)
-            await offload(self._uploads.repository.commit, manifest)
+            try:
+                await offload(self._uploads.repository.commit, manifest)
+            except (asyncio.CancelledError, ConnectionError, TimeoutError):
+                lock.abandon()
+                raise
             cut_at = manifest.cut_at
             return manifest
         finally:

@@ -33,6 +33,7 @@ class Lock:
         self._now = now
         self._renewed_at: int | None = None
         self._is_released = False
+        self._is_abandoned = False
         self.has_lapsed = False
         """Whether another command may have run since the lock was taken."""
 
@@ -66,8 +67,14 @@ class Lock:
         if self.has_lapsed:
             raise Busy(f"the lock on {self._store} expired while the command ran; repeat it")
 
+    def abandon(self) -> None:
+        """Leave the lock to expire, because a write that it protects may still arrive."""
+        self._is_abandoned = True
+
     def release(self) -> bool:
         """Returns whether its file was deleted. If not, it expires."""
+        if self._is_abandoned:
+            return False
         self._is_released = True
         try:
             self._store.delete(self.name)

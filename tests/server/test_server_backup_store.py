@@ -223,6 +223,27 @@ def test_a_prune_whose_lock_has_expired_deletes_nothing(node, monkeypatch):
     assert repository.backups() == names
 
 
+def test_no_prune_runs_while_a_manifest_may_still_arrive(node, monkeypatch):
+    repository = new_repository()
+    back_up(node, repository)
+
+    def unanswered(_manifest):
+        raise TimeoutError
+
+    monkeypatch.setattr(repository, "commit", unanswered)
+    with pytest.raises(TimeoutError):
+        back_up(node, repository)
+    with pytest.raises(Busy):
+        prune(repository, 1, node.client_environment)
+
+
+def test_a_store_that_does_not_list_its_lock_is_refused(node, monkeypatch):
+    repository = new_repository()
+    monkeypatch.setattr(repository.store, "names", lambda _: [])
+    with pytest.raises(InvalidArgument, match="consistent"):
+        back_up(node, repository)
+
+
 def test_files_of_others_are_left_alone(node):
     repository, others = new_repository(), {"backups/readme": b"", "objects/photo.jpg": b""}
     repository.store.files |= others
