@@ -16,6 +16,7 @@ from raftq.cli.recover import recover
 from raftq.cli.relocate import relocate
 from raftq.client.client import AsyncClient
 from raftq.errors import ConnectionFailed, NoQuorum, Timeout
+from raftq.ids import METADATA_GROUP
 from raftq.wire import operations as ops
 
 app = App(
@@ -96,6 +97,21 @@ def unavailable(found: ops.Status) -> list[str]:
     return reasons
 
 
+def waiting_replacements(found: ops.Status) -> list[str]:
+    """A line for each empty node, with the next step. `replace` needs the metadata leader."""
+    has_leader = any(each["group"] == METADATA_GROUP and each["leader"] for each in found["groups"])
+    lines = []
+    for name in (node["name"] for node in found["nodes"] if node.get("replacement")):
+        step = (
+            f"run: raftq cluster replace {name}"
+            if has_leader
+            else "group 0 needs a leader first: bring back a majority of the nodes with their "
+            "data, or see `raftq cluster recover --help`"
+        )
+        lines.append(f"{name}: a replacement with an empty data directory is waiting; {step}")
+    return lines
+
+
 def _show_status(found: ops.Status) -> None:
     print_text(
         f"cluster {found['cluster'] or '(not formed)'}, raftq {found['version']}, "
@@ -120,12 +136,8 @@ def _show_status(found: ops.Status) -> None:
             for node in found["nodes"]
         ],
     )
-    for node in found["nodes"]:
-        if node.get("replacement"):
-            print_text(
-                f"{node['name']}: a replacement with an empty data directory is waiting; run: "
-                f"raftq cluster replace {node['name']}"
-            )
+    for line in waiting_replacements(found):
+        print_text(line)
     for change in found.get("changing", ()):
         what = "is catching up before it votes" if change["created"] else "is being created"
         print_text(f"group {change['group']}: a new replica on {change['node']} {what}")

@@ -5,10 +5,15 @@ against the nodes whose replicas of it cannot vote, and never against all nodes.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
-from raftq.ids import GroupId
+from raftq.ids import METADATA_GROUP, GroupId
+from raftq.limits import SECOND
 from raftq.server import Node
 from raftq.server.stats.replication import replica_problem
+
+REFUSAL_MICROS: Final = 30 * SECOND
+"""A refused peer retries sooner than this, so an older refusal no longer applies."""
 
 
 def not_ready(node: Node) -> list[str]:
@@ -44,6 +49,15 @@ def not_ready(node: Node) -> list[str]:
     return reasons
 
 
+def _recent_refusal(node: Node) -> str:
+    """A clause that may explain why the node knows no leader; empty if there is none."""
+    if node.host.last_refusal is None:
+        return ""
+    at, reason = node.host.last_refusal
+    is_recent = node.environment.clock.monotonic() - at < REFUSAL_MICROS
+    return f"; a peer connection was refused: {reason}" if is_recent else ""
+
+
 def _counts(node: Node, group: GroupId) -> bool:
     dead = node.health.dead(group)
     if dead is None:
@@ -54,6 +68,8 @@ def _counts(node: Node, group: GroupId) -> bool:
 def _replica_problems(node: Node) -> Iterator[tuple[GroupId, str]]:
     for group in node.host.groups.values():
         if (problem := replica_problem(node.context, group)) is not None:
+            if group.group == METADATA_GROUP and group.leader_node is None:
+                problem += _recent_refusal(node)
             yield group.group, f"group {group.group} {problem}"
     machine, identity = node.metadata.machine, node.host.identity
     if machine is not None:

@@ -84,6 +84,8 @@ class Host:
         self._failed = failed
         self._forwarded = forwarded
         self.presence = presence
+        self.last_refusal: tuple[Micros, str] | None = None
+        """When and why a peer connection was last refused, by either side."""
         self.on_removed: Callable[[], None] = lambda: None
         """Called, perhaps repeatedly, once this node learns that it is no longer a member."""
         self._on_link_lost = on_link_lost
@@ -336,6 +338,7 @@ class Host:
         self._forwarded(link, stream, body)
 
     def refused(self, reason: str) -> None:
+        self.last_refusal = self.environment.clock.monotonic(), reason
         self.bootstrap_state.refused(reason)
         if is_removal(self.identity.name, reason):
             self.on_removed()

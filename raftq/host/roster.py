@@ -15,7 +15,7 @@ def removal_text(name: str) -> str:
     """A removed node recognizes this refusal by its first clause, which must not change."""
     return (
         f"node {name!r} was removed from the cluster; its data directory is no longer used. To add "
-        "the machine again, start it with an empty --data and --join"
+        "the machine again, start it with an empty --data, and --join or --seeds"
     )
 
 

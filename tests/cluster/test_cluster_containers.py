@@ -168,6 +168,15 @@ def test_the_chart_refuses_a_misspelt_value():
         render("tls.secret=tls")
 
 
+def test_the_chart_moves_the_nodes_to_tls_before_the_gateways():
+    plain = chart_specs("auth.secretName=admin,gateway.enabled=true")
+    allow, prefer = (chart_specs(f"{SECURED},tls.mode={mode}") for mode in ("allow", "prefer"))
+    required = chart_specs()
+    assert allow["mq-0"]["args"] == [*required["mq-0"]["args"], "--tls-mode=allow"]
+    assert prefer["mq-0"]["args"] == [*required["mq-0"]["args"], "--tls-mode=prefer"]
+    assert allow["gateway"] == plain["gateway"] != required["gateway"] == prefer["gateway"]
+
+
 def test_nothing_in_the_chart_waits_for_readiness_before_the_cluster_is_founded():
     found = objects(SECURED)
     nodes = found["StatefulSet", "mq"]["spec"]

@@ -6,6 +6,7 @@ import random
 import pytest
 from server_world import SHORT_LOGS
 
+from raftq.cli.cluster import waiting_replacements
 from raftq.embedded.readiness import not_ready
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import SimNetwork
@@ -82,6 +83,10 @@ async def assert_intact(site):
     assert await site.call("the messages", receive_all) == expected
 
 
+async def status_of(site, host):
+    return await site.call("the status", lambda client: client.status(), [host])
+
+
 async def roll(site, *hosts):
     for host in hosts:
         await site.stop(host)
@@ -153,6 +158,56 @@ def test_an_empty_majority_founds_nothing_and_an_old_volume_still_counts(is_surv
     play(scenario)
 
 
+def test_a_replaced_volume_that_returns_says_why_it_is_not_ready():
+    async def scenario(site):
+        site.kill("n1")
+        volume = site.copy("n1")
+        lose_volumes(site, "n1")
+        await ready(site)
+        site.kill("n1")
+        site.restore("n1", volume)
+        site.start("n1")
+        await asyncio.sleep(40)
+        assert "'n1' is not the one that this cluster knows" in not_ready(site.servers["n1"])[0]
+        assert not_ready(site.servers["n2"]) == []
+        site.kill("n2", "n3")
+        await asyncio.sleep(40)
+        assert not_ready(site.servers["n1"])[0] == "group 0 has no leader that this node knows"
+
+    play(scenario)
+
+
+def test_the_status_advises_a_replacement_only_if_it_can_succeed():
+    async def scenario(site):
+        lose_volumes(site, "n1")
+        await assert_stay_empty(site, "n1")
+        [line] = waiting_replacements(await status_of(site, "n3"))
+        assert line.endswith("run: raftq cluster replace n1")
+        lose_volumes(site, "n2")
+        await assert_stay_empty(site, "n1", "n2")
+        lines = waiting_replacements(await status_of(site, "n3"))
+        assert ["raftq cluster recover" in line for line in lines] == [True, True]
+
+    play(scenario, replication_factor=1)
+
+
+def test_a_raised_replication_factor_is_reported_until_it_is_in_effect():
+    async def scenario(site):
+        assert (await status_of(site, "n1"))["warnings"] == []
+        site.list_seeds(THREE, replication_factor=3)
+        site.start("n2", "n3")
+        await ready(site)
+        await roll(site, "n1")
+        [warning] = (await status_of(site, "n1"))["warnings"]
+        assert warning.endswith("raftq cluster configure --replication-factor 3")
+        await site.call("the factor", lambda client: client.cluster.configure(replication_factor=3))
+        metadata = site.servers["n1"].metadata
+        await site.until("n1", lambda: metadata.machine.settings.replication_factor == 3)
+        assert (await status_of(site, "n1"))["warnings"] == []
+
+    play(scenario, ["n1"], replication_factor=1)
+
+
 def test_the_only_copy_of_a_group_is_not_given_up():
     async def scenario(site):
         site.kill("n2")
@@ -205,6 +260,7 @@ def test_the_list_grows_and_shrinks():
             await site.until("its exit", lambda host=host: host in site.exits)
         site.start("n4")  # Its container restarts, and it is still listed.
         await site.until("its refusal", lambda: "was removed" in site.exits.get("n4", ""))
+        assert "--seeds" in site.exits["n4"]
         site.list_seeds(THREE)
         await roll(site, *THREE)
         assert warnings(site) == []

@@ -10,7 +10,7 @@ image:
 
 # Before you lower this, run `raftq cluster remove` for each node that goes.
 replicas: 3
-# Replicas of each group in a new cluster: 1, 3 or 5.
+# Replicas of each group in a new cluster: 1, 3 or 5. Later, use `raftq cluster configure` too.
 replicationFactor: 3
 electionTimeout: 1s
 # Part of the nodes' stored addresses, like the release name and the namespace.
@@ -28,6 +28,8 @@ auth:
 tls:
   # A Secret with the keys tls.crt, tls.key and ca.crt. It turns on TLS for nodes and gateways.
   secretName: ""
+  # To move a running cluster to TLS, upgrade three times: with allow, prefer and require.
+  mode: require
 
 # "required" gives each node a host of its own. Use "preferred" on a test cluster with fewer hosts.
 antiAffinity: required

@@ -169,7 +169,7 @@ class StatusOperations:
             "version": VERSION,
             "feature_level": machine.level if machine is not None else None,
             "state": identity.state,
-            "warnings": context.host.warnings(),
+            "warnings": [*context.host.warnings(), *_fewer_replicas(context)],
             "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
             "nodes": [
                 self._node(each, loads[each.name], levels[each.name]) for each in identity.members
@@ -216,6 +216,21 @@ def _unfinished_moves(machine: MetadataMachine, request: Request) -> list[ops.Mo
     sees = request.principal.sees
     visible = (each for each in moves if all(sees(part["name"]) for part in each["parts"]))
     return [{**each, "note": ""} for each in islice(visible, _MOVES_MAX)]
+
+
+def _fewer_replicas(context: NodeContext) -> list[str]:
+    """With --seeds the command line describes the cluster, so a raised factor seems to apply."""
+    machine, wanted = context.metadata.machine, context.config.replication_factor
+    if not context.host.bootstrap_state.seeds or machine is None or len(machine.groups()) < 2:
+        return []
+    if (factor := machine.settings.replication_factor) >= wanted:
+        return []
+    warning = (
+        f"the cluster keeps {factor} replica(s) of each group, but node {context.config.name!r} has "
+        f"--replication-factor {wanted}, which applies only to a new cluster; start it with "
+        f"--replication-factor {factor}, or run: raftq cluster configure --replication-factor {wanted}"
+    )
+    return [warning]
 
 
 def _disk_problem(context: NodeContext) -> str | None:

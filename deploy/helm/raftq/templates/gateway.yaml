@@ -1,4 +1,10 @@
 {{- if .Values.gateway.enabled }}
+{{- /* While the nodes restart with "allow", some accept only plain text, so gateways stay as they are. */}}
+{{- $values := deepCopy .Values }}
+{{- if eq $values.tls.mode "allow" }}
+{{- $_ := set $values.tls "secretName" "" }}
+{{- end }}
+{{- with dict "Values" $values "Release" .Release "Chart" .Chart }}
 {{- $gateway := list . "gateway" }}
 {{- $name := printf "%s-gateway" .Release.Name -}}
 apiVersion: apps/v1
@@ -76,4 +82,5 @@ spec:
   selector:
     matchLabels:
       {{- include "raftq.selector" $gateway | nindent 6 }}
+{{- end }}
 {{- end }}

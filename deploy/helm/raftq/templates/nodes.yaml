@@ -53,6 +53,9 @@ spec:
             - --election-timeout={{ .Values.electionTimeout }}
             - --log-json
             {{- include "raftq.tlsArgs" . | indent 12 }}
+            {{- if and .Values.tls.secretName (ne .Values.tls.mode "require") }}
+            - --tls-mode={{ .Values.tls.mode }}
+            {{- end }}
           env:
             - name: RAFTQ_NAME
               valueFrom:
