@@ -78,6 +78,7 @@ nav:
       - Grow and shrink a cluster: operating/scaling.md
       - Move partitions: operating/partition-moves.md
       - Back up and restore: operating/backup.md
+      - A standby site: operating/standby.md
       - Use several clusters: operating/federation.md
       - Replace a node: operating/replace-a-node.md
       - Recover from quorum loss: operating/recover-a-majority.md
@@ -125,5 +126,6 @@ nav:
       - 0018 Save and load large state in steps: decisions/0018-snapshots-in-steps.md
       - 0019 Partition moves: decisions/0019-partition-moves.md
       - 0020 Online backup: decisions/0020-online-backup.md
+      - 0021 Standby site: decisions/0021-standby-site.md
       - 0022 Fair queues and limits: decisions/0022-fair-queues-and-limits.md
       - Differences from the Raft paper: decisions/raft-divergence.md

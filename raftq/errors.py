@@ -154,6 +154,12 @@ class MoveFailed(RaftqError):
     code = 28
 
 
+class QueueInStandby(RaftqError):
+    """The queue is a standby copy; use the primary, or run `raftq queue promote`."""
+
+    code = 29
+
+
 class NoQuorum(RaftqError):
     """A majority of the group's replicas cannot be reached; bring nodes back, then retry."""
 

@@ -16,6 +16,7 @@ from raftq.cli import (
     bench_backup,
     bench_features,
     bench_move,
+    bench_standby,
     cluster,
     compare,
     dead,
@@ -173,6 +174,7 @@ app.command("replay")(replay.replay)
 bench.app.command()(bench_features.features)
 bench.app.command()(bench_move.move)
 bench.app.command()(bench_backup.backup)
+bench.app.command()(bench_standby.standby)
 bench.app.command()(compare.compare)
 app.add_typer(bench.app, name="bench")
 app.command("simulate")(simulate.simulate)

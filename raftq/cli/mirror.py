@@ -5,7 +5,7 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import asdict
-from typing import Annotated, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
@@ -14,6 +14,7 @@ from raftq.cli.federation import cluster_logins
 from raftq.cli.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers
 from raftq.cli.output import print_json, print_note, print_result, print_table, print_text
 from raftq.cli.progress import Progress
+from raftq.cli.standby import follow
 from raftq.embedded.address import parse_address
 from raftq.env import loop
 from raftq.env.descriptors import open_file_limit
@@ -27,6 +28,9 @@ from raftq.federation.receiving import race
 from raftq.federation.registry import Registry
 from raftq.observability.admin_port import METRICS_TYPE, AdminPort, Answer
 from raftq.pending import small_port_limit
+
+if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
 
 _SHUTDOWN_SECONDS: Final = 10.0
 _REPORT_SECONDS: Final = 1.0
@@ -42,6 +46,9 @@ _TargetQueue = Annotated[
 ]
 _Hold = Annotated[
     str | None, typer.Option(metavar="NAME", help="With --remove: a hold's name, instead of --to.")
+]
+_Standby = Annotated[
+    bool, typer.Option("--standby", help="Follow acks too, and deliver nothing until promoted.")
 ]
 _Metrics = Annotated[
     str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics here.")
@@ -85,6 +92,7 @@ def mirror(
     as_json: JsonOption = False,
     show: Annotated[bool, typer.Option("--list", help="List the source's holds.")] = False,
     hold: _Hold = None,
+    standby: _Standby = False,
 ) -> None:
     """Copy a queue to another cluster continuously, exactly once and in order.
 
@@ -92,16 +100,25 @@ def mirror(
     on the source's disk, until you run it with --remove, which works without the target. The copy
     follows the source's options. --audit exits with 1 unless the copy delivers what the source does.
 
+    With --standby, QUEUE can be several names or patterns, separated by commas. The copies get the
+    queues' whole state, and serve no client until `raftq queue promote`. The source needs no hold.
+
     ```
     raftq mirror orders --from raftq://east:7400 --to raftq://west:7400
     raftq mirror orders --from east --to west --metrics 127.0.0.1:9400
     raftq mirror orders --from east --to west --audit
     raftq mirror orders --from east --list
     raftq mirror orders --from east --to west --remove
+    raftq mirror 'orders*,mails' --from east --to west --standby
     ```
     """
     if once + audit + remove + show > 1:
         raise typer.BadParameter("give at most one of --once, --audit, --remove and --list")
+    if standby and (audit or remove or show or allow_gaps):
+        raise typer.BadParameter(
+            "--standby takes no --audit, --remove, --list or --allow-gaps; to end it, stop it and "
+            "delete or promote its queues"
+        )
     if hold is not None and not remove:
         raise typer.BadParameter("--hold needs --remove")
     if show or hold is not None:
@@ -127,15 +144,49 @@ def mirror(
     if audit:
         _audit(sides, queue, target_queue, master, as_json=as_json)
         return
+    if standby:
+        loop.run(_follow(sides, queue, target_queue, metrics, once=once, as_json=as_json))
+        return
+    loop.run(
+        _copy(
+            sides, queue, target_queue, metrics, allow_gaps=allow_gaps, once=once, as_json=as_json
+        )
+    )
 
-    async def main() -> None:
-        async with sides[0].client() as reader, sides[1].client() as writer:
-            job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
-            async with _serving(metrics, queue, job.stats) if metrics else nullcontext():
-                await _run(job, queue, once=once, as_json=as_json)
-            await writer.close(flush=False)  # The next run resumes after what was stored.
 
-    loop.run(main())
+async def _copy(
+    sides: list[_Side],
+    queue: str,
+    target_queue: str | None,
+    metrics: str | None,
+    *,
+    allow_gaps: bool,
+    once: bool,
+    as_json: bool,
+) -> None:
+    async with sides[0].client() as reader, sides[1].client() as writer:
+        job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
+        async with _serving(metrics, _collector(queue, job.stats)) if metrics else nullcontext():
+            await _run(job, queue, once=once, as_json=as_json)
+        await writer.close(flush=False)  # The next run resumes after what was stored.
+
+
+async def _follow(
+    sides: list[_Side],
+    patterns: str,
+    target_queue: str | None,
+    metrics: str | None,
+    *,
+    once: bool,
+    as_json: bool,
+) -> None:
+    from raftq.standby.metrics import StandbyCollector  # noqa: PLC0415
+    from raftq.standby.mirror import StandbyMirror  # noqa: PLC0415
+
+    async with sides[0].client() as reader, sides[1].client() as writer:
+        job = StandbyMirror(reader, writer, patterns, target_queue)
+        async with _serving(metrics, StandbyCollector(job.progress)) if metrics else nullcontext():
+            await follow(job, patterns, once=once, as_json=as_json)
 
 
 def _list(source: _Side, queue: str, *, as_json: bool) -> None:
@@ -200,14 +251,18 @@ def _lag(stats: MirrorStats) -> str:
     return "lag unknown" if stats.lag is None else f"lag {stats.lag:,}"
 
 
-@asynccontextmanager
-async def _serving(listen: str, queue: str, stats: MirrorStats) -> AsyncIterator[None]:
-    from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415
-
+def _collector(queue: str, stats: MirrorStats) -> "Collector":
     from raftq.federation.metrics import MirrorCollector  # noqa: PLC0415
 
+    return MirrorCollector(queue, stats)
+
+
+@asynccontextmanager
+async def _serving(listen: str, collector: "Collector") -> AsyncIterator[None]:
+    from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415
+
     registry, address = CollectorRegistry(), parse_address(listen)
-    registry.register(MirrorCollector(queue, stats))
+    registry.register(collector)
     pages = dict.fromkeys(
         ("/metrics", "/"), lambda: Answer(200, METRICS_TYPE, generate_latest(registry))
     )

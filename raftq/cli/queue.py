@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.cli import moves, past
+from raftq.cli import moves, past, standby
 from raftq.cli.connect import with_client
 from raftq.cli.declared import App, takes
 from raftq.cli.options import (
@@ -28,12 +28,13 @@ from raftq.wire import operations as ops
 app = App(
     no_args_is_help=True,
     rich_markup_mode="markdown",
-    help="Create, inspect, update, move and delete queues.",
+    help="Create, inspect, update, move, promote and delete queues.",
 )
 app.command("at")(past.at)
 app.command("history")(past.history)
 app.command()(moves.move)
 app.command()(moves.moves)
+app.command()(standby.promote)
 
 
 @app.command()
@@ -101,7 +102,7 @@ def list_queues(
         for queue in queues:
             print_json(summary_map(queue))
     elif queues:
-        rows = [(queue.name, queue.partitions, queue.state, queue.id) for queue in queues]
+        rows = [(queue.name, queue.partitions, _state(queue), queue.id) for queue in queues]
         print_table(("queue", "partitions", "state", "id"), rows)
     else:
         print_text("there are no queues; create one: raftq queue create NAME")
@@ -130,6 +131,10 @@ def describe(
         return
     if found.restoring_from:
         print_text(ops.unfinished_restore(found.name, found.restoring_from))
+    if found.is_standby:
+        print_text(
+            f"{found.name} is a {standby.state_text(found.standby_lag)}; it serves no client until `raftq queue promote`"
+        )
     counts = found.counts
     print_text(
         f"{found.name}: {found.depth} unacknowledged for {found.subscription!r} "
@@ -156,6 +161,10 @@ def describe(
             for p in found.partitions
         ],
     )
+
+
+def _state(queue: QueueSummary) -> str:
+    return standby.state_text(queue.standby_lag) if queue.state == "standby" else queue.state
 
 
 def _setting(name: str, value: object) -> str:
@@ -272,6 +281,7 @@ def summary_map(queue: QueueSummary) -> dict[str, Any]:
         "state": queue.state,
         "config": dict(queue.config),
         **({"creator": queue.creator} if queue.creator else {}),
+        **({"standby_lag": queue.standby_lag} if queue.state == "standby" else {}),
     }
 
 
@@ -282,6 +292,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
         "id": found.id,
         "config": dict(found.config),
         **({"restoring_from": found.restoring_from} if found.restoring_from else {}),
+        **({"state": "standby", "standby_lag": found.standby_lag} if found.is_standby else {}),
         "subscription": found.subscription,
         "depth": found.depth,
         **_counts_map(found.counts),

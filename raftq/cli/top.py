@@ -156,7 +156,7 @@ def _node_row(node: ops.NodeStatus) -> list[str]:
 
 
 def _queue_rows(queue: QueueStats) -> list[list[str]]:
-    label = "!" * bool(queue.unavailable_partitions) + queue.name
+    label = "!" * bool(queue.unavailable_partitions) + queue.name + " (standby)" * queue.is_standby
     if queue.restoring_from:
         return [[f"{queue.name} (restoring)"]]
     return [

@@ -104,7 +104,7 @@ class PartitionDescription:
     not_forwarded: Mapping[str, str] = field(default_factory=dict)
 
 
-@added_fields("restoring_from")
+@added_fields("restoring_from", "is_standby", "standby_lag")
 @dataclass(frozen=True, slots=True)
 class QueueDescription:
     """The result of `AsyncClient.describe_queue`.
@@ -112,6 +112,7 @@ class QueueDescription:
     The counts and `outlook` refer to `subscription`. Messages without a key go to the first
     `open_partitions` partitions; in an elastic queue that number follows the load.
     `restoring_from` is the id of a backup, until the queue's restore from it has finished.
+    `standby_lag` is the age of a standby's copy in seconds; None before the first is complete.
     """
 
     name: str
@@ -122,6 +123,8 @@ class QueueDescription:
     outlook: Outlook = Outlook()
     open_partitions: int = 0
     restoring_from: str | None = field(default=None, kw_only=True)
+    is_standby: bool = field(default=False, kw_only=True)
+    standby_lag: float | None = field(default=None, kw_only=True)
 
     @property
     def options(self) -> QueueOptions:
@@ -178,13 +181,14 @@ class QueueDescription:
         return self.counts.depth
 
 
-@added_fields("creator")
+@added_fields("creator", "standby_lag")
 @dataclass(frozen=True, slots=True)
 class QueueSummary:
     """A queue's name, configuration and partition count, without message counts.
 
     `creator` is the user who created it, or None if none is recorded or that user was deleted.
-    `state` is "restoring" until the queue's restore from a backup has finished.
+    `state` is "restoring" until the queue's restore from a backup has finished, and "standby"
+    until a standby is promoted. `standby_lag` is the age of its last complete copy in seconds.
     """
 
     name: str
@@ -193,6 +197,7 @@ class QueueSummary:
     partitions: int
     state: str
     creator: str | None = field(default=None, kw_only=True)
+    standby_lag: float | None = field(default=None, kw_only=True)
 
     @property
     def options(self) -> QueueOptions:

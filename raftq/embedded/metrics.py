@@ -99,6 +99,7 @@ class NodeCollector(Collector):
         yield self._dead_groups()
         yield from self._moves()
         yield self._backup_age()
+        yield self._standby_lag()
         yield self._refused_requests()
         yield from self._latencies()
 
@@ -136,6 +137,19 @@ class NodeCollector(Collector):
             "Time since the cut of the last complete backup, or +Inf; aggregate with min.",
             value=max(now - cut_at, 0) / SECOND if cut_at else float("inf"),
         )
+
+    def _standby_lag(self) -> Metric:
+        metadata, now = self._node.metadata.machine, self._node.environment.clock.wall()
+        family = GaugeMetricFamily(
+            "raftq_standby_lag_seconds",
+            "Age of a standby queue's last complete copy, or +Inf; aggregate with min by queue.",
+            labels=["queue"],
+        )
+        for row in metadata.standbys.values() if metadata else ():
+            if metadata and not row.move and (queue := metadata.queue_by_id(row.queue)):
+                lag = max(now - row.cut_at, 0) / SECOND if row.generation else float("inf")
+                family.add_metric([queue.name], lag)
+        return family
 
     def _moves(self) -> Iterator[Metric]:
         node = self._node

@@ -40,7 +40,7 @@ from raftq.wire import operations as ops
 Result = TypeVar("Result")
 
 
-@added_fields("creator")
+@added_fields("creator", "standby_lag")
 @dataclass(frozen=True, slots=True)
 class FederatedQueue(QueueSummary):
     """A `QueueSummary` with its clusters. `partitions` is their total; `id` changes with a move."""
@@ -49,7 +49,7 @@ class FederatedQueue(QueueSummary):
     prefer: Preference
 
 
-@added_fields("restoring_from")
+@added_fields("restoring_from", "is_standby", "standby_lag")
 @dataclass(frozen=True, slots=True)
 class FederatedDescription(QueueDescription):
     """The partitions of all parts, except those on the clusters in `unavailable`."""

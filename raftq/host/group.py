@@ -338,7 +338,7 @@ class Group:
         if not self.leading or self.quarantined or self.stopped:
             done(self.redirect(), None)
             return
-        if self.held.owner is not None and self.held.defers(header):
+        if self.held.owners and self.held.defers(header):
             again = partial(self.propose, reserve=reserve, timeout=timeout, rest=rest, when=when)
             self.held.add(partial(again, header, body, done))
             return
@@ -363,7 +363,7 @@ class Group:
     def propose_lazily(self, header: bytes, done: Done, *, within: Micros) -> None:
         """As `propose` with `reserve`, but wait up to `within` microseconds to share an entry."""
         is_leaving = self.raft.transfer_to != NOBODY or self._transferee is not None
-        is_ordinary = self._proposals.is_pending or is_leaving or self.held.owner is not None
+        is_ordinary = self._proposals.is_pending or is_leaving or bool(self.held.owners)
         if not self.leading or self.stopped or is_ordinary:
             self.propose(header, b"", done, reserve=True)
             return

@@ -658,6 +658,54 @@ class RestoreUser(_BackupCommand, frozen=True, tag="restore_user"):
     quota: QuotaRow | None
 
 
+class _StandbyCommand(_Command, frozen=True):
+    """Base of the commands of standby queues."""
+
+    def required_level(self) -> int:
+        return 3
+
+
+class CreateStandby(_StandbyCommand, frozen=True, tag="create_standby"):
+    """Create a queue that follows one of the cluster `source`."""
+
+    queue: CreateQueue
+    source: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    source_queue: AnyQueue
+    run: Version
+
+
+class ClaimStandby(_StandbyCommand, frozen=True, tag="claim_standby"):
+    """Give a standby queue to a mirror's run, unless a higher one has it."""
+
+    queue: AnyQueue
+    run: Version
+
+
+class ChangeStandby(_StandbyCommand, frozen=True, tag="change_standby"):
+    """Update a standby queue, or with None delete it."""
+
+    queue: AnyQueue
+    run: Version
+    change: UpdateQueue | GrowQueue | None
+
+
+class CommitStandbys(_StandbyCommand, frozen=True, tag="commit_standbys"):
+    """All partitions of these queues have saved the generation, at these next offsets."""
+
+    run: Version
+    generation: Version
+    cut_at: Amount
+    ends: tuple[tuple[AnyQueue, tuple[Annotated[int, Meta(ge=0)], ...]], ...]
+
+
+class PromoteStandbys(_StandbyCommand, frozen=True, tag="promote_standbys"):
+    """Put standby queues into service. With `force`, those without a generation start empty."""
+
+    queues: tuple[AnyQueue, ...]
+    at_least: Amount
+    force: bool
+
+
 Command = (
     RegisterNode
     | CreateGroup
@@ -712,6 +760,11 @@ Command = (
     | CloseQueue
     | LeaseBackup
     | RestoreUser
+    | CreateStandby
+    | ClaimStandby
+    | ChangeStandby
+    | CommitStandbys
+    | PromoteStandbys
 )
 
 

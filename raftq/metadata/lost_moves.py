@@ -28,7 +28,15 @@ def returns_to_source(row: PartitionMove, group: GroupId) -> bool:
     return row.phase == "switched" and target == group and is_waiting
 
 
+def _end_runs(tables: Tables, group: GroupId, *, is_lost: bool) -> None:
+    """The group may lack states that were sent to it, so the mirrors of its standbys must start again."""
+    for queue, row in sorted(tables.standbys.items()):
+        if not row.move and (group == METADATA_GROUP or group in tables.queues[queue].groups):
+            tables.put_standby(replace(row, run=0, generation=0 if is_lost else row.generation))
+
+
 def abandoned(tables: Tables, group: GroupId) -> None:
+    _end_runs(tables, group, is_lost=True)
     reason = f"group {group} was abandoned"
     for found in _unfinished(tables, group):
         partition_moves.end(tables, EndMove(found.move, switch=False, reason=reason))
@@ -50,6 +58,7 @@ def _record_as_cancelled(tables: Tables, queue: QueueId, move: int) -> None:
 
 
 def recovered(tables: Tables, group: GroupId) -> None:
+    _end_runs(tables, group, is_lost=False)
     if group != METADATA_GROUP and not tables.partition_moves:
         return
     for row in _unfinished(tables, group):

@@ -36,6 +36,7 @@ from raftq.metadata import (
     queues,
     rebalance,
     recoveries,
+    standbys,
     transactions,
     users,
     work,
@@ -52,6 +53,7 @@ from raftq.metadata.records import (
     RemovedNode,
     Repair,
     Settings,
+    Standby,
     TransactionUse,
 )
 from raftq.metadata.replies import Changed
@@ -91,6 +93,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.CreateSystemQueue: queues.create,
     **users.HANDLERS,
     **backups.HANDLERS,
+    **standbys.HANDLERS,
     **federation.HANDLERS,
     **departures.HANDLERS,
     **history.HANDLERS,
@@ -267,6 +270,11 @@ class MetadataMachine:
         return self._tables.backup
 
     @property
+    def standbys(self) -> dict[QueueId, Standby]:
+        """By queue id, including promoted queues; read only."""
+        return self._tables.standbys
+
+    @property
     def settings(self) -> Settings:
         return self._tables.settings
 
@@ -288,6 +296,11 @@ class MetadataMachine:
     def next_replica(self) -> ReplicaId:
         """This copy knows what became of every replica with a lower id."""
         return self._tables.next_replica
+
+    @property
+    def next_queue(self) -> QueueId:
+        """All lower ids have been used."""
+        return self._tables.next_queue
 
     @property
     def relocation(self) -> str:

@@ -135,6 +135,7 @@ def _movable(tables: Tables, number: QueueId) -> Queue:
     queue = tables.queues.get(number)
     if queue is None:
         raise QueueNotFound(f"queue {number} does not exist")
+    tables.check_not_standby(queue)
     if queue.state not in {"active", "updating"} or not all(queue.reported):
         text = f"queue {queue.queue} is being created or deleted; retry"
         raise Busy(text, retry_after=_RETRY_SECONDS)
@@ -180,16 +181,22 @@ def _start(tables: Tables, at_least: int, parts: list[MovedPart], note: str) -> 
     if parts[0].source != OUTSIDE:
         backups.check_none_running(tables, at_least)
     rows = tables.partition_moves
-    finished = [number for number in sorted(rows) if rows[number].is_finished]
-    if len(rows) - len(finished) >= MAX_UNFINISHED:
+    if sum(not row.is_finished for row in rows.values()) >= MAX_UNFINISHED:
         raise Busy(f"at most {MAX_UNFINISHED} moves run at once", retry_after=_RETRY_SECONDS)
     row = PartitionMove(max(at_least, max(rows, default=0) + 1), tuple(parts), "copying", (), note)
-    for number in finished[:-FINISHED_KEPT]:
-        del rows[number]
+    forget_finished(tables)
     for part in () if row.is_external else parts:
         keep_name(tables, part.queue, part[2:])
     tables.put_partition_move(row)
     return MoveReply(row, tables.version)
+
+
+def forget_finished(tables: Tables) -> None:
+    """Call it before adding a move."""
+    rows = tables.partition_moves
+    finished = [number for number in sorted(rows) if rows[number].is_finished]
+    for number in finished[:-FINISHED_KEPT]:
+        del rows[number]
 
 
 def _known(tables: Tables, number: int) -> PartitionMove:

@@ -7,7 +7,14 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
-from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
+from raftq.errors import (
+    Busy,
+    InvalidArgument,
+    InvalidQueueName,
+    QueueExists,
+    QueueInStandby,
+    QueueNotFound,
+)
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
 from raftq.metadata import departures, forwarding, partition_moves, plain, shares, transactions
@@ -99,6 +106,12 @@ def update(tables: Tables, command: UpdateQueue | GrowQueue) -> QueueReply:
     """Raises: QueueNotFound, InvalidArgument, Busy."""
     queue = _named(tables, command.name)
     departures.check_not_exported(tables, queue.queue)
+    tables.check_not_standby(queue)
+    return change(tables, queue, command)
+
+
+def change(tables: Tables, queue: Queue, command: UpdateQueue | GrowQueue) -> QueueReply:
+    """Raises: InvalidArgument, Busy."""
     is_same = _same(queue.config, command.config)
     forwarder = _forwarder(command, "receive")
     if is_same and forwarder is not None:
@@ -249,6 +262,13 @@ def delete(tables: Tables, command: DeleteQueue) -> QueueReply:
     queue = _named(tables, command.name)
     if command.queue not in (None, queue.queue):
         return _deleted_reply(tables, command.queue)
+    if (standby := tables.standbys.get(queue.queue)) and not standby.move:
+        if not command.force:
+            raise QueueInStandby(
+                f"queue {queue.name!r} is a standby copy; delete it with force, or keep its "
+                "messages with `raftq queue promote`"
+            )
+        return discard(tables, queue)
     other = queue.config.get(_DLQ)
     if command.force and queue.state != "deleting" and other and tables.queue_named(other) is None:
         raise InvalidArgument(
@@ -268,6 +288,14 @@ def delete(tables: Tables, command: DeleteQueue) -> QueueReply:
     if changed != queue:
         tables.put_queue(changed)
     return _reply(tables, changed)
+
+
+def discard(tables: Tables, queue: Queue) -> QueueReply:
+    """Delete a standby queue, whose messages go to no dead-letter queue."""
+    if queue.state != "deleting":
+        queue = _next(_with_new_partitions(queue), "deleting", force=True)
+        tables.put_queue(queue)
+    return _reply(tables, queue)
 
 
 def ready(tables: Tables, command: PartitionReady) -> QueueReply:

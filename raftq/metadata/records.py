@@ -94,6 +94,24 @@ class Backup(Struct, frozen=True, array_like=True):
     """The time of the last complete backup; 0 if there is none."""
 
 
+class Standby(Struct, frozen=True, array_like=True):
+    """A queue that follows the queue `source_queue` of the cluster `source`, or did until it was promoted."""
+
+    queue: QueueId
+    source: str
+    source_queue: QueueId
+    run: int
+    """That of the mirror which may change it; 0 is none."""
+    generation: int = 0
+    """The last one that all its partitions have saved; 0 is none."""
+    cut_at: int = 0
+    """When the primary was in that state, in microseconds since 1970."""
+    ends: tuple[int, ...] = ()
+    """The next offset of each partition in that state."""
+    move: int = 0
+    """The import that has promoted it; 0 until then."""
+
+
 class Repair(Struct, frozen=True, array_like=True):
     """A table of one row, present while a forced recovery may have left partitions misplaced."""
 

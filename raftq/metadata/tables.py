@@ -17,7 +17,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftq.errors import ClusterMismatch, Corrupted, InvalidArgument, UnsupportedVersion
+from raftq.errors import (
+    ClusterMismatch,
+    Corrupted,
+    InvalidArgument,
+    QueueInStandby,
+    UnsupportedVersion,
+)
 from raftq.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation, QueueId, ReplicaId
 from raftq.limits import FEATURE_LEVEL, MAX_CBOR_DEPTH
 from raftq.metadata import plain
@@ -36,6 +42,7 @@ from raftq.metadata.records import (
     Repair,
     Replica,
     Settings,
+    Standby,
     TransactionUse,
 )
 from raftq.placement import Ring
@@ -78,6 +85,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "history_backfill": Backfill,
     "partition_moves": PartitionMove,
     "backups": Backup,
+    "standbys": Standby,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
@@ -130,6 +138,7 @@ class Tables:
         self.history_backfill: dict[int, Backfill] = {}
         self.partition_moves: dict[int, PartitionMove] = {}
         self.backups: dict[int, Backup] = {}
+        self.standbys: dict[QueueId, Standby] = {}
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []
@@ -178,6 +187,10 @@ class Tables:
         self.backups[backup.key] = backup
         self.version += 1
 
+    def put_standby(self, standby: Standby) -> None:
+        self.standbys[standby.queue] = standby
+        self.version += 1
+
     def security_changed(self, state: SecurityState | None = None) -> None:
         """Must follow every change to the accounts, tokens, access keys or quotas."""
         state = state or self.security
@@ -218,6 +231,7 @@ class Tables:
         self.queue_changes.append((queue, None))
         del self.names[queue.name]
         self.transaction_use.pop(queue.queue, None)
+        self.standbys.pop(queue.queue, None)
         self.unfinished.pop(queue.queue, None)
         self._count(queue, -1)
         self.version += 1
@@ -239,6 +253,14 @@ class Tables:
     @property
     def security(self) -> SecurityState:
         return self.security_state.get(0) or SecurityState()
+
+    def check_not_standby(self, queue: Queue) -> None:
+        """Raises: QueueInStandby."""
+        if queue.queue in self.standbys and not self.standbys[queue.queue].move:
+            raise QueueInStandby(
+                f"queue {queue.queue} is a standby copy; change it on the primary, or run "
+                "`raftq queue promote` first"
+            )
 
     def queue_named(self, name: str) -> Queue | None:
         queue = self.names.get(name)

@@ -31,6 +31,11 @@ ACTIONS: Final = {
     move.ACTIVATE: "activate",
     move.ABORT: "abort",
     move.FORGET: "forget",
+    move.FOLLOW: "follow",
+    move.STAGE: "stage",
+    move.PREPARE: "prepare",
+    move.SAVE: "save",
+    move.CONFIRM: "confirm",
 }
 
 

@@ -27,7 +27,7 @@ from raftq.queue.consuming import leases, receive_limit, session_commands, settl
 from raftq.queue.consuming.deliver import begin_command, deliver, held_deliveries
 from raftq.queue.effects import Effect, Result
 from raftq.queue.journal import Change
-from raftq.queue.moving import backups, dispatch, guests, loading, target
+from raftq.queue.moving import backups, dispatch, guests, loading, standby, target
 from raftq.queue.producing import apply_budget
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.producing.publish import publish, publish_plain
@@ -38,6 +38,7 @@ from raftq.queue.state.group import Item, State
 from raftq.queue.state.incremental_digest import IncrementalDigest
 from raftq.queue.state.incremental_snapshot import IncrementalSnapshot
 from raftq.queue.state.partition import Partition as PartitionState
+from raftq.queue.state.revisions import Revisions
 from raftq.queue.state.sessions import Session
 from raftq.queue.state.transit import Transit
 from raftq.queue.structures.chunks import Steps, finish, run
@@ -227,6 +228,8 @@ class QueueMachine:
         for transit in state.transits.values():
             if transit.loaded_at:
                 yield from loading.steps(transit)
+            for each in transit.standby.saved if transit.standby else ():
+                yield from standby.steps(each, transit.queue)
 
         def install() -> Steps:
             old, self._state = self._state, state
@@ -300,6 +303,12 @@ class QueueMachine:
     def capture(self, partition: PartitionState, now: int) -> Iterator[bytes]:
         """The partition's state for a backup."""
         return backups.capture(self._state.shared, partition, now)
+
+    def revisions(self, first: int) -> Revisions:
+        """Watches for changes while the result is referenced, until a snapshot is restored."""
+        watchers, revisions = self._state.open_snapshots, Revisions(first)
+        watchers.append(ref(revisions, watchers.remove))
+        return revisions
 
     def partitions_of(self, queue: QueueId) -> Sequence[PartitionState]:
         """The queue's partitions in this group, for reading only."""

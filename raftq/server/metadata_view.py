@@ -48,6 +48,8 @@ class MetadataView:
         """Queues that have left for another cluster, or are arriving from one. They refuse publishes."""
         self.restoring: dict[QueueId, str] = {}
         """The queues that are being restored, and the ids of their backups."""
+        self.standbys: frozenset[QueueId] = frozenset()
+        """The standby queues that are not promoted."""
         self.sized_queues: list[Queue] = []
         """Elastic queues with a `partition_size`."""
         self.homes: dict[QueueId, tuple[GroupId, ...]] = {}
@@ -77,6 +79,7 @@ class MetadataView:
         self._departed = {queue: row for queue, row in machine.departures.items() if row.has_left}
         arriving = (each.queue for each in machine.queues() if is_arriving(each))
         self.closed = frozenset([*self._departed, *arriving])
+        self.standbys = frozenset(row.queue for row in machine.standbys.values() if not row.move)
         self.restoring = {
             row.parts[0].queue: backup
             for row in machine.partition_moves()
@@ -119,7 +122,16 @@ class MetadataView:
     def state_of(self, queue: Queue) -> str:
         """The state that clients are shown."""
         is_restoring = queue.state in {"active", "updating"} and self.restoring_from(queue)
+        if queue.queue in self.standbys and queue.state != "deleting":
+            return "standby"
         return "restoring" if is_restoring else queue.state
+
+    def standby_fields(self, queue: Queue, now: int) -> ops.StandbyLag:
+        """What clients are shown of a standby; nothing for another queue."""
+        row = self._machine.standbys.get(queue.queue) if self._machine else None
+        if row is None or row.move:
+            return {}
+        return {"standby_lag_us": max(now - row.cut_at, 0) if row.generation else None}
 
     def group_of(self, queue: QueueId, partition: Partition) -> GroupId | None:
         return self._groups.get((queue, partition))

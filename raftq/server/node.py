@@ -86,6 +86,8 @@ from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.router import Router
 from raftq.server.shutdown import GracefulShutdown
+from raftq.server.standby.partitions import StandbyPartitions
+from raftq.server.standby.queues import StandbyQueues
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import operations as ops
@@ -240,6 +242,10 @@ class Node:
         self.backup_catalog = BackupCatalog(
             context, router, operations, self.metadata_proposer, self.access.master_keys
         )
+        self.standby_partitions = StandbyPartitions(
+            context, router, operations, self.partition_import
+        )
+        StandbyQueues(context, router, operations, self.metadata_proposer)
         control, mover = self.move_control, self.partition_mover
         PartitionMoveOperations(context, router, operations, self.metadata_proposer, control, mover)
         OldReceivers(context, operations, self.stats.old_receivers)
@@ -298,6 +304,7 @@ class Node:
         self.partition_mover.forget_deleted()
         self.partition_export.prune()
         self.partition_import.prune()
+        self.standby_partitions.confirm_committed()
 
     def _has_queues(self) -> bool:
         """Whether the cluster may have a user's queue; true while that is not known."""

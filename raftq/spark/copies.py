@@ -19,7 +19,7 @@ from raftq.errors import RaftqError
 from raftq.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog
 from raftq.past.moves import MoveStep, steps_in
-from raftq.queue.commands.move import ACTIVATE, BATCHES, LOAD, VERIFY
+from raftq.queue.commands.move import ACTIVATE, BATCHES, FOLLOW, LOAD, VERIFY
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.plan import Planned, by_group, distinct_chunks
 from raftq.spark.rows import EntryRow, entry_rows, publishes
@@ -84,6 +84,13 @@ class GroupCopies(NamedTuple):
     def activated(self) -> dict[Series, Stored]:
         """The series that hold messages."""
         moves = {(s.move, s.queue, s.partition) for s, _, _ in self.steps if s.action == ACTIVATE}
+        # A standby's batches come from the runs of its mirror.
+        promoted = {(s.queue, s.partition) for s, _, _ in self.steps if s.is_promotion}
+        moves |= {
+            (s.move, s.queue, s.partition)
+            for s, _, _ in self.steps
+            if s.action == FOLLOW and (s.queue, s.partition) in promoted
+        }
         return {
             key: stored
             for key, stored in self.series.items()

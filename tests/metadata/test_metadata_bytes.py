@@ -119,6 +119,11 @@ COMMANDS = {
     "abandon_group": commands.AbandonGroup(group=2, generation=1, highest=9, nodes=("n2", "n1")),
     "put_federation_queue": commands.PutFederationQueue(name="orders", revision=1),
     "lease_backup": commands.LeaseBackup(run=7, now=1, until=9, cut_at=0),
+    "create_standby": commands.CreateStandby(commands.CreateQueue("orders", {}), "0" * 32, 4, 7),
+    "claim_standby": commands.ClaimStandby(queue=1, run=7),
+    "change_standby": commands.ChangeStandby(1, 7, commands.UpdateQueue("orders", {}, 2)),
+    "commit_standbys": commands.CommitStandbys(7, 3, 9, ((1, (5, 0)),)),
+    "promote_standbys": commands.PromoteStandbys((1, 2), at_least=9, force=False),
     "restore_user": commands.RestoreUser(
         account=Account("app", 3, "v", (("send", "orders*"),)),
         tokens=(TokenRow("t", "app", "v", 9),),

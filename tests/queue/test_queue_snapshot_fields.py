@@ -4,8 +4,10 @@ import pytest
 from queue_random import RandomRun
 from queue_world import all_bytes, copy_of
 
+from raftq.queue.commands import encode_configure
 from raftq.queue.commands.activate import encode_activate_level
-from raftq.queue.commands.move import BEGIN, Move, encode_move
+from raftq.queue.commands.move import BEGIN, FOLLOW, STAGE, Move, encode_move
+from raftq.queue.config import QueueConfig
 from raftq.queue.snapshots.encoding import DERIVED
 
 
@@ -16,6 +18,10 @@ def machine():
     for _ in range(60):
         random_run.step()
     random_run.world.apply(encode_move(Move(BEGIN, queue=99, partition=0, move=1)))
+    standby = {"queue": 98, "partition": 0, "move": 1, "stream": 1}
+    random_run.world.apply(encode_configure(98, 0, 1, QueueConfig()))
+    random_run.world.apply(encode_move(Move(FOLLOW, **standby)))
+    random_run.world.apply(encode_move(Move(STAGE, **standby)))
     return random_run.world.machine
 
 

@@ -18,8 +18,9 @@ from backup_world import new_repository
 from relay_world import move
 from secured_world import PASSWORD, SecuredWorld
 from server_world import PEER_PORT
+from standby_world import Site, sync
 
-from raftq import batch
+from raftq import AsyncClient, batch
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import TransactionAborted
@@ -244,6 +245,28 @@ async def use_backups(client):
     await restore(client, repository, manifest, skip_existing=True)
 
 
+def use_standbys(world):
+    primary = Site(world, ["e1"], seed=1, groups=1, tuning=world.tuning)
+
+    async def follow(client):
+        async with AsyncClient("e1:70", outside=world.client_environment) as source:
+            for name in "copy", "deleted":
+                await source.create_queue(name)
+            await sync(source, client)
+            await source.update_queue("copy", delivery_limit=9)
+            await source.send("copy", b"m")
+            await source.delete_queue("deleted")
+            await sync(source, client)
+        await client.list_queues()
+        await client.queue_stats()
+        await client.describe_queue("copy")
+        await client.cluster.promote("copy")
+        await client.delete_queue("copy", force=True)
+
+    world.call(follow)
+    primary.kill("e1")
+
+
 def use_guests(wire):
     queue = wire.create("c", partitions=4)
     groups = [each["group"] for each in queue["partitions"]]
@@ -308,6 +331,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         world.call(use_backups)
         use_moves(world, wire)
         use_guests(wire)
+        use_standbys(world)
         use_cluster(world, wire)
     assert found == set()
     assert answered == DECLARED.keys()

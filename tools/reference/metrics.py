@@ -14,6 +14,8 @@ from raftq.federation.metrics import MirrorCollector
 from raftq.federation.mirror import MirrorStats
 from raftq.gateway.metrics import Metrics
 from raftq.observability.certificates import CertificateCollector
+from raftq.standby.metrics import StandbyCollector
+from raftq.standby.progress import QueueProgress, StandbyProgress
 from reference.page import codes, escaped, table, with_generated
 
 
@@ -60,6 +62,9 @@ def render(current: str) -> str:
         "Gateways": _of_gateway(),
         "Nodes and gateways with TLS": CertificateCollector([certificate]).collect(),
         "Mirrors": MirrorCollector("jobs", MirrorStats()).collect(),
+        "Mirrors with --standby": StandbyCollector(
+            StandbyProgress(int, {"jobs": QueueProgress()})
+        ).collect(),
     }
     return with_generated(
         current, (f"## {name}\n\n{_table(each)}" for name, each in sections.items())

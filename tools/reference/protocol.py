@@ -28,6 +28,7 @@ from raftq.wire.operations import (
     moves,
     queues,
     sessions,
+    standbys,
     users,
 )
 
@@ -41,6 +42,7 @@ SECTIONS = {
     "Federation operations": federation,
     "Move operations": moves,
     "Backup operations": backups,
+    "Standby operations": standbys,
     "Log operations": logs,
     "Operations between nodes": internal,
     "Operations between nodes, for moved partitions": guests,

@@ -4,9 +4,10 @@ Needs the admin permission.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict
 
+from raftq.client.administration import standbys
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
 from raftq.errors import (
@@ -29,6 +30,7 @@ from raftq.wire.operations import (
     NewSettings,
     NodePlan,
     RebalancePlan,
+    StandbyStatus,
 )
 
 POLL_SECONDS: Final = 0.2
@@ -163,6 +165,35 @@ class ClusterAdmin:
             if on_progress is not None:
                 on_progress(move)
         return move
+
+    async def standbys(self, *, fresh: bool = True) -> list[StandbyStatus]:
+        """The standby queues with their lag, and those that were promoted. Any user may call it.
+
+        Args:
+            fresh: Ask the metadata leader, not just any node.
+
+        Raises:
+            UnsupportedVersion: The cluster is below feature level 3.
+        """
+        return await standbys.list_standbys(self._router, self._seconds, fresh=fresh)
+
+    async def promote(
+        self, queues: str | Sequence[str], *, force: bool = False
+    ) -> list[StandbyStatus]:
+        """Put standby queues and their dead-letter queues into service. It is safe to repeat.
+
+        Args:
+            queues: Names, or patterns such as "orders.*".
+            force: Open a queue empty if it has no complete copy.
+
+        Raises:
+            InvalidArgument: A named queue is no standby, and nothing has changed; or some queues have
+                no complete copy, and only the others were promoted.
+            QueueNotFound: Nothing matches.
+            UnsupportedVersion: The cluster is below feature level 3.
+        """
+        patterns = [queues] if isinstance(queues, str) else queues
+        return await standbys.promote(self._router, self._seconds, patterns, force=force)
 
     async def drain(self, name: str, *, cancel: bool = False, dry_run: bool = False) -> NodePlan:
         """Move all replicas off a node.

@@ -11,6 +11,7 @@ from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.stats import (
     QueueStats,
     queue_stats_of,
+    standby_lag_of,
     with_dead_letter_depth,
     with_dead_letter_links,
 )
@@ -243,6 +244,8 @@ class Administration:
             _outlook(reply["outlooks"].get(subscription)),
             reply.get("open_partitions", len(partitions)),
             restoring_from=reply.get("restoring_from"),
+            is_standby="standby_lag_us" in reply,
+            standby_lag=standby_lag_of(reply),
         )
         # The default subscription may have been deleted; the description then still shows the
         # others.
@@ -574,7 +577,15 @@ def _well_formed(what: str) -> Iterator[None]:
 @_well_formed("queue description")
 def _summary(queue: ops.QueueDefinition) -> QueueSummary:
     name, count, creator = queue["name"], len(queue["partitions"]), queue.get("creator")
-    return QueueSummary(name, queue["id"], queue["config"], count, queue["state"], creator=creator)
+    return QueueSummary(
+        name,
+        queue["id"],
+        queue["config"],
+        count,
+        queue["state"],
+        creator=creator,
+        standby_lag=standby_lag_of(queue),
+    )
 
 
 def _counts(row: ops.Counts) -> SubscriptionCounts:

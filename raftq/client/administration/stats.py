@@ -30,7 +30,13 @@ class SubscriptionStats:
 
 
 @added_fields(
-    "id", "dead_letter_queue", "dead_letter_queue_depth", "dead_letter_sources", "restoring_from"
+    "id",
+    "dead_letter_queue",
+    "dead_letter_queue_depth",
+    "dead_letter_sources",
+    "restoring_from",
+    "is_standby",
+    "standby_lag",
 )
 @dataclass(frozen=True, slots=True)
 class QueueStats:
@@ -58,6 +64,9 @@ class QueueStats:
     """Up to 20 of the user's queues that forward their dead letters here; None if there are none."""
     restoring_from: str | None = field(default=None, kw_only=True)
     """The id of a backup, until the queue's restore from it has finished."""
+    is_standby: bool = field(default=False, kw_only=True)
+    standby_lag: float | None = field(default=None, kw_only=True)
+    """The age of a standby's copy in seconds; None before the first is complete."""
 
     @property
     def depth(self) -> int:
@@ -89,6 +98,11 @@ def with_dead_letter_depth(queue: QueueStats, known: Mapping[str, QueueStats]) -
     return replace(queue, dead_letter_queue_depth=target.depth)
 
 
+def standby_lag_of(row: ops.StandbyLag) -> float | None:
+    micros = row.get("standby_lag_us")
+    return None if micros is None else micros / 1e6
+
+
 def queue_stats_of(row: ops.NamedSample) -> QueueStats:
     return QueueStats(
         row["name"],
@@ -102,6 +116,8 @@ def queue_stats_of(row: ops.NamedSample) -> QueueStats:
         dead_letter_queue=row.get("dead_letter_queue"),
         dead_letter_sources=tuple(row.get("dead_letter_sources", ())) or None,
         restoring_from=row.get("restoring_from"),
+        is_standby="standby_lag_us" in row,
+        standby_lag=standby_lag_of(row),
     )
 
 

@@ -91,6 +91,8 @@ class BlockingClusterAdmin(Blocking[ClusterAdmin]):
     move_partition = blocking(ClusterAdmin.move_partition)
     partition_moves = blocking(ClusterAdmin.partition_moves)
     cancel_move = blocking(ClusterAdmin.cancel_move)
+    standbys = blocking(ClusterAdmin.standbys)
+    promote = blocking(ClusterAdmin.promote)
     drain = blocking(ClusterAdmin.drain)
     remove = blocking(ClusterAdmin.remove)
     transfer = blocking(ClusterAdmin.transfer)

@@ -44,6 +44,7 @@ _STATUS: Final = {
 _NATIVE: Final[dict[type[Exception], str]] = {
     errors.QueueExists: "QueueNameExists",
     errors.QueueFull: "OverLimit",
+    errors.QueueInStandby: "UnsupportedOperation",
     errors.Throttled: "RequestThrottled",
     errors.AccessDenied: "AccessDenied",
     errors.AuthenticationFailed: "AccessDenied",

@@ -163,7 +163,7 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     description, cursors = None, {}
     if not context["queue"].unavailable_partitions:
         description = await client.describe_queue(name, subscription=subscription)
-        if may_receive and not description.restoring_from:
+        if may_receive and not (description.restoring_from or description.is_standby):
             cursors = await client.cursors(name)
     points = await sampler.read([context["queue"]], subscription)
     return context | {

@@ -26,6 +26,7 @@ from raftq.errors import (
     MessageTooLarge,
     OffsetOutOfRange,
     QueueExists,
+    QueueInStandby,
     QueueNotFound,
     RaftqError,
     Throttled,
@@ -59,6 +60,7 @@ _STATUS: Final[dict[type[Exception], int]] = {
     QueueNotFound: 404,
     OffsetOutOfRange: 404,
     QueueExists: 409,
+    QueueInStandby: 409,
     MessageTooLarge: 413,
     Throttled: 429,
 }

@@ -6,26 +6,30 @@ from collections.abc import Callable, Container
 class HeldProposals:
     """One replica's deferred proposals. A command's kind is its first byte."""
 
-    __slots__ = ("_passing", "_waiting", "owner")
+    __slots__ = ("_passing", "_waiting", "owners")
 
     def __init__(self) -> None:
-        self.owner: object | None = None
-        """Whoever began the current hold; None if there is none."""
+        self.owners: dict[object, None] = {}
+        """Those whose holds are in force."""
         self._passing: Container[int] = ()
         self._waiting: list[Callable[[], None]] = []
 
     def begin(self, owner: object, passing: Container[int]) -> None:
-        """Defer all but the `passing` kinds until `release`, or until leadership is lost."""
-        self.release()
-        self.owner, self._passing = owner, passing
+        """Defer all but the `passing` kinds until every owner has ended its hold, or until `release`."""
+        self.owners[owner], self._passing = None, passing
+
+    def end(self, owner: object) -> None:
+        self.owners.pop(owner, None)
+        if not self.owners:
+            self.release()
 
     def defers(self, header: bytes) -> bool:
-        return self.owner is not None and header[0] not in self._passing
+        return bool(self.owners) and header[0] not in self._passing
 
     def add(self, propose: Callable[[], None]) -> None:
         self._waiting.append(propose)
 
     def release(self) -> None:
-        waiting, self._waiting, self.owner = self._waiting, [], None
+        waiting, self._waiting, self.owners = self._waiting, [], {}
         for propose in waiting:
             propose()

@@ -17,7 +17,7 @@ Rules:
 2. No compaction pass starts while the log has holes or lacks its snapshot.
 3. Work is throttled, and done in slices of a few milliseconds.
 4. On a nearly full disk, history is dropped whatever its age, before publishes have to be refused.
-5. A backup pauses all three on the leader, unless the disk is full.
+5. The cut of a backup or a standby pauses all three on the leader, unless the disk is full.
 """
 
 import itertools
@@ -69,8 +69,8 @@ class Retention:
         self._pass: Iterator[int] | None = None
         self._bound = group.log.compaction.bound
         self._is_proposing = False
-        self.paused_by: object | None = None
-        """Its owner must check that it is still set: a full disk clears it."""
+        self.paused_by: dict[object, None] = {}
+        """Each must check that it is still listed: a full disk clears them."""
         self._young: dict[Micros, Index | None] = {}
         """Caches `_first_young` for this pass, because it reads from disk."""
 
@@ -83,10 +83,10 @@ class Retention:
         released, chain = self._machine.released
         if compaction.base.index < released <= compaction.bound:
             compaction.release(released, chain)
-        if self.paused_by is not None and not group.log.is_full:
+        if self.paused_by and not group.log.is_full:
             self.deadline = Micros(now + SECOND)
             return
-        self.paused_by = None
+        self.paused_by.clear()
         if group.log.is_pressed and self._pass is None:
             self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
             self.deadline = min(self.deadline, self._next_pass)
@@ -109,6 +109,12 @@ class Retention:
             self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
         next_pass = self._next_pass if self._pass is None else NEVER
         self.deadline = min(next_pass, self._next_expiry, Micros(now + pause))
+
+    def resume(self, owner: object) -> None:
+        """Run at the next tick: a standby's next pause may begin before a later deadline."""
+        if owner in self.paused_by:
+            del self.paused_by[owner]
+            self.deadline = Micros(0)
 
     def extend_log_back(self) -> None:
         """Extend a log that began with a peer's snapshot back to the last release; repair fills it."""

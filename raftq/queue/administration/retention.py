@@ -11,6 +11,7 @@ Rules:
    Dead letters stay. One redriven below the floor is deliverable until the floor rises again.
 4. A partition that is fenced or arriving keeps all its batches. One that has left needs none, and
    keeps them for audits as if they were settled, so that its move does not end the history of the group.
+   A standby keeps what its oldest saved state needs.
 5. A hold keeps the stored messages from its offset on, except those below a log's floor. It only
    postpones their removal from disk: delivery, limits and new subscriptions do not see it.
 """
@@ -59,10 +60,23 @@ def _held_from(partition: Partition, limit: int) -> int:
 
 def kept(state: State) -> tuple[Kept, ...]:
     moving = [each for each in state.transits.values() if each.phase != GONE or each.audit_us]
-    return (*map(_kept, state.partitions.values()), *map(_kept_in_transit, moving))
+    return (
+        *map(_kept, state.partitions.values()),
+        *(_kept_in_transit(state, each) for each in moving),
+    )
 
 
-def _kept_in_transit(transit: Transit) -> Kept:
+def _oldest_saved(state: State, key: tuple[int, int]) -> Partition | None:
+    """Of a standby partition. Later generations need no message that this one has finished."""
+    transit = state.transits.get(key)
+    saved = transit.standby.saved if transit and transit.standby else None
+    return saved[0].partition if saved else None
+
+
+def _kept_in_transit(state: State, transit: Transit) -> Kept:
+    if (saved := _oldest_saved(state, (transit.queue, transit.number))) is not None:
+        audit = (Micros(saved.config.audit_retention_us), AUDIT_BYTES_PER_PARTITION)
+        return Kept(transit.queue, transit.number, Offset(saved.needed_from), *audit, None, None)
     needed_from = Offset(OFFSET_MAX if transit.phase == GONE else 0)
     audit = (Micros(transit.audit_us), AUDIT_BYTES_PER_PARTITION)
     return Kept(transit.queue, transit.number, needed_from, *audit, None, None)
@@ -102,6 +116,8 @@ def settled(
     state: State, queue: QueueId, number: PartitionNumber, start: int, stop: int
 ) -> list[tuple[int, int]]:
     partition = state.partitions.get((queue, number))
+    if partition is None and (saved := _oldest_saved(state, (queue, number))):
+        return list(saved.gone(start, stop))
     if partition is None:
         return [(start, stop)] if _is_gone(state, queue, number) else []
     return list(partition.gone(start, _held_from(partition, stop)))
@@ -111,6 +127,7 @@ def is_settled(
     state: State, queue: QueueId, number: PartitionNumber, start: int, stop: int
 ) -> bool:
     partition = state.partitions.get((queue, number))
+    partition = partition or _oldest_saved(state, (queue, number))
     if partition is None:
         return _is_gone(state, queue, number)
     return partition.is_gone(start, stop)

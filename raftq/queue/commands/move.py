@@ -14,6 +14,19 @@ BEGIN, BATCHES, STATE, LOAD, VERIFY, ACTIVATE, ABORT = range(3, 10)
 """The actions of the target. The source uses LOAD too, before UNFENCE."""
 FORGET = 10
 """Remove the record of a partition that has left, after its queue was deleted."""
+FOLLOW, STAGE, PREPARE, SAVE, CONFIRM = range(11, 16)
+"""The actions of a standby, which also uses BATCHES and ACTIVATE. Their fields are:
+
+             origin                   stream                      position
+    FOLLOW   committed generation     queue id on the primary
+    BATCHES  offset of the last one   its checksum on the primary
+    STAGE    base of the body's delta generation                  as in STATE
+    SAVE     committed generation     generation                  1 to compare with the committed state
+    CONFIRM  committed generation
+    ACTIVATE promoted generation + 1
+
+The body of SAVE is `Generation.arrived`.
+"""
 
 
 class Move(NamedTuple):
@@ -38,6 +51,10 @@ class Move(NamedTuple):
     """DEPART to another cluster: its name, for error messages."""
 
     @property
+    def is_promotion(self) -> bool:
+        return self.action == ACTIVATE and bool(self.origin)
+
+    @property
     def totals(self) -> int:
         """For audits, the `totals_digest` of the state that leaves or arrives; 0 if unknown."""
         return self.stream if self.action in (DEPART, ACTIVATE) else 0
@@ -56,7 +73,7 @@ def read_move(header: bytes) -> Move:
         layout.MOVE_STRUCT, header
     )
     text = header[layout.MOVE_STRUCT.size :]
-    if action > FORGET or len(text) > MAX_REASON_BYTES or abs(shift) > TIMESTAMP_MICROS_MAX:
+    if action > CONFIRM or len(text) > MAX_REASON_BYTES or abs(shift) > TIMESTAMP_MICROS_MAX:
         raise ProtocolError("a MOVE has an unknown action, or a value that is out of range")
     where = (QueueId(queue), Partition(partition), move, bool(external))
     return Move(action, *where, origin, stream, position, shift, text.decode(errors="replace"))

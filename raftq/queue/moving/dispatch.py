@@ -29,7 +29,7 @@ from raftq.queue.commands.move import Move, OpenGuest
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.sweep import Sweep
 from raftq.queue.effects import Result
-from raftq.queue.moving import loading, source, target
+from raftq.queue.moving import loading, promotion, source, standby, target
 from raftq.queue.replies import Configured, Dropped, MoveStep, PartlySettled, Settled
 from raftq.queue.state.group import State
 from raftq.queue.state.transit import FENCED, GONE, Transit
@@ -63,14 +63,21 @@ _ACTIONS: Final[dict[int, Callable[[State, Meta, Move], Result[MoveStep]]]] = {
     move.BATCHES: target.batches,
     move.LOAD: _load,
     move.VERIFY: target.verify,
-    move.ACTIVATE: target.activate,
+    move.ACTIVATE: promotion.activate,
     move.ABORT: target.abort,
+    move.FOLLOW: standby.follow,
+    move.PREPARE: standby.prepare,
+    move.CONFIRM: standby.confirm,
 }
 
 
 def apply_move(state: State, meta: Meta, command: Move, body: Buffer) -> Result[MoveStep]:
     if command.action == move.STATE:
         return target.add_state(state, command, body)
+    if command.action == move.STAGE:
+        return standby.stage(state, command, body)
+    if command.action == move.SAVE:
+        return standby.save(state, meta, command, body)
     return _ACTIONS[command.action](state, meta, command)
 
 
@@ -87,7 +94,7 @@ def intercept(state: State, command: object) -> Result[object] | None:
 
 
 def _reply(state: State, transit: Transit, command: object) -> object:
-    """The queue of an import can be updated, and that of an export deleted."""
+    """The queue of an import can be updated, and that of an export or a standby deleted."""
     if isinstance(command, Configure) and transit.replaced and not command.sealed:
         if command.version > transit.replaced[0]:
             state.touch(transit)
@@ -95,7 +102,7 @@ def _reply(state: State, transit: Transit, command: object) -> object:
         return Configured(transit.replaced[0])
     if isinstance(command, Configure) and transit.destination:
         return Configured(command.version)
-    if isinstance(command, Drop) and transit.destination:
+    if isinstance(command, Drop) and (transit.destination or transit.standby):
         state.remove_transit(transit)
         state.note_dropped(transit.queue, transit.number)
         return Dropped()

@@ -69,6 +69,9 @@ def begin(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
 def batches(state: State, _: Meta, command: Move) -> Result[MoveStep]:
     """Admission has checked the batches that follow; `add_batch` applies each."""
     transit = arriving(state, command)
+    if transit is not None and transit.standby is not None:
+        state.touch(transit)
+        transit.standby.last_batch = (command.origin, command.stream)
     return Applied(has_ended(command) if transit is None else progress(transit))
 
 

@@ -36,6 +36,7 @@ from raftq.queue.state.origins import Origins
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Evicted, Producer
 from raftq.queue.state.sessions import Session
+from raftq.queue.state.standby import Generation, Standby
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import Export, Transit
 from raftq.queue.structures.chunks import Chunks, Steps, batches, run
@@ -67,6 +68,8 @@ DERIVED: Final[dict[type, set[str]]] = {
     Evicted: set(),
     Origins: set(),
     Transit: {"digest", "loaded", "loading"},
+    Standby: set(),
+    Generation: {"loaded", "loading"},
 }
 """The slots that are not stored, because loading rebuilds them. A test checks that all others are."""
 
@@ -183,6 +186,21 @@ def _transit(transit: Transit) -> list[Any]:
         transit.offsets.chunks(),
         Chunks(transit.parts.copy()),
         replaced and [replaced[0], replaced[1].to_map()],
+        *([_standby(transit.standby)] if transit.standby else []),
+    ]
+
+
+def _standby(standby: Standby) -> list[Any]:
+    def generation(each: Generation) -> list[Any]:
+        return [each.number, each.shift, each.arrived, Chunks(each.parts.copy())]
+
+    return [
+        standby.source_queue,
+        standby.subscriptions,
+        standby.committed,
+        standby.last_batch,
+        list(map(generation, standby.saved)),
+        standby.incoming and generation(standby.incoming),
     ]
 
 
@@ -250,7 +268,7 @@ def read_export(values: Any) -> Generator[None, None, Export]:
 
 
 def _read_transit(values: Any) -> Generator[None, None, Transit]:
-    head, numbers, export, offsets, stream, replaced = values
+    head, numbers, export, offsets, stream, replaced, *standby = values
     transit = Transit(*head)
     for name, value in zip(_TRANSIT_NUMBERS, numbers, strict=True):
         setattr(transit, name, value)
@@ -259,7 +277,22 @@ def _read_transit(values: Any) -> Generator[None, None, Transit]:
     yield from transit.offsets.restore(*offsets)
     transit.parts = list(stream.parts)
     transit.replaced = replaced and (replaced[0], QueueConfig.from_map(replaced[1]))
+    transit.standby = _read_standby(*standby) if standby else None
     return transit
+
+
+def _read_standby(values: Any) -> Standby:
+    def generation(row: Any) -> Generation:
+        found = Generation(row[0])
+        found.shift, found.arrived, found.parts = row[1], list(row[2]), list(row[3].parts)
+        return found
+
+    source_queue, subscriptions, committed, last_batch, saved, incoming = values
+    standby = Standby(source_queue, list(map(tuple, subscriptions)))
+    standby.committed, standby.last_batch = committed, tuple(last_batch)
+    standby.saved = list(map(generation, saved))
+    standby.incoming = incoming and generation(incoming)
+    return standby
 
 
 def _read_shared(values: Any) -> Generator[None, None, Shared]:

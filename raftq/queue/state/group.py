@@ -26,6 +26,7 @@ from raftq.queue.state.incremental_digest import IncrementalDigest
 from raftq.queue.state.incremental_snapshot import IncrementalSnapshot
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Producer, idle_us
+from raftq.queue.state.revisions import Revisions
 from raftq.queue.state.sessions import Session
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import Transit
@@ -150,7 +151,9 @@ class State:
         """`Releasing.before` by session; derived."""
         self.crowded: dict[Subscription, None] = {}
         """The subscriptions for `compact_deliveries`. Empty between commands."""
-        self.open_snapshots: list[ref[IncrementalSnapshot[Item] | IncrementalDigest[Item]]] = []
+        self.open_snapshots: list[
+            ref[IncrementalSnapshot[Item] | IncrementalDigest[Item] | Revisions]
+        ] = []
         """Snapshots and digests in progress. The references are weak, so that an abandoned one stops costing work."""
 
     @property

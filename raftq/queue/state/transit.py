@@ -6,13 +6,14 @@ Such a partition is not in `State.partitions`, so no command, timer or query can
 from collections.abc import Generator
 from typing import Final, NamedTuple
 
-from raftq.errors import Busy, QueueNotFound, RaftqError
+from raftq.errors import Busy, QueueInStandby, QueueNotFound, RaftqError
 from raftq.ids import Index, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MOVING_RETRY_SECONDS
 from raftq.queue.config import QueueConfig
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.sessions import Session
+from raftq.queue.state.standby import Standby
 from raftq.queue.structures.ranges import RangeSet
 
 FENCED: Final = "fenced"
@@ -22,6 +23,12 @@ COPYING: Final = "copying"
 VERIFIED: Final = "verified"
 OPEN: Final = "open"
 """In a reply only: the partition is in service here."""
+
+
+def in_standby(queue: QueueId) -> QueueInStandby:
+    return QueueInStandby(
+        f"queue {queue} is a standby copy; use the primary, or run `raftq queue promote` to fail over"
+    )
 
 
 class Export(NamedTuple):
@@ -63,6 +70,7 @@ class Transit:
         "shift",
         "since",
         "size",
+        "standby",
         "stream",
     )
 
@@ -95,13 +103,17 @@ class Transit:
         """The index of the first LOAD or VERIFY, after which `parts` and `shift` are final."""
         self.replaced: tuple[int, QueueConfig] | None = None
         """In an import from another cluster, the version and configuration of the queue here."""
+        self.standby: Standby | None = None
+        """Set in a standby queue. `move` is then the run of its mirror, and the phase is COPYING."""
         self.loading: Generator[None, None, Export | RaftqError] | None = None
         self.loaded: Export | RaftqError | None = None
         """The decoded state. It follows from the stored fields, so replicas may decode at any pace."""
         self.digest = b""
 
-    def error(self) -> Busy | QueueNotFound:
+    def error(self) -> Busy | QueueNotFound | QueueInStandby:
         """The reply to a request for the partition."""
+        if self.standby:
+            return in_standby(self.queue)
         if self.destination:
             return QueueNotFound(f"queue {self.queue} has moved to {self.destination}")
         return Busy(

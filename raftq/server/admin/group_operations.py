@@ -256,7 +256,8 @@ class GroupOperations:
                 group, stats.queue, stats.partition
             ),
         }
-        if _machine(group).unavailable(stats.queue, stats.partition):
+        transit = _machine(group).transit(stats.queue, stats.partition)
+        if transit is not None and transit.standby is None:
             row["moving"] = True
         return row
 

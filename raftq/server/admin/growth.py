@@ -29,7 +29,7 @@ from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
-from raftq.server.stats.hosted import check_available
+from raftq.server.stats.hosted import check_available, hosted
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
@@ -151,10 +151,12 @@ class QueueGrowth:
 
         def read(_: object) -> ops.Subscribed:
             assert isinstance(group.machine, QueueMachine)
-            check_available(group.machine, fields["queue"], fields["partitions"])
+            where = (group.machine, fields["queue"], fields["partitions"])
+            if fields["queue"] not in self._context.metadata.standbys:
+                check_available(*where)
             expiry = {
                 name: subscription.expires_us
-                for partition in group.machine.partitions_of(fields["queue"])
+                for partition in (*hosted(*where), *group.machine.partitions_of(fields["queue"]))
                 for name, subscription in partition.subscriptions.items()
             }
             holds = {

@@ -63,6 +63,9 @@ class MessageOperations:
                 "partitions": [rows[number] for number in sorted(rows)],
                 "outlooks": joined_by_name(reply["outlooks"] for reply in replies),
             }
+            now = self._context.environment.clock.wall()
+            if lag := self._context.metadata.standby_fields(queue, now):
+                described["standby_lag_us"] = lag["standby_lag_us"]
             if backup := self._context.metadata.restoring_from(queue):
                 described["restoring_from"] = backup
             if after is None:

@@ -61,7 +61,18 @@ class PartitionImport:
         (group, command), transit = step, _transit(step)
         if transit is None:
             group.propose(move.encode_move(command), b"", _answer(request, step))
-            return
+        else:
+            self.append(request, step, transit, fields)
+
+    def append(
+        self,
+        request: Request[ops.ImportProgress],
+        step: Step,
+        transit: Transit,
+        fields: ops.ImportBatches,
+    ) -> None:
+        """Take a fragment of a piece, for an import that has begun."""
+        group, command = step
         piece = self._assemble(group, fields)
         found = pieces.decode(piece, command.partition) if piece else []
         if not command.is_external and any(each.queue != command.queue for _, each in found):
@@ -75,6 +86,10 @@ class PartitionImport:
         self._check_room(group, len(piece))
         rest = pieces.as_commands(found, command.queue, transit.arrival, fields["shift"])
         after = pieces.follows(piece)
+        if transit.standby is not None:
+            command = command._replace(
+                origin=found[-1][0].base_offset, stream=found[-1][1].checksum
+            )
         header = move.encode_move(command._replace(action=move.BATCHES, position=after))
         group.propose(header, b"", _answer(request, step), rest=[Command(*each) for each in rest])
 

@@ -132,6 +132,7 @@ class QueueStatsOperation:
             if target in sources and request.principal.sees(each.name):
                 sources[target].append(each.name)
         rows: list[ops.NamedSample] = []
+        now = self._context.environment.clock.wall()
         for queue in page:
             sample = samples[queue.queue]
             consumers.fill(queue.queue, sample)
@@ -151,6 +152,8 @@ class QueueStatsOperation:
                     "dead_letter_sources": sorted(sources[queue.name])[:SOURCES_MAX],
                 }
             )
+            if lag := self._context.metadata.standby_fields(queue, now):
+                rows[-1]["standby_lag_us"] = lag["standby_lag_us"]
             if backup:
                 rows[-1]["restoring_from"] = backup
         return rows

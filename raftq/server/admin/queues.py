@@ -68,7 +68,12 @@ class QueueOperations:
         machine, after = self._router.metadata(), fields.get("after")
 
         def row(queue: Queue) -> ops.QueueDefinition:
-            return queue_map(queue) | {"state": self._context.metadata.state_of(queue)}
+            view, now = self._context.metadata, self._context.environment.clock.wall()
+            return {
+                **queue_map(queue),
+                "state": view.state_of(queue),
+                **view.standby_fields(queue, now),
+            }
 
         if after is None:
             request.answer_map({"queues": list(map(row, visible_queues(machine, request)))})
@@ -96,7 +101,7 @@ class QueueOperations:
             if not creator or named not in self._router.metadata().directory.accounts:
                 raise InvalidArgument(f"a creator needs feature level 3 and a user {named!r}")
             creator = named
-        ties = _ties_of(request, fields)
+        ties = ties_of(request, fields.get("ties"))
 
         def propose(avoid: Avoid | UnsetType) -> None:
             user = self._forwarding_user(request, fields)
@@ -208,7 +213,8 @@ class QueueOperations:
             return
         departure = self._router.metadata().departures.get(present.queue)
         is_exported = departure is not None and departure.has_left and departure.move
-        if present.config.get("protected") and not is_exported:
+        is_copy = is_exported or present.queue in self._context.metadata.standbys
+        if present.config.get("protected") and not is_copy:
             raise InvalidArgument(
                 f"queue {name!r} is protected; update it with protected=False (--unprotected) first"
             )
@@ -293,9 +299,9 @@ def queue_map(queue: Queue) -> ops.QueueDefinition:
     return found
 
 
-def _ties_of(request: Request, fields: ops.NewQueue) -> Ties | None:
+def ties_of(request: Request, given: ops.QueueTies | None) -> Ties | None:
     """Raises: AccessDenied, InvalidArgument."""
-    if (given := fields.get("ties")) is None:
+    if given is None:
         return None
     if not request.principal.may("admin"):
         raise AccessDenied("choosing the groups of a queue needs the admin permission")

@@ -4,6 +4,7 @@ Message counts come from the group leaders' applied state. Consumer counts come 
 table, and may be a few seconds old. Each reason has a stable code, advice, and the supporting facts.
 
     being restored            restoring, and no other reason
+    not promoted              standby, and no other reason
     being deleted             deleting
     unavailable               no_leader, partition_moving, replica_damaged
     rejects publishes         disk_full
@@ -281,6 +282,11 @@ def _no_leader(group: Leaderless) -> Reason:
         f"for {_duration(group.since_us)}: {advice}",
         group._asdict(),
     )
+
+
+def standby(queue: str) -> Reason:
+    text = f"it is a standby copy; use the primary, or fail over with `raftq queue promote {queue}`"
+    return Reason("standby", text, {})
 
 
 def restoring(queue: str, backup: str) -> Reason:

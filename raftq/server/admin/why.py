@@ -11,7 +11,15 @@ from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.server.admin.fan_out import by_group, send_each
-from raftq.server.admin.reasons import Connected, Damage, Leaderless, Situation, reasons, restoring
+from raftq.server.admin.reasons import (
+    Connected,
+    Damage,
+    Leaderless,
+    Situation,
+    reasons,
+    restoring,
+    standby,
+)
 from raftq.server.admin.subscription_status import joined_by_name
 from raftq.server.context import NodeContext
 from raftq.server.routing.operations import Operations
@@ -44,12 +52,13 @@ class WhyOperation:
 
     def answer(self, request: Request[ops.Findings], fields: ops.OfSubscription) -> None:
         queue = self._context.metadata.queue(fields["name"])
-        if backup := self._context.metadata.restoring_from(queue):
-            # Another node may not know yet that the restore has finished.
+        backup = self._context.metadata.restoring_from(queue)
+        if backup or queue.queue in self._context.metadata.standbys:
+            # Another node may not know yet that the queue is in service.
             if self._router.leading(METADATA_GROUP) is None:
                 self._router.forward(request, METADATA_GROUP)
             else:
-                code, text, facts = restoring(queue.name, backup)
+                code, text, facts = restoring(queue.name, backup) if backup else standby(queue.name)
                 request.answer_map({"reasons": [{"code": code, "text": text, "facts": facts}]})
             return
         collector = _Collector(self._context, self._stats, self._health, queue)

@@ -139,8 +139,8 @@ class BackupCatalog:
 
 
 def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
-    """Without the queues that are being deleted or imported, or have left for another cluster."""
-    obstacle, importing = "", set()
+    """Without the queues that are standbys, are being deleted or imported, or have left for another cluster."""
+    obstacle, importing = "", {row.queue for row in metadata.standbys.values() if not row.move}
     left_out = {row.queue for row in metadata.departures.values() if row.has_left and row.move}
     for row in metadata.partition_moves():
         if row.phase == "copying" and row.parts[0].source == OUTSIDE:
@@ -175,5 +175,6 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
         "obstacle": obstacle,
         "queues": queues,
         "incomplete": incomplete,
+        "next_queue": metadata.next_queue,
         "settings": {k: v for k, v in asdict(metadata.settings).items() if v != defaults[k]},
     }

@@ -1,10 +1,11 @@
 """A group's part of a backup's cut: the hold, the captured partitions and the pause of retention."""
 
 import asyncio
+from itertools import starmap
 from typing import Final
 
 from raftq import batch
-from raftq.errors import Busy, InvalidArgument, SessionExpired, StorageFull
+from raftq.errors import Busy, InvalidArgument, QueueNotFound, SessionExpired, StorageFull
 from raftq.host import Group
 from raftq.host.catch_up import CatchUpShare
 from raftq.ids import GroupId, Partition, QueueId
@@ -13,6 +14,7 @@ from raftq.queue.commands import layout
 from raftq.queue.moving import pieces
 from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
+from raftq.queue.state.revisions import Revisions
 from raftq.server.admin.damage_check import DamageCheck
 from raftq.server.admin.move_steps import machine_of
 from raftq.server.admin.partition_export import BUDGET_DIVISOR, StateReader, read_piece
@@ -61,12 +63,15 @@ class _Captured:
 class _Cut:
     """It ends at its timer: first that of the hold, and after the release that of a lease."""
 
-    def __init__(self, group: Group, number: int, hold_micros: int) -> None:
+    def __init__(
+        self, group: Group, number: int, hold_micros: int, cuts: "dict[int, _Cut]"
+    ) -> None:
+        self._cuts, cuts[number] = cuts, self
         self.group, self.number, self._term = group, number, group.raft.term
         self.captured: dict[tuple[int, int], _Captured] = {}
         self._is_released = False
         group.held.begin(self, _PASSING)
-        group.retention.paused_by = self
+        group.retention.paused_by[self] = None
         self._timer = asyncio.get_running_loop().call_later(hold_micros / SECOND, self.end)
 
     def check(self) -> None:
@@ -74,8 +79,8 @@ class _Cut:
         group = self.group
         if not group.leading or group.raft.term != self._term:
             raise SessionExpired(f"group {group.group} has changed its leader")
-        is_held = self._is_released or group.held.owner is self
-        if not is_held or group.retention.paused_by is not self:
+        is_held = self._is_released or self in group.held.owners
+        if not is_held or self not in group.retention.paused_by:
             raise SessionExpired(f"group {group.group} has ended its hold, which took too long")
 
     def release(self) -> None:
@@ -83,27 +88,28 @@ class _Cut:
         self._timer.cancel()
         seconds = ops.BACKUP_LEASE_MICROS / SECOND
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end)
-        if self.group.held.owner is self:
-            self.group.held.release()
+        self.group.held.end(self)
 
     def end(self) -> None:
         self._timer.cancel()
         self.captured.clear()
-        if self.group.retention.paused_by is self:
-            self.group.retention.paused_by = None
-        if self.group.held.owner is self:
-            self.group.held.release()
+        self._cuts.pop(self.number, None)
+        self.group.retention.resume(self)
+        self.group.wake_for_maintenance()
+        self.group.held.end(self)
 
 
 class BackupCuts:
-    """Handles the backup operations that run on a group's leader. A group has one cut at a time."""
+    """Handles the backup operations that run on a group's leader. Its cuts are independent."""
 
     def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
         self._context = context
         self._router = router
         self._calls = Calls(context, router)
         self._share = CatchUpShare(context.host.catch_up)
-        self._cuts: dict[GroupId, _Cut] = {}
+        self._cuts: dict[int, _Cut] = {}
+        self._revisions: dict[GroupId, Revisions] = {}
+        operations.register(ops.PARTITION_REVISIONS, self._read_revisions)
         self._damage = DamageCheck(context, router)
         operations.register(ops.BACKUP_HOLD, self._hold)
         operations.register(ops.BACKUP_CAPTURE, self._capture)
@@ -113,8 +119,32 @@ class BackupCuts:
         operations.register(ops.BACKUP_STATE, self._state)
 
     def deposed(self, group: Group) -> None:
-        if cut := self._cuts.pop(group.group, None):
+        self._revisions.pop(group.group, None)
+        for cut in [each for each in self._cuts.values() if each.group is group]:
             cut.end()
+
+    def _revision(self, group: Group, partition: PartitionState) -> int:
+        if group.group not in self._revisions:
+            first = self._context.environment.entropy.bits(62)
+            self._revisions[group.group] = machine_of(group).revisions(first)
+        return self._revisions[group.group].of(partition)
+
+    def _read_revisions(self, request: Request[ops.Revisions], fields: ops.GetRevisions) -> None:
+        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
+            return
+
+        def row(queue: int, number: int) -> tuple[int, int]:
+            try:
+                partition = _live(group, queue, number)
+            except QueueNotFound:
+                return 0, 0
+            return self._revision(group, partition), partition.next_offset
+
+        def read(_: object) -> ops.Revisions:
+            rows = list(starmap(row, fields["partitions"]))
+            return {"partitions": rows, "log_time": group.raft.log_time()}
+
+        group.read(answer_map(request, read))
 
     def stop(self) -> None:
         self._calls.stop()
@@ -126,8 +156,8 @@ class BackupCuts:
         """None if the request was forwarded. Raises: SessionExpired."""
         if (group := self._router.lead_or_forward(request, fields["group"])) is None:
             return None
-        cut = self._cuts.get(group.group)
-        if cut is None or cut.number != fields["cut"]:
+        cut = self._cuts.get(fields["cut"])
+        if cut is None or cut.group is not group:
             raise SessionExpired(f"group {group.group} has changed its leader, or ended the cut")
         cut.check()
         return cut
@@ -140,10 +170,9 @@ class BackupCuts:
             raise Busy(f"group {group.group} has not activated feature level 3", retry_after=0.1)
         if group.log.is_full:
             raise StorageFull(f"the disk of group {group.group}'s leader is full; free some space")
-        self.deposed(group)
         # The leader chooses the number, so that a late duplicate cannot revive an interrupted hold.
         number = self._context.environment.entropy.bits(62)
-        cut = self._cuts[group.group] = _Cut(group, number, fields["hold_us"])
+        cut = _Cut(group, number, fields["hold_us"], self._cuts)
 
         def held(_: object) -> ops.HeldGroup:
             cut.check()
@@ -172,12 +201,17 @@ class BackupCuts:
             if any(key in cut.captured for key in keys):
                 raise SessionExpired("a partition is captured once in a cut")
             found, now = [_live(group, *key) for key in keys], group.raft.log_time()
-            for key, partition in zip(keys, found, strict=True):
-                cut.captured[key] = _Captured(group, partition, now)
+            known = {each[0]: each[1] for each in fields.get("known") or ()}
+            is_followed = fields.get("known") is not None
+            revisions = [self._revision(group, each) if is_followed else 0 for each in found]
+            for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
+                if revisions[at] != known.get(at):
+                    cut.captured[key] = _Captured(group, partition, now)
             producers = [found[at].producers.get(number) for at, number in fields["producers"]]
             return {
                 "bounds": [(each.released, each.next_offset) for each in found],
                 "sequences": [each.next_sequence if each else 0 for each in producers],
+                "revisions": revisions,
                 "log_time": now,
                 "term": group.raft.term,
             }
@@ -193,8 +227,8 @@ class BackupCuts:
 
     def _end(self, request: Request[ops.Empty], fields: ops.InCut) -> None:
         if (group := self._router.lead_or_forward(request, fields["group"])) is not None:
-            if (cut := self._cuts.get(group.group)) and cut.number == fields["cut"]:
-                self.deposed(group)
+            if (cut := self._cuts.get(fields["cut"])) and cut.group is group:
+                cut.end()
             request.answer_map({})
 
     def _batches(self, request: Request[ops.BackedUpBatches], fields: ops.BackupBatches) -> None:

@@ -22,6 +22,7 @@ from raftq.ids import (
     QueueId,
 )
 from raftq.limits import MAX_REASON_BYTES
+from raftq.metadata import MetadataMachine
 from raftq.metadata.commands import EndMove, MoveFollowed
 from raftq.metadata.records import MovedPart, PartitionMove
 from raftq.observability.logs import logger
@@ -127,7 +128,8 @@ class PartitionMover:
                 step = partial(step, stream=_totals(group, queue, partition))
             if group.group == target:
                 action = move.ACTIVATE if is_switched else move.ABORT
-                commands.append(step(action, is_external=row.is_external))
+                origin = promoted_by(self._router.metadata(), queue, row.move)
+                commands.append(step(action, is_external=row.is_external, origin=origin))
             elif group.group == source and is_switched:
                 destination = (row.note or "another cluster") if row.is_external else ""
                 if row.is_external and _live(group, queue, partition):
@@ -157,6 +159,12 @@ class PartitionMover:
             assert isinstance(reply, MoveStep)
             replies.append(reply)
         return replies
+
+
+def promoted_by(metadata: MetadataMachine, queue: QueueId, number: int) -> int:
+    """The `origin` of the move's ACTIVATE: 0 unless the move promotes a standby."""
+    row = metadata.standbys.get(queue)
+    return row.generation + 1 if row is not None and row.move == number else 0
 
 
 def _waits_for_target(row: PartitionMove, group: GroupId) -> bool:

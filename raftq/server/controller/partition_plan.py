@@ -44,6 +44,7 @@ async def plan_moves(
         for part in row.parts
     }
     leaving = {each.queue for each in metadata.queues() if each.state in {"sealing", "deleting"}}
+    leaving |= {row.queue for row in metadata.standbys.values() if not row.move}
     bundles: list[Bundle] = []
     for group, parts in ties.bundles():
         size, traffic = (sum(each[part] for part in parts) for each in loads[:2])

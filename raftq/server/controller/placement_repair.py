@@ -27,6 +27,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import COPYING, FENCED, GONE, OPEN, VERIFIED
 from raftq.server.context import NodeContext
+from raftq.server.controller.partition_moves import promoted_by
 from raftq.server.controller.restart import restart_command
 from raftq.server.controller.survey import Findings, ReplicaSurvey
 from raftq.server.routing.answering import answer_map
@@ -74,7 +75,10 @@ def differences(
         live = {each.number: each for each in machine.partitions_of(queue.queue)}
         for number, host in enumerate(queue.groups):
             key = (queue.queue, Partition(number))
-            if (transit := machine.transit(*key)) is not None:
+            if (transit := machine.transit(*key)) is not None and transit.standby:
+                if (row := metadata.standbys.get(queue.queue)) and row.move:
+                    yield *key, VERIFIED, row.move
+            elif transit is not None:
                 if not transit.destination and (host == group or transit.phase != GONE):
                     yield *key, transit.phase, transit.move
             elif key[1] in live and host != group:
@@ -220,6 +224,7 @@ class PlacementRepair:
         else:
             phase, number = held[host]
             command = move.Move(move.UNFENCE if phase == FENCED else move.ACTIVATE, *part, number)
+            command = command._replace(origin=promoted_by(self._router.metadata(), part[0], number))
             row = self._router.metadata().partition_move(number)
             if row is not None and row.phase == "switched" and row.parts[0].target == OUTSIDE:
                 destination = row.note or "another cluster"

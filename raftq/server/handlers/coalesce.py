@@ -113,7 +113,8 @@ class PublishCoalescer:
         metadata = self._context.metadata
         if acks == requests.ACKS_QUEUE:
             acks = requests.ACKS_NAMES.index(metadata.acks(queue))
-        number = None if queue in metadata.closed else metadata.group_of(queue, partition)
+        is_closed = queue in metadata.closed or queue in metadata.standbys
+        number = None if is_closed else metadata.group_of(queue, partition)
         group = self._router.leading(number) if number is not None else None
         if group is None or acks != requests.ACKS_QUORUM or metadata.is_limited(queue):
             return None

@@ -23,6 +23,7 @@ from raftq.server.context import NodeContext
 from raftq.server.handlers.delivered_batches import OpenBatches, stored
 from raftq.server.handlers.relay.leases import RelayedLeases
 from raftq.server.handlers.relay.sending import Relay
+from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -66,6 +67,7 @@ class LeaseOperations:
         if (group := self._router.lead_or_forward(request, fields["group"])) is None:
             return
         queue = fields["queue"]
+        check_in_service(self._context.metadata, group, queue)
         if self._relay.is_moving(group, queue):
             work = partial(relayed, RelayedLeases(self._relay, group, request, here), fields)
             self._relay.serve(request, work)

@@ -23,6 +23,7 @@ from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.neighbours import NeighbourWatch, Usage
 from raftq.server.handlers.pacing import SPACED_BYTES_MIN, SPACING_MICROS_MAX, Publish, PublishPacer
+from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -61,6 +62,7 @@ class PublishHandler:
         group = self._router.lead_partition(request, group_id, header.queue, header.partition)
         if group is None:
             return
+        check_in_service(self._context.metadata, group, header.queue)
         if header.producer:
             self._coalescer.flush_producer(header)
         stamp, body = command_of(self._context, publish.batch, header)

@@ -25,6 +25,7 @@ from raftq.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_
 from raftq.server.handlers.dispatch import NOTHING, Dispatcher
 from raftq.server.handlers.relay.receives import RelayedReceives
 from raftq.server.handlers.relay.sending import Relay
+from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
@@ -69,6 +70,7 @@ class ReceiveHandler:
             self._router.forward(request, receive.group)
             return
         _check(receive)
+        check_in_service(self._context.metadata, group, receive.queue)
         if receive.queue in self._context.metadata.restoring:
             raise Busy(f"queue {receive.queue} is moving into its group; retry", retry_after=0.1)
         request.receives = receive

@@ -15,6 +15,7 @@ from raftq.server.context import NodeContext
 from raftq.server.handlers.publish import command_of, group_of
 from raftq.server.handlers.relay.commits import RelayedCommit, separated, was_aborted
 from raftq.server.handlers.relay.sending import Relay, attached, machine_of
+from raftq.server.handlers.standbys import check_in_service
 from raftq.server.handlers.transaction_use import TransactionUseReporter
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
@@ -127,6 +128,8 @@ class TransactionHandler:
         """Raises: CrossGroupTransaction. Admission refuses partitions that are moving."""
         found, machine = group_of(self._context, header), machine_of(group)
         key = (header.queue, header.partition)
+        if found == group.group:
+            check_in_service(self._context.metadata, group, header.queue)
         if found == group.group or machine.transit(*key) or machine.next_offset(*key) is not None:
             return
         if not self._relay.is_from(group, *key):

@@ -11,6 +11,8 @@ from raftq.ids import Partition as PartitionNumber
 from raftq.metadata import Queue
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.state.transit import Transit
 
 
 def numbers_in(queue: Queue, group: GroupId) -> list[int]:
@@ -28,10 +30,24 @@ def hosted(machine: QueueMachine, queue: QueueId, numbers: Iterable[int]) -> lis
 
 
 def frozen(machine: QueueMachine, queue: QueueId, number: PartitionNumber) -> Partition | None:
-    """The state of a partition that a move has taken out of service. Read only."""
+    """The state of a partition that a move has taken out of service, or of a standby. Read only."""
     transit = machine.transit(queue, number)
+    if transit is not None and (standby := transit.standby) is not None:
+        return standby.saved[-1].partition if standby.saved else _empty(transit)
     export = None if transit is None else transit.export or transit.loaded
     return None if export is None or isinstance(export, RaftqError) else export.partition
+
+
+def _empty(transit: Transit) -> Partition:
+    """A standby partition before its first state."""
+    assert transit.replaced is not None
+    assert transit.standby is not None
+    partition = Partition(transit.queue, transit.number, *transit.replaced)
+    for name, expires_us in transit.standby.subscriptions:
+        subscription = Subscription(transit.queue, name, 0)
+        subscription.expires_us = expires_us
+        partition.begin(subscription, sorts_later=False)
+    return partition
 
 
 def check_available(machine: QueueMachine, queue: QueueId, numbers: Iterable[int]) -> None:

@@ -8,6 +8,7 @@
     federation    the registry of a federation, and what moves and mirrors need
     moves         moving partitions, and the stream that carries them
     backups       the cut of a running cluster, and its users
+    standbys      copies of another cluster's queues, and their promotion
     guests        what a moved partition's group does for its former groups
     logs          logs and snapshots in chunks
     internal      operations between nodes
@@ -39,6 +40,7 @@ from raftq.wire.operations.logs import *
 from raftq.wire.operations.moves import *
 from raftq.wire.operations.queues import *
 from raftq.wire.operations.sessions import *
+from raftq.wire.operations.standbys import *
 from raftq.wire.operations.users import *
 
 AnyOperation = Operation[..., Any, Any]

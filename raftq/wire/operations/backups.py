@@ -5,7 +5,7 @@ SessionExpired.
 """
 
 import re
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, Any, NotRequired, TypedDict
 
 from raftq.ids import GroupId, QueueId
 from raftq.limits import SECOND
@@ -60,6 +60,7 @@ class Catalog(TypedDict):
     obstacle: str
     queues: list[CatalogQueue]
     incomplete: list[str]
+    next_queue: int
     settings: dict[str, Any]
 
 
@@ -96,11 +97,13 @@ InCut = TypedDict("InCut", {"group": GroupNumber, "cut": int})
 class CapturePartitions(InCut):
     partitions: Annotated[list[list[int]], Field(high=BACKUP_CAPTURES_MAX)]
     producers: list[list[int]]
+    known: NotRequired[list[list[int]] | None]
 
 
 class CapturedPartitions(TypedDict):
     bounds: list[Annotated[tuple[int, int], "released, next_offset"]]
     sequences: list[int]
+    revisions: list[int]
     log_time: int
     term: int
 
@@ -114,7 +117,8 @@ BACKUP_CAPTURE = Operation(
     audit="first read",
 )
 """Captures partitions, given as pairs of queue id and number. Each of the `producers` is a position in that
-list and a producer id, whose next sequence number is returned."""
+list and a producer id, whose next sequence number is returned. With `known`, pairs of position and revision,
+it returns `revisions` as `partition_revisions` does, and does not capture the partitions that are unchanged."""
 
 BACKUP_RELEASE = Operation(
     "backup_release", InCut, Empty, "admin", "group leader", audit="first read"

@@ -81,12 +81,19 @@ PartitionRoute = TypedDict(
 )
 
 
-class QueueDefinition(TypedDict):
+class StandbyLag(TypedDict):
+    """Only a standby queue has `standby_lag_us`: the age of its copy, or null before the first is complete."""
+
+    standby_lag_us: NotRequired[int | None]
+
+
+class QueueDefinition(StandbyLag):
     """A queue. `creator` is a user's name. Only `metadata` reports `open_partitions`.
 
     Messages without a key go to the first `open_partitions` partitions. That number varies in an
     elastic queue, so poll it. `placement` rises whenever a partition changes groups, and is absent while it is 0.
-    In `metadata` and `list_queues`, `state` is "restoring" until a restore from a backup has finished.
+    In `metadata` and `list_queues`, `state` is "restoring" until a restore from a backup has finished,
+    and "standby" until a standby queue is promoted.
     """
 
     name: str
@@ -187,7 +194,7 @@ class QueueSample(TypedDict):
     subscriptions: dict[str, SubscriptionSample]
 
 
-class NamedSample(QueueSample):
+class NamedSample(QueueSample, StandbyLag):
     """The statistics of a queue, without those of its `unavailable_partitions`.
 
     `dead_letter_sources` are up to 20 of the caller's queues that forward dead letters to it.
@@ -251,7 +258,7 @@ class Describe(QueueRequest, total=False):
     after: PageStart | None
 
 
-class Described(TypedDict):
+class Described(StandbyLag):
     name: str
     id: QueueId
     config: StoredConfig

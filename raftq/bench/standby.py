@@ -1,0 +1,126 @@
+"""Measures a standby's lag under a running producer and consumer, and then promotes it.
+
+Both clusters have three nodes on this machine, and the mirror runs in a process of its own.
+"""
+
+import asyncio
+import os
+import tempfile
+import time
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from raftq.bench.brokers.job_queue import WAIT_SECONDS
+from raftq.bench.brokers.ours import Raftq
+from raftq.bench.child import Parent, child
+from raftq.bench.metering import Row
+from raftq.client.client import AsyncClient
+from raftq.federation.receiving import race
+from raftq.limits import SECOND
+from raftq.standby.mirror import StandbyMirror
+
+TARGET_LAG_SECONDS: Final = 2
+
+_QUEUE: Final = "followed"
+_PARTITIONS: Final = 3
+_SEND_SECONDS: Final = 0.02
+_LOOK_SECONDS: Final = 0.05
+_DELAYED_AT_ONCE: Final = 1_000
+_DAY_SECONDS: Final = 86_400
+
+
+async def _run_mirror(primary: str, standby: str, parent: Parent) -> int:
+    async def stopped() -> None:
+        await asyncio.shield(parent.stopped)
+
+    async with AsyncClient(primary) as source, AsyncClient(standby) as target:
+        mirror = StandbyMirror(source, target, _QUEUE)
+        await mirror.run(once=True)
+        parent.ready()
+        await race([mirror.run, stopped])
+        return mirror.progress.generations
+
+
+async def _run_clients(url: str, rate: int, size: int, parent: Parent) -> tuple[int, list[float]]:
+    """Returns the number of messages sent, and the seconds that each ack took."""
+    body, sent, acks = os.urandom(size), 0, list[float]()
+
+    async def produce() -> None:
+        nonlocal sent
+        begin = time.monotonic()
+        while not parent.stopped.done():
+            if due := min(int((time.monotonic() - begin) * rate) - sent, rate):
+                await producer.send_many(_QUEUE, [body] * due)
+                sent += due
+            await asyncio.sleep(_SEND_SECONDS)
+
+    async def consume() -> None:
+        while not parent.stopped.done():
+            if messages := await consumer.receive(_QUEUE, max_messages=1_000, wait=1):
+                begin = time.monotonic()
+                await consumer.ack(messages)
+                acks.append(time.monotonic() - begin)
+
+    async with AsyncClient(url) as producer, AsyncClient(url) as consumer:
+        parent.ready()
+        await asyncio.gather(produce(), consume())
+    return sent, acks
+
+
+def _percentile(values: list[float], share: float) -> float:
+    return sorted(values)[min(int(share * len(values)), len(values) - 1)] if values else 0.0
+
+
+async def _measure(urls: list[str], seconds: float, rate: int, size: int, delayed: int) -> Row:
+    async with (
+        AsyncClient(urls[0], timeout=WAIT_SECONDS) as primary,
+        AsyncClient(urls[1], timeout=WAIT_SECONDS) as standby,
+    ):
+        await primary.create_queue(_QUEUE, partitions=_PARTITIONS)
+        for first in range(0, delayed, _DELAYED_AT_ONCE):
+            numbers = range(first, min(first + _DELAYED_AT_ONCE, delayed))
+            delays = [_DAY_SECONDS + number * 7_919 % delayed for number in numbers]
+            await primary.send_many(_QUEUE, [b"later"] * len(numbers), delay=delays)
+        lags = []
+        async with child(partial(_run_mirror, urls[0], urls[1])) as mirror:
+            async with child(partial(_run_clients, urls[0], rate, size)) as clients:
+                until = time.monotonic() + seconds
+                while time.monotonic() < until:
+                    (row,) = await standby.cluster.standbys()
+                    lags.append((row["lag_us"] or 0) / SECOND)
+                    await asyncio.sleep(_LOOK_SECONDS)
+                sent, acks = await clients.result()
+            generations = await mirror.result()
+        await StandbyMirror(primary, standby, _QUEUE).run(once=True)
+        begin = time.monotonic()
+        await standby.cluster.promote(_QUEUE)
+        promotion = time.monotonic() - begin
+        ours, theirs = [await each.describe_queue(_QUEUE) for each in (primary, standby)]
+    return {
+        "case": "standby",
+        "messages_per_second": round(sent / seconds),
+        "message_bytes": size,
+        "delayed": delayed,
+        "generations": generations,
+        "lag_median_seconds": round(_percentile(lags, 0.5), 2),
+        "lag_max_seconds": round(max(lags), 2),
+        "ack_p99_ms": round(1_000 * _percentile(acks, 0.99), 1),
+        "promotion_seconds": round(promotion, 2),
+        "differing_messages": abs(ours.depth - theirs.depth)
+        + abs(ours.counts.settled - theirs.counts.settled),
+    }
+
+
+async def measure(seconds: float, rate: int, message_bytes: int, delayed: int) -> Row:
+    """`rate` is in messages per second. The queue also holds `delayed` messages with different due times."""
+    async with AsyncExitStack() as stack:
+        urls = []
+        for _ in range(2):
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftq-bench-"))
+            broker = Raftq()
+            stack.push_async_callback(broker.stop)
+            await broker.start(Path(directory))
+            urls.append(broker.nodes.url)
+        return await _measure(urls, seconds, rate, message_bytes, delayed)

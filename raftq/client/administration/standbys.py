@@ -1,0 +1,60 @@
+"""Lists standby queues, and promotes them."""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.client.ports import SECOND_US
+from raftq.client.transport.routing import Router
+from raftq.errors import InvalidArgument, ProtocolError, Timeout, UnsupportedVersion
+from raftq.wire import operations as ops
+
+_POLL_SECONDS: Final = 0.05
+
+
+async def _call(router: Router, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
+    try:
+        return await router.call(request, seconds)
+    except ProtocolError as error:
+        if "no operation is called" not in str(error):
+            raise
+        message = "standby queues need feature level 3; upgrade every node"
+        raise UnsupportedVersion(message) from error
+
+
+async def list_standbys(router: Router, seconds: float, *, fresh: bool) -> list[ops.StandbyStatus]:
+    """By id. Raises: UnsupportedVersion."""
+    rows: list[ops.StandbyStatus] = []
+    after: int | None = -1
+    while after is not None:
+        page = await _call(router, ops.STANDBY_QUEUES(after=after, fresh=fresh), seconds)
+        rows += page["queues"]
+        after = page["next"]
+    return rows
+
+
+async def promote(
+    router: Router, seconds: float, patterns: Sequence[str], *, force: bool
+) -> list[ops.StandbyStatus]:
+    """See `ClusterAdmin.promote`."""
+    clock = router.outside.clock
+    request = ops.PROMOTE_QUEUES(patterns=",".join(patterns), force=force)
+    numbers = set((await _call(router, request, seconds))["queues"])
+    deadline = clock.monotonic() + seconds * SECOND_US
+    while True:
+        found = await list_standbys(router, seconds, fresh=True)
+        rows = [each for each in found if each["queue"]["id"] in numbers]
+        if not (opening := [each["name"] for each in rows if each["state"] == "promoting"]):
+            break
+        if clock.monotonic() > deadline:
+            raise Timeout(
+                f"queue {opening[0]!r} is promoted, but one of its groups has yet to open it; see "
+                "`raftq cluster status`"
+            )
+        await asyncio.sleep(_POLL_SECONDS)
+    if left := [each["name"] for each in rows if each["state"] != "promoted"]:
+        raise InvalidArgument(
+            f"promoted {len(rows) - len(left)} of {len(rows)} queues; there is no complete copy of "
+            f"{', '.join(left)}: let the mirror finish, or promote them empty with force"
+        )
+    return rows

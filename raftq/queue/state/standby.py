@@ -1,0 +1,56 @@
+"""What a group keeps for a partition of a standby queue, besides its batches."""
+
+from collections.abc import Generator
+
+from raftq.errors import RaftqError
+from raftq.queue.state.partition import Partition
+
+
+class Generation:
+    """The primary's partition at one cut, as `backups.capture` encodes it."""
+
+    __slots__ = ("arrived", "loaded", "loading", "number", "parts", "shift")
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.parts: list[bytes] = []
+        self.shift = 0
+        """This group's log time less the primary's."""
+        self.arrived: list[str] = []
+        """The subscriptions whose dead letters in flight are in their target's state at this cut."""
+        self.loading: Generator[None, None, Partition | RaftqError] | None = None
+        self.loaded: Partition | RaftqError | None = None
+        """It follows from `parts`, so replicas may decode at any pace."""
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.parts))
+
+    @property
+    def partition(self) -> Partition:
+        """Of a saved generation; read only."""
+        assert isinstance(self.loaded, Partition), "a generation is decoded before it is saved"
+        return self.loaded
+
+
+class Standby:
+    """Invariant: the numbers of `saved` ascend, and that of `incoming` is higher still."""
+
+    __slots__ = ("committed", "incoming", "last_batch", "saved", "source_queue", "subscriptions")
+
+    def __init__(self, source_queue: int, subscriptions: list[tuple[str, int]]) -> None:
+        self.source_queue = source_queue
+        """The queue's id on the primary."""
+        self.subscriptions = subscriptions
+        """Names and expiry of those that it gets if it is promoted without a state."""
+        self.committed = 0
+        """The highest generation that this group knows to be committed in the metadata."""
+        self.saved: list[Generation] = []
+        """Complete and verified: at most one up to `committed`, and one above it."""
+        self.incoming: Generation | None = None
+        self.last_batch = (0, 0)
+        """The offset of the last imported batch, and its checksum on the primary."""
+
+    def at(self, generation: int) -> Generation | None:
+        """The partition's state in a generation. A partition that did not change was not sent."""
+        return next((each for each in reversed(self.saved) if each.number <= generation), None)

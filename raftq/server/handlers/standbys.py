@@ -1,0 +1,15 @@
+"""Keeps clients away from a standby queue, also from partitions that no mirror has followed yet."""
+
+from raftq.host import Group
+from raftq.ids import QueueId
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state.transit import in_standby
+from raftq.server.metadata_view import MetadataView
+
+
+def check_in_service(metadata: MetadataView, group: Group, queue: QueueId) -> None:
+    """For a group's leader, which may apply a promotion before its metadata does. Raises: QueueInStandby."""
+    if queue in metadata.standbys:
+        assert isinstance(group.machine, QueueMachine)
+        if not any(each.last_move for each in group.machine.partitions_of(queue)):
+            raise in_standby(queue)

@@ -1,0 +1,1 @@
+"""What the nodes of a standby site do; see docs/decisions/0021-standby-site.md."""

@@ -1,0 +1,102 @@
+"""Follows a primary's queues for as long as it runs, through the failures of either cluster."""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftq.backup.cluster import Cluster
+from raftq.client.client import AsyncClient
+from raftq.errors import (
+    Corrupted,
+    ProducerFenced,
+    QueueExists,
+    QueueNotFound,
+    RaftqError,
+    SessionExpired,
+    UnsupportedVersion,
+)
+from raftq.limits import SECOND
+from raftq.standby.progress import StandbyProgress
+from raftq.standby.run import Run, Shared
+from raftq.standby.selection import Selection
+from raftq.wire import operations as ops
+
+_PAUSE_FIRST_SECONDS: Final = 0.05
+_PAUSE_MAX_SECONDS: Final = 1.0
+_ACTIVATION_ATTEMPTS: Final = 10
+_ACTIVATION_SECONDS: Final = 0.3
+_TRANSIENT: Final = (SessionExpired, QueueNotFound, ProducerFenced, Corrupted)
+"""A lost cut, a queue that was moved, deleted or promoted meanwhile, or damage on the way."""
+
+
+async def _check_level(client: AsyncClient) -> None:
+    """A new cluster takes a moment to activate its level. Raises: UnsupportedVersion."""
+    for _ in range(_ACTIVATION_ATTEMPTS):
+        with suppress(UnsupportedVersion):
+            await client.cluster.standbys()
+            return
+        await asyncio.sleep(_ACTIVATION_SECONDS)
+    await client.cluster.standbys()
+
+
+class StandbyMirror:
+    """Keeps standby copies of the queues that match `patterns`, which are separated by commas.
+
+    Both clients need the admin permission.
+    """
+
+    def __init__(
+        self,
+        source: AsyncClient,
+        target: AsyncClient,
+        patterns: str,
+        target_queue: str | None = None,
+    ) -> None:
+        primary, selection = Cluster(source), Selection(patterns, target_queue)
+        self.progress = StandbyProgress(primary.outside.clock.monotonic)
+        self._shared = Shared(primary, Cluster(target), selection, self.progress)
+
+    async def run(self, *, once: bool = False) -> None:
+        """With `once`, return when the standby has all that the primary had at this call.
+
+        Raises:
+            QueueExists: No queue can be followed; with `once`, some queue cannot.
+            QueueNotFound: With `once`, a pattern matches no queue.
+            ProducerFenced: Another mirror has taken over.
+            UnsupportedVersion: A cluster is below feature level 3.
+            RaftqError: Access is denied; with `once`, also a cluster that stays unavailable.
+        """
+        shared, progress = self._shared, self.progress
+        for cluster in (shared.source, shared.target):
+            await _check_level(cluster.client)
+        run, pause = Run(shared), _PAUSE_FIRST_SECONDS
+        give_up_at = None
+        while True:
+            try:
+                wait = await run.step(always_cuts=once)
+            except RaftqError as error:
+                give_up_at = give_up_at or progress.now() + shared.source.client.timeout * SECOND
+                is_transient = error.retriable or isinstance(error, _TRANSIENT)
+                is_late = once and (progress.now() > give_up_at or isinstance(error, TimeoutError))
+                if shared.is_taken_over or not is_transient or is_late:
+                    raise
+                progress.error = str(error)
+                if run.has_ended or isinstance(error, ProducerFenced | Corrupted):
+                    run = Run(shared)
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, _PAUSE_MAX_SECONDS)
+                continue
+            progress.error, pause = None, _PAUSE_FIRST_SECONDS
+            self._check(once=once)
+            if once:
+                return
+            await asyncio.sleep(wait / SECOND)
+
+    def _check(self, *, once: bool) -> None:
+        progress = self.progress
+        if (problems := progress.problems) and (once or not progress.followed):
+            lines = [f"queue {name!r} is not followed: {text}" for name, text in problems.items()]
+            raise QueueExists("\n".join(lines))
+        for pattern in self._shared.selection.patterns.split(",") if once else ():
+            if not any(ops.matches(pattern, name) for name in progress.queues):
+                raise QueueNotFound(f"no queue of the primary matches {pattern!r}")

@@ -1,0 +1,51 @@
+"""What a standby's mirror reports."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from raftq.limits import SECOND
+
+
+@dataclass
+class QueueProgress:
+    """One queue of the primary."""
+
+    cut_at: int | None = None
+    """The monotonic time at which the primary was as the standby is; None before the first copy."""
+    messages: int | None = None
+    """How many the primary had beyond that when it last responded."""
+    problem: str | None = None
+    """Why it is not followed."""
+    warning: str | None = None
+
+
+@dataclass
+class StandbyProgress:
+    """`queues` are by their names on the primary."""
+
+    now: Callable[[], int]
+    queues: dict[str, QueueProgress] = field(default_factory=dict)
+    generations: int = 0
+    copied_bytes: int = 0
+    error: str | None = None
+    """Why the last attempt failed, if it did."""
+
+    def lag_seconds(self, name: str) -> float | None:
+        cut_at = self.queues[name].cut_at
+        return None if cut_at is None else max(self.now() - cut_at, 0) / SECOND
+
+    @property
+    def problems(self) -> dict[str, str]:
+        return {name: each.problem for name, each in self.queues.items() if each.problem}
+
+    @property
+    def followed(self) -> list[str]:
+        return [name for name, each in self.queues.items() if not each.problem]
+
+    def largest_lag_seconds(self) -> float | None:
+        """Among the followed queues; None while one of them has no complete copy."""
+        lags = [self.lag_seconds(name) for name in self.followed]
+        return None if None in lags else max(filter(None, lags), default=0.0)
+
+    def lag_messages(self) -> int:
+        return sum(self.queues[name].messages or 0 for name in self.followed)

@@ -1,0 +1,145 @@
+"""Keeps the definitions of the standby queues in line with the primary's."""
+
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from raftq.backup.cluster import Cluster
+from raftq.backup.manifest import SavedQueue
+from raftq.backup.placement import Placement
+from raftq.errors import InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
+from raftq.standby.selection import Selection
+from raftq.wire import operations as ops
+
+_COLOCATION: Final = "colocate_with"
+_FORWARDING: Final = "dead_letter_queue"
+
+
+class CannotFollow(Exception):
+    """One queue needs the operator. The others go on."""
+
+
+class StandbyQueues:
+    """The standby's side of one run. Methods raise RaftqError."""
+
+    def __init__(self, target: Cluster, selection: Selection, run: int) -> None:
+        self._target = target
+        self._selection = selection
+        self._run = run
+        self.rows: dict[str, ops.StandbyStatus] = {}
+        """By name on the standby."""
+
+    def row(self, queue: ops.CatalogQueue) -> ops.StandbyStatus | None:
+        return self.rows.get(self._selection.target_name(queue["name"]))
+
+    async def claim(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.StandbyStatus:
+        """The queue's standby, which is created if need be. Raises: CannotFollow."""
+        row = self.row(queue)
+        if row is not None and row["state"] in {"promoting", "promoted"}:
+            raise CannotFollow("it was promoted")
+        if row is not None and row["source"] != catalog["cluster"]:
+            raise CannotFollow("its standby follows another cluster; promote or delete that")
+        if row is not None and row["source_queue"] != queue["id"]:
+            if not _was_deleted(catalog, row) or row["source_queue"] > queue["id"]:
+                raise CannotFollow("its standby copies another queue; promote or delete that")
+            await self._delete(row)
+            row = None
+        if row is None:
+            row = await self._create(catalog, queue)
+        elif row["queue"]["state"] == "deleting":
+            raise CannotFollow("its standby is being deleted")
+        elif row["run"] != self._run:
+            request = ops.CLAIM_STANDBY(id=row["queue"]["id"], run=self._run)
+            row = (await self._target.call(request))["standby"]
+        self.rows[row["name"]] = row
+        return row
+
+    async def _create(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.StandbyStatus:
+        """Without a dead-letter queue, which may not exist yet. Raises: CannotFollow."""
+        base = self.rows.get(self._selection.target_name(queue["config"].get(_COLOCATION, "")))
+        is_matching = base and len(base["queue"]["partitions"]) == len(queue["groups"])
+        colocation = {_COLOCATION: base["name"]} if base and is_matching else {}
+        request = ops.CREATE_STANDBY(
+            name=self._selection.target_name(queue["name"]),
+            config=_config(queue, colocation),
+            ties=self._ties(catalog, queue) if queue["family"] else None,
+            source=catalog["cluster"],
+            source_queue=queue["id"],
+            run=self._run,
+        )
+        try:
+            return (await self._target.call(request))["standby"]
+        except QueueExists as error:
+            raise CannotFollow(
+                "the target has a queue of that name, and a mirror overwrites nothing; save its "
+                "messages and delete it"
+            ) from error
+        except InvalidArgument as error:
+            raise CannotFollow(str(error)) from error
+
+    def _ties(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.QueueTies | None:
+        """Partitions that transactions use together must share a group here too."""
+        saved = {
+            each["id"]: SavedQueue(
+                each["id"], each["name"], each["config"], [], [*each["groups"]], each["family"],
+                each["reach"],
+            )
+            for each in catalog["queues"]
+        }  # fmt: skip
+        placement = Placement(list(saved.values()))
+        for row in self.rows.values():
+            if row["source"] == catalog["cluster"] and row["source_queue"] in saved:
+                placement.add(saved[row["source_queue"]], row["queue"])
+        return placement.ties(saved[queue["id"]])
+
+    async def configure(self, queue: ops.CatalogQueue) -> str | None:
+        """For a claimed queue. Returns why it has no dead-letter queue, if so. Raises: CannotFollow."""
+        base = self.rows[self._selection.target_name(queue["name"])]["queue"]["config"].get(
+            _COLOCATION
+        )
+        links: dict[str, Any] = {_COLOCATION: base} if base else {}
+        problem = None
+        if other := queue["config"].get(_FORWARDING):
+            try:
+                await self._update(queue, links | {_FORWARDING: self._selection.target_name(other)})
+            except InvalidArgument as error:
+                problem = str(error)
+            else:
+                return None
+        try:
+            await self._update(queue, links)
+        except InvalidArgument as error:
+            raise CannotFollow(str(error)) from error
+        return problem
+
+    async def _update(self, queue: ops.CatalogQueue, links: dict[str, Any]) -> None:
+        name, config = self._selection.target_name(queue["name"]), _config(queue, links)
+        known = self.rows[name]["queue"]
+        if known["config"] != config or len(known["partitions"]) < len(queue["groups"]):
+            request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=config)
+            self.rows[name] = (await self._target.call(request))["standby"]
+
+    async def delete_removed(self, catalog: ops.Catalog) -> None:
+        """Call it once the other queues have what was taken out of these."""
+        for row in list(self.rows.values()):
+            is_ours = row["run"] == self._run or self._selection.names_target(row["name"])
+            if is_ours and row["state"] in {"copying", "standby"} and _was_deleted(catalog, row):
+                with suppress(ProducerFenced):  # It was promoted meanwhile.
+                    await self._delete(row)
+
+    async def _delete(self, row: ops.StandbyStatus) -> None:
+        with suppress(QueueNotFound):
+            await self._target.call(ops.CLAIM_STANDBY(id=row["queue"]["id"], run=self._run))
+            await self._target.call(ops.DELETE_STANDBY(id=row["queue"]["id"], run=self._run))
+        del self.rows[row["name"]]
+
+
+def _was_deleted(catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
+    """False for a queue that a recovery of the primary has lost, as its id is unused again."""
+    number = row["source_queue"]
+    is_known = row["source"] == catalog["cluster"] and number < catalog["next_queue"]
+    return is_known and all(each["id"] != number for each in catalog["queues"])
+
+
+def _config(queue: ops.CatalogQueue, links: dict[str, Any]) -> ops.StoredConfig:
+    own = {k: v for k, v in queue["config"].items() if k not in {_COLOCATION, _FORWARDING}}
+    return cast("ops.StoredConfig", own | links)

@@ -1,0 +1,314 @@
+"""One run of a mirror: it claims the standby queues, and gives them one generation after another."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftq.backup.cluster import Cluster, together
+from raftq.backup.cut import Cut, Key, partitions_by_group
+from raftq.errors import Busy, InvalidArgument, ProducerFenced, RaftqError
+from raftq.ids import GroupId
+from raftq.limits import MIB, SECOND
+from raftq.standby.partition import Diverged, FollowedPartition
+from raftq.standby.progress import QueueProgress, StandbyProgress
+from raftq.standby.queues import CannotFollow, StandbyQueues
+from raftq.standby.selection import Selection
+from raftq.wire import operations as ops
+
+PAUSE_MICROS: Final = SECOND // 4
+STATE_BYTES_PER_SECOND: Final = 2 * MIB
+"""Larger states make cuts rarer."""
+_IDLE_COMMIT_MICROS: Final = 3 * SECOND // 4
+_RETRY_MICROS: Final = 5 * SECOND
+_HOLD_MICROS: Final = SECOND
+_HOLD_MICROS_PER_PARTITION: Final = 1_000
+_RENEW_SECONDS: Final = ops.BACKUP_LEASE_MICROS / SECOND / 6
+_PARTITIONS_AT_ONCE: Final = 16
+_REVISIONS_AT_ONCE: Final = 2_000
+_PASSES_MAX: Final = 4
+
+
+@dataclass
+class _Followed:
+    """One queue of the primary, and its standby."""
+
+    source: ops.CatalogQueue
+    row: ops.StandbyStatus
+    partitions: list[FollowedPartition] = field(default_factory=list)
+    ends: list[int] = field(default_factory=list)
+    """At the last cut that all its partitions have saved."""
+
+
+@dataclass
+class Shared:
+    """What outlasts a run."""
+
+    source: Cluster
+    target: Cluster
+    selection: Selection
+    progress: StandbyProgress
+    run: int = 0
+    diverged: dict[int, str] = field(default_factory=dict)
+    """By the standby's id. The evidence disappears as the primary goes on."""
+    is_taken_over: bool = False
+
+
+class Run:
+    """`step` raises RaftqError, and can then be repeated unless the run `has_ended`."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._source, self._target, self._progress = shared.source, shared.target, shared.progress
+        self._now = shared.source.outside.clock.monotonic
+        self._queues: StandbyQueues | None = None
+        self._followed: dict[int, _Followed] = {}
+        self._retry_at: dict[int, int] = {}
+        """By the primary's ids, the queues that have a problem."""
+        self._revisions: dict[Key, tuple[int, int]] = {}
+        self._target_clock = self._generation = self._committed_at = 0
+        self._is_saved = False
+        """Whether the partitions have saved nothing since the last commit."""
+        self.has_ended = False
+
+    async def step(self, *, always_cuts: bool) -> int:
+        """Bring the standby up to date. Returns the microseconds to wait before the next step."""
+        began = self._now()
+        catalog, _ = await self._source.catalog()
+        queues = await self._list(catalog)
+        await self._align(queues, catalog)
+        if self._followed and (always_cuts or not self._is_unchanged()):
+            await self._copy_ahead()
+            began = self._now()
+            catalog, size = await self._cut(queues, catalog)
+            pause = size * SECOND // STATE_BYTES_PER_SECOND
+        else:
+            pause = 0
+            if self._followed and self._committed_at + _IDLE_COMMIT_MICROS <= began:
+                await self._commit(began)
+        await queues.delete_removed(catalog)
+        # The primary's retention is paused during a cut, so it gets at least half of the time.
+        return max(PAUSE_MICROS, pause, self._now() - began)
+
+    # --- Queues -------------------------------------------------------------------------------
+
+    async def _list(self, catalog: ops.Catalog) -> StandbyQueues:
+        """Read the standby's queues. The first call chooses the number of the run."""
+        shared, rows, after = self._shared, list[ops.StandbyStatus](), -1
+        while True:
+            page = await self._target.call(ops.STANDBY_QUEUES(after=after, fresh=True))
+            rows += page["queues"]
+            if page["next"] is None:
+                break
+            after = page["next"]
+        if page["cluster"] == catalog["cluster"]:
+            raise InvalidArgument("the standby and the primary are the same cluster")
+        self._target_clock = page["now"] - self._now()
+        names = {shared.selection.target_name(q["name"]) for q in shared.selection.of(catalog)}
+        for row in rows if shared.run else ():
+            is_ours = row["source"] == catalog["cluster"] and row["name"] in names
+            if is_ours and row["run"] > shared.run and row["state"] in {"copying", "standby"}:
+                shared.is_taken_over = True
+                raise ProducerFenced(
+                    f"another mirror has taken over queue {row['name']!r}; run one mirror for "
+                    "all the queues that belong together, with their patterns separated by commas"
+                )
+        if self._queues is None:
+            highest = max([page["now"], shared.run, *(row["run"] for row in rows)])
+            shared.run = highest + 1 + self._target.outside.entropy.bits(16)
+            self._queues = StandbyQueues(self._target, shared.selection, shared.run)
+        self._queues.rows = {row["name"]: row for row in rows}
+        claimed = {each.row["queue"]["id"] for each in self._followed.values()}
+        if any(row["queue"]["id"] in claimed and not row["run"] for row in rows):
+            self.has_ended = True
+            raise Busy("a group of the standby was recovered or abandoned")
+        return self._queues
+
+    async def _align(self, queues: StandbyQueues, catalog: ops.Catalog) -> None:
+        """Follow the catalog's queues, as far as they can be followed."""
+        chosen, known = self._shared.selection.of(catalog), self._progress.queues
+        self._progress.queues = {q["name"]: known.get(q["name"], QueueProgress()) for q in chosen}
+        numbers = {each["id"] for each in chosen}
+        self._followed = {key: each for key, each in self._followed.items() if key in numbers}
+        self._retry_at = {key: at for key, at in self._retry_at.items() if key in numbers}
+        clocks = await self._read_revisions(catalog | {"queues": chosen})
+        for queue in chosen:
+            if self._retry_at.get(queue["id"], 0) <= self._now():
+                await self._guarded(queue, self._claim(queues, catalog, queue))
+        for each in list(self._followed.values()):
+            await self._guarded(each.source, self._configure(queues, each, clocks))
+        await self._each(lambda _, partition: partition.begin())
+        for queue in chosen:
+            self._measure(catalog, queue, queues.row(queue))
+
+    async def _claim(
+        self, queues: StandbyQueues, catalog: ops.Catalog, queue: ops.CatalogQueue
+    ) -> None:
+        known = queues.row(queue)
+        if problem := known and self._shared.diverged.get(known["queue"]["id"]):
+            raise CannotFollow(problem)
+        row, followed = await queues.claim(catalog, queue), self._followed.get(queue["id"])
+        if followed is None or followed.row["queue"]["id"] != row["queue"]["id"]:
+            followed, self._is_saved = _Followed(queue, row), False
+        followed.source, followed.row = queue, row
+        self._followed[queue["id"]] = followed
+        self._retry_at.pop(queue["id"], None)
+        self._progress.queues[queue["name"]].problem = None
+
+    async def _configure(
+        self, queues: StandbyQueues, each: _Followed, clocks: dict[GroupId, int]
+    ) -> None:
+        self._progress.queues[each.source["name"]].warning = await queues.configure(each.source)
+        each.row = queues.rows[each.row["name"]]
+        for number, group in enumerate(each.source["groups"]):
+            if number == len(each.partitions):
+                each.partitions.append(
+                    FollowedPartition(self._source, self._target, each.row, number, self._progress)
+                )
+            each.partitions[number].located(group, clocks[group])
+
+    async def _guarded(self, queue: ops.CatalogQueue, work: Awaitable[object]) -> None:
+        """Leave the queue out for a while if it cannot be followed."""
+        try:
+            await work
+        except CannotFollow as error:
+            followed = self._followed.pop(queue["id"], None)
+            self._retry_at[queue["id"]] = self._now() + _RETRY_MICROS
+            self._progress.queues[queue["name"]].problem = str(error)
+            if followed and isinstance(error, Diverged):
+                self._shared.diverged[followed.row["queue"]["id"]] = str(error)
+
+    def _measure(
+        self, catalog: ops.Catalog, queue: ops.CatalogQueue, row: ops.StandbyStatus | None
+    ) -> None:
+        progress = self._progress.queues[queue["name"]]
+        is_copy = row and (row["source"], row["source_queue"]) == (catalog["cluster"], queue["id"])
+        copied = dict(enumerate(row["ends"])) if row and is_copy else {}
+        ends = (self._revisions[queue["id"], at][1] for at in range(len(queue["groups"])))
+        progress.messages = sum(max(end - copied.get(at, 0), 0) for at, end in enumerate(ends))
+        is_standby = is_copy and row and row["state"] == "standby"
+        progress.cut_at = row["cut_at"] - self._target_clock if row and is_standby else None
+        if is_copy and row and row["state"] == "promoted":
+            progress.problem = (
+                f"it was promoted; the primary has received {progress.messages:,} messages that "
+                "the standby has not"
+            )
+
+    async def _read_revisions(self, catalog: ops.Catalog) -> dict[GroupId, int]:
+        """Returns each group's log time less the monotonic time."""
+        clocks: dict[GroupId, int] = {}
+        self._revisions = {}
+
+        async def read(group: GroupId, keys: list[Key]) -> None:
+            for first in range(0, len(keys), _REVISIONS_AT_ONCE):
+                some = keys[first : first + _REVISIONS_AT_ONCE]
+                request = ops.PARTITION_REVISIONS(group=group, partitions=list(map(list, some)))
+                reply = await self._source.call(request)
+                clocks[group] = reply["log_time"] - self._now()
+                self._revisions.update(zip(some, reply["partitions"], strict=True))
+
+        await together(read(*each) for each in partitions_by_group(catalog).items())
+        return clocks
+
+    # --- Generations --------------------------------------------------------------------------
+
+    def _partitions(self) -> list[tuple[_Followed, FollowedPartition]]:
+        return [(each, one) for each in self._followed.values() for one in each.partitions]
+
+    async def _each(
+        self, work: Callable[[_Followed, FollowedPartition], Awaitable[object]]
+    ) -> None:
+        async def serve(remaining: Iterable[tuple[_Followed, FollowedPartition]]) -> None:
+            for each, partition in remaining:
+                if each.source["id"] in self._followed:
+                    await self._guarded(each.source, work(each, partition))
+
+        shared = iter(self._partitions())
+        await together(serve(shared) for _ in range(_PARTITIONS_AT_ONCE))
+
+    def _is_unchanged(self) -> bool:
+        return self._is_saved and all(
+            one.revision and one.revision == self._revisions[one.key][0]
+            for _, one in self._partitions()
+        )
+
+    async def _copy_ahead(self) -> None:
+        """Copy most batches before the cut, while the primary's retention runs."""
+        for passes in range(_PASSES_MAX):
+            began = self._now()
+            await self._each(
+                lambda _, one: one.copy_batches(1 << 62 if passes else self._revisions[one.key][1])  # noqa: B023
+            )
+            if self._now() - began < SECOND:
+                return
+
+    async def _cut(self, queues: StandbyQueues, before: ops.Catalog) -> tuple[ops.Catalog, int]:
+        """Save and commit a generation. Returns its catalog, and the size of the states that changed."""
+        catalog, size = before, 0
+
+        def narrow(whole: ops.Catalog) -> ops.Catalog:
+            nonlocal catalog
+            catalog = whole
+            chosen = [q for q in self._shared.selection.of(whole) if q["id"] not in self._retry_at]
+            # A move of one of these partitions fails the capture. Other moves do not matter.
+            return whole | {"queues": chosen, "obstacle": ""}
+
+        async def save(each: _Followed, one: FollowedPartition) -> None:
+            nonlocal size
+            if cut.is_captured(one.key):
+                saved = await one.save(cut, self._generation, each.row["generation"])
+                size += saved
+            assert one.revision == cut.partitions[one.key].revision, "it has the state at the cut"
+
+        known = {one.key: one.revision for _, one in self._partitions() if one.revision}
+        cut, began = Cut(self._source, known), self._now()
+        hold = _HOLD_MICROS + len(self._partitions()) * _HOLD_MICROS_PER_PARTITION
+        groups = list(partitions_by_group(narrow(before)))
+        renewing = asyncio.ensure_future(_keep_renewing(cut))
+        try:
+            taken, _ = await cut.take(groups, min(hold, ops.BACKUP_HOLD_MICROS_MAX), narrow)
+            if taken["queues"] != [each.source for each in self._followed.values()]:
+                await self._align(queues, catalog)
+            if any(one.key not in cut.partitions for _, one in self._partitions()):
+                raise Busy("a queue can be followed again, and is not in the cut")
+            self._next_generation()
+            self._is_saved = False
+            await self._each(save)
+        finally:
+            renewing.cancel()
+            await cut.end()
+        for each in self._followed.values():
+            each.ends = [cut.partitions[one.key].end for one in each.partitions]
+        await self._commit(began)
+        return catalog, size
+
+    def _next_generation(self) -> None:
+        known = (max(q.row["generation"], one.known_generation) for q, one in self._partitions())
+        self._generation = max([self._generation, *known]) + 1
+
+    async def _commit(self, cut_at: int) -> None:
+        """If its outcome is unknown, only a new run can find out which states must be kept."""
+        self._next_generation()
+        self.has_ended = True
+        request = ops.COMMIT_STANDBYS(
+            run=self._shared.run,
+            generation=self._generation,
+            cut_at=max(cut_at + self._target_clock, 0),
+            ends={str(each.row["queue"]["id"]): each.ends for each in self._followed.values()},
+        )
+        await self._target.call(request)
+        self.has_ended, self._is_saved, self._committed_at = False, True, cut_at
+        self._progress.generations += 1
+        for each in self._followed.values():
+            progress = self._progress.queues[each.source["name"]]
+            progress.cut_at, progress.messages = cut_at, 0
+
+
+async def _keep_renewing(cut: Cut) -> None:
+    """A failure is noticed by whatever needs the cut."""
+    while True:
+        await asyncio.sleep(_RENEW_SECONDS)
+        with suppress(RaftqError):
+            if cut.is_taken:
+                await cut.renew()

@@ -1,0 +1,37 @@
+"""Chooses the queues that a standby follows."""
+
+from dataclasses import dataclass
+
+from raftq.errors import InvalidArgument
+from raftq.security.permissions import SYSTEM_QUEUES
+from raftq.wire import operations as ops
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The queues that match comma-separated `patterns`. A single one can get the name `target_queue`."""
+
+    patterns: str
+    target_queue: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.target_queue and ops.plain_names(self.patterns) != [self.patterns]:
+            raise InvalidArgument("a target queue needs the name of one queue, not a pattern")
+
+    def target_name(self, name: str) -> str:
+        return self.target_queue if self.target_queue and name == self.patterns else name
+
+    def names_target(self, name: str) -> bool:
+        """Whether a queue of the standby has a name that the patterns stand for."""
+        return name == self.target_queue if self.target_queue else ops.matches(self.patterns, name)
+
+    def of(self, catalog: ops.Catalog) -> list[ops.CatalogQueue]:
+        """With their dead-letter queues. By id, so that a queue follows the one it is colocated with."""
+        left_out = {*SYSTEM_QUEUES, *catalog["incomplete"]}
+        rest = {each["name"]: each for each in catalog["queues"] if each["name"] not in left_out}
+        chosen, pending = [], [name for name in rest if ops.matches(self.patterns, name)]
+        while pending:
+            if queue := rest.pop(pending.pop(), None):
+                chosen.append(queue)
+                pending.append(queue["config"].get("dead_letter_queue", ""))
+        return sorted(chosen, key=lambda each: each["id"])

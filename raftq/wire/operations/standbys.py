@@ -1,0 +1,195 @@
+"""Operations that keep standby queues up to date and promote them. They need feature level 3.
+
+A mirror names its `run`. Once a higher run has claimed the queue, or it is promoted, the mirror's requests
+fail with ProducerFenced.
+"""
+
+from fnmatch import fnmatchcase
+from typing import Annotated, Any, NotRequired, TypedDict
+
+from raftq.ids import QueueId
+from raftq.wire.operations.declaration import (
+    Empty,
+    Field,
+    GroupNumber,
+    Operation,
+    PageStart,
+    QueueName,
+    QueueNumber,
+    Timestamp,
+)
+from raftq.wire.operations.moves import ImportBatches, ImportProgress, InMove, MoveNumber, TimeShift
+from raftq.wire.operations.queues import QueueDefinition, QueueTies, StoredConfig
+
+
+def matches(patterns: str, name: str) -> bool:
+    """`patterns` are separated by commas, and may have the wildcards of a shell."""
+    return any(fnmatchcase(name, each.strip()) for each in patterns.split(","))
+
+
+def plain_names(patterns: str) -> list[str]:
+    """Those of the patterns that have no wildcard."""
+    found = (each.strip() for each in patterns.split(","))
+    return [each for each in found if each and not any(sign in each for sign in "*?[")]
+
+
+class StandbyStatus(TypedDict):
+    """`state` is "copying" until the first copy is complete, then "standby", "promoting" and "promoted".
+
+    The copy is the queue `source_queue` of the cluster `source` as it was at `cut_at`, `lag_us` ago. Its
+    partitions then had the next offsets `ends`. A promoted queue has no `lag_us`.
+    """
+
+    name: str
+    queue: QueueDefinition
+    state: str
+    source: str
+    source_queue: QueueId
+    run: int
+    generation: int
+    cut_at: int
+    lag_us: int | None
+    ends: list[int]
+
+
+class GetStandbys(TypedDict):
+    after: PageStart
+    fresh: bool
+
+
+class StandbyPage(TypedDict):
+    queues: list[StandbyStatus]
+    next: int | None
+    cluster: str
+    now: int
+
+
+STANDBY_QUEUES = Operation("standby_queues", GetStandbys, StandbyPage, "authenticated")
+"""A page of the standby and promoted queues that the caller may see. With `fresh`, from the metadata leader."""
+
+
+class CreateStandby(TypedDict):
+    name: QueueName
+    config: Annotated[StoredConfig, Field("map")]
+    ties: NotRequired[Annotated[QueueTies, Field("map")] | None]
+    source: Annotated[str, Field(low=32, high=32)]
+    source_queue: QueueNumber
+    run: MoveNumber
+
+
+OneStandby = TypedDict("OneStandby", {"standby": StandbyStatus})
+CREATE_STANDBY = Operation("create_standby", CreateStandby, OneStandby, "admin", "metadata leader")
+"""Creates a standby queue, or returns the one that this run has created. Fails if the name is taken."""
+
+OfRun = TypedDict("OfRun", {"id": QueueNumber, "run": MoveNumber})
+CLAIM_STANDBY = Operation("claim_standby", OfRun, OneStandby, "admin", "metadata leader")
+"""Takes a standby queue over from all lower runs."""
+
+
+class UpdateStandby(OfRun):
+    config: Annotated[StoredConfig, Field("map")]
+
+
+UPDATE_STANDBY = Operation("update_standby", UpdateStandby, OneStandby, "admin", "metadata leader")
+"""Replaces the stored configuration, and adds partitions if it has more."""
+
+DELETE_STANDBY = Operation("delete_standby", OfRun, Empty, "admin", "metadata leader")
+"""Deletes a standby queue with its messages."""
+
+
+class CommitStandbys(TypedDict):
+    run: MoveNumber
+    generation: MoveNumber
+    cut_at: Timestamp
+    ends: dict[str, Any]
+
+
+COMMIT_STANDBYS = Operation(
+    "commit_standbys", CommitStandbys, Empty, "admin", "metadata leader", audit="first read"
+)
+"""Declares a generation complete for all the queues in `ends`, or for none. `ends` has the partitions' next
+offsets by queue id, in decimal. `cut_at` is a time of this cluster."""
+
+
+class PromoteQueues(TypedDict):
+    patterns: Annotated[str, Field(low=1, high=1 << 16)]
+    force: bool
+
+
+Promoted = TypedDict("Promoted", {"queues": list[QueueId]})
+PROMOTE_QUEUES = Operation("promote_queues", PromoteQueues, Promoted, "admin", "metadata leader")
+"""Promotes the standby queues that match the comma-separated patterns, and their dead-letter queues, in one
+step. It returns them all, but without `force` it leaves those that are still "copying" as they are."""
+
+
+class FollowPartition(InMove):
+    source_queue: QueueNumber
+    committed: int
+
+
+class FollowedPartition(TypedDict):
+    copied: int
+    last_batch: Annotated[tuple[int, int], "offset, checksum"]
+    generation: int
+    log_time: int
+
+
+FOLLOW_PARTITION = Operation(
+    "follow_partition",
+    FollowPartition,
+    FollowedPartition,
+    "admin",
+    "group leader",
+    audit="first read",
+)
+"""Begins the run `move` in one partition, and drops its states above the `committed` generation. The reply has
+the highest generation that the group knows to be committed."""
+
+STANDBY_BATCHES = Operation(
+    "standby_batches", ImportBatches, ImportProgress, "admin", "group leader", audit="first read"
+)
+"""As `import_batches`, for the run `move`."""
+
+
+class StageState(InMove):
+    generation: MoveNumber
+    base: int
+    position: int
+    data: bytes
+
+
+StagedState = TypedDict("StagedState", {"log_time": int})
+STAGE_STATE = Operation(
+    "stage_state", StageState, StagedState, "admin", "group leader", audit="first read"
+)
+"""Appends to a generation's state. `data` is a delta against the saved generation `base`."""
+
+
+class SaveState(InMove):
+    generation: MoveNumber
+    committed: int
+    shift: TimeShift
+    arrived: str
+    compares: bool
+
+
+SavedState = TypedDict("SavedState", {"saved": bool})
+SAVE_STATE = Operation(
+    "save_state", SaveState, SavedState, "admin", "group leader", audit="first read"
+)
+"""Decodes a part of the staged state. Repeat it until `saved`. Fails with Corrupted if a needed message is
+missing; with `compares`, also if the committed state had finished it. `arrived` names the subscriptions whose
+dead letters in flight have reached their target, separated by spaces."""
+
+GetRevisions = TypedDict("GetRevisions", {"group": GroupNumber, "partitions": list[list[int]]})
+
+
+class Revisions(TypedDict):
+    partitions: list[Annotated[tuple[int, int], "revision, next_offset"]]
+    log_time: int
+
+
+PARTITION_REVISIONS = Operation(
+    "partition_revisions", GetRevisions, Revisions, "admin", "group leader", audit="first read"
+)
+"""For pairs of queue id and partition, a number that changes whenever the partition does; 0 if it is not here."""
