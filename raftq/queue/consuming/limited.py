@@ -52,6 +52,8 @@ def take_messages(
     is_limited = throttle is not None or partition.is_fair or most < messages
     most = min(most, messages)
     if is_limited:
+        if subscription.refill_at():  # This takes the place of the timer, which would wake others.
+            effects += subscription.available
         subscription.refill(now)
     if throttle is not None:
         most = min(most, throttle.room(subscription.in_flight_messages))
