@@ -79,6 +79,7 @@ nav:
       - Move partitions: operating/partition-moves.md
       - Back up and restore: operating/backup.md
       - A standby site: operating/standby.md
+      - Use S3: operating/s3.md
       - Use several clusters: operating/federation.md
       - Replace a node: operating/replace-a-node.md
       - Recover from quorum loss: operating/recover-a-majority.md
