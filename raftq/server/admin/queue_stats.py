@@ -141,17 +141,16 @@ class QueueStatsOperation:
             is_closed = backup or queue.state in {"creating", "deleting"}
             if is_closed and silent.isdisjoint(queue.groups):
                 missing = 0  # Partitions that are not open yet, or no longer, hold no messages.
-            rows.append(
-                {
-                    **cast("ops.QueueSample", msgspec.to_builtins(sample)),
-                    "name": queue.name,
-                    "partitions": len(queue.groups),
-                    "unavailable_partitions": missing,
-                    "id": queue.queue,
-                    "dead_letter_queue": queue.config.get("dead_letter_queue") or None,
-                    "dead_letter_sources": sorted(sources[queue.name])[:SOURCES_MAX],
-                }
-            )
+            row = {
+                **msgspec.to_builtins(sample),
+                "name": queue.name,
+                "partitions": len(queue.groups),
+                "unavailable_partitions": missing,
+                "id": queue.queue,
+                "dead_letter_queue": queue.config.get("dead_letter_queue") or None,
+                "dead_letter_sources": sorted(sources[queue.name])[:SOURCES_MAX],
+            }
+            rows.append(cast("ops.NamedSample", row))
             if lag := self._context.metadata.standby_fields(queue, now):
                 rows[-1]["standby_lag_us"] = lag["standby_lag_us"]
             if backup:

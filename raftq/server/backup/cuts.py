@@ -17,7 +17,7 @@ from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.revisions import Revisions
 from raftq.server.admin.damage_check import DamageCheck
 from raftq.server.admin.move_steps import machine_of
-from raftq.server.admin.partition_export import BUDGET_DIVISOR, StateReader, read_piece
+from raftq.server.admin.partition_export import StateReader, read_piece
 from raftq.server.context import NodeContext
 from raftq.server.dead_letters.forwarder import producer_of
 from raftq.server.routing.answering import answer_map
@@ -26,6 +26,9 @@ from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.wire import operations as ops
+
+_BUDGET_DIVISOR: Final = 4
+"""A backup only reads, so it may use four times the rate of a replica that catches up: at least 128 MiB/s."""
 
 _PASSING: Final = frozenset(
     {
@@ -249,7 +252,7 @@ class BackupCuts:
             read_piece(group, partition, start, stop, self._damage) if start < stop else ([], stop)
         )
         data = pieces.encode(found) if found else b""
-        self._share.spent(len(data) // BUDGET_DIVISOR)
+        self._share.spent(len(data) // _BUDGET_DIVISOR)
         request.answer_map(
             {"data": data, "stop": stop, "released": released, "end": end, "term": group.raft.term}
         )
