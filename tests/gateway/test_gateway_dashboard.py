@@ -98,6 +98,26 @@ def test_an_unfinished_restore_is_shown(site):
     site.admin.delete_queue(queue.name, force=True)
 
 
+def test_a_standby_is_shown_with_its_lag(site):
+    name = uuid4().hex
+
+    async def follow():
+        async with raftq.AsyncClient(site.url, **LOGIN) as client:
+            call, origin = Cluster(client).call, {"source": "0" * 32, "source_queue": 1, "run": 1}
+            queue = (await call(ops.CREATE_STANDBY(name=name, config={}, **origin)))["standby"][
+                "queue"
+            ]
+            where = {"group": queue["partitions"][0]["group"], "queue": queue["id"], "partition": 0}
+            await call(ops.FOLLOW_PARTITION(move=1, source_queue=1, committed=0, **where))
+            ends = {str(queue["id"]): [0]}
+            await call(ops.COMMIT_STANDBYS(run=1, generation=1, cut_at=1, ends=ends))
+
+    asyncio.run(follow())
+    assert f"{name} standby, lag " in site.visitor.read(f"/ui?q={name}")
+    assert site.visitor.read(f"/ui/queues/{name}").count("raftq queue promote") == 1
+    site.admin.delete_queue(name, force=True)
+
+
 def test_a_session_works_and_ends_on_every_gateway(site):
     endpoint = site.gateway(client_options=LOGIN, public_url="https://localhost")
     first, second = Visitor(endpoint).log_in(**LOGIN), Visitor(site.endpoint)

@@ -5,20 +5,26 @@ from random import Random
 
 import pytest
 from backup_world import drain, new_repository
+from secured_world import SecuredWorld
 from server_moves import call, groups_of, move
 from server_twins import CALLS, Twin
-from standby_world import HOUR, Sites, following, numbered, states, sync
+from standby_world import HOUR, Site, Sites, following, numbered, states, sync
 
+from raftq import AsyncClient, batch
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import (
+    AccessDenied,
     InvalidArgument,
     ProducerFenced,
     QueueExists,
     QueueInStandby,
     QueueNotFound,
     Timeout,
+    UnsupportedVersion,
 )
+from raftq.limits import SECOND
+from raftq.queue.commands import layout
 from raftq.standby.run import Run
 from raftq.wire import operations as ops
 
@@ -296,6 +302,101 @@ def test_dead_letter_queues_and_colocation_come_along(sites):
         await asyncio.sleep(2)
         assert sorted(await drain(west, "dead")) == numbered(2)
         assert "unrelated" not in await states(west)
+
+    sites.run(scenario)
+
+
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_a_dead_letter_in_flight_is_promoted_exactly_once(sites, has_arrived):
+    """The source partition stays the same while its shipment arrives."""
+
+    async def scenario(east, west):
+        await east.create_queue("dead")
+        await east.create_queue("q", dead_letter_queue="dead")
+        await east.send("q", b"m")
+        groups = [sites.east.group("e1", *await groups_of(east, each)) for each in ("q", "dead")]
+        assert groups[0] is not groups[1]
+        forwards, publishes = [], []
+
+        def defer(group, kind, deferred, after):
+            propose, passed = group.propose, []
+
+            def deferring(header, *args, **options):
+                if header[0] == kind and len(passed) >= after:
+                    deferred.append(lambda: propose(header, *args, **options))
+                    return
+                passed.extend([header] * (header[0] == kind))
+                propose(header, *args, **options)
+
+            group.propose = deferring
+
+        defer(groups[0], layout.FORWARD, forwards, 1)
+        defer(groups[1], batch.PUBLISH, publishes, 0)
+        async with following(east, west) as mirror:
+            await east.nack(await east.receive("q", wait=1), reject=True)
+            await mirror.caught_up()
+            if has_arrived:
+                publishes[0]()
+                await mirror.caught_up()
+            assert (bool(publishes), bool(forwards)) == (True, has_arrived)
+        await west.cluster.promote("q")
+        await asyncio.sleep(2)
+        assert await drain(west, "dead") == [b"m"]
+
+    sites.run(scenario)
+
+
+def test_timers_keep_their_remaining_time_on_a_cluster_with_another_clock(sites):
+    sites.west.kill("w1")
+    sites.west.machines["w1"].clock.jump_wall(HOUR * SECOND)
+    sites.west.start()
+
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await east.send("q", b"later", delay=20, ttl=60)
+        await sync(east, west)
+        await asyncio.sleep(10)
+        assert 10 * SECOND < (await west.cluster.standbys())[0]["lag_us"] < 11 * SECOND
+        await west.cluster.promote("q")
+        assert await west.receive("q", wait=8) == []
+        assert len(await west.receive("q", wait=4)) == 1
+
+    sites.run(scenario)
+
+
+def test_only_administrators_follow_and_promote():
+    with SecuredWorld("n1", groups=1) as world:
+        primary = Site(world, ["e1"], seed=1, groups=1, tuning=world.tuning)
+
+        async def follow(west):
+            async with AsyncClient("e1:70", outside=primary.client_environment) as east:
+                for name in "mine", "hidden":
+                    await east.create_queue(name)
+                await sync(east, west)
+
+        async def as_owner(client):
+            assert await states(client) == {"mine": "standby"}
+            for denied in client.cluster.promote("mine"), follow(client):
+                with pytest.raises(AccessDenied):
+                    await denied
+
+        world.call(follow)
+        world.add_user("owner", manage="mine")
+        world.call(as_owner, "owner")
+
+
+@pytest.mark.parametrize("side", [0, 1])
+def test_both_clusters_need_feature_level_3(sites, monkeypatch, side):
+    async def scenario(*clients):
+        await clients[0].create_queue("q")
+        await clients[1].create_queue("own")
+        (node,) = (sites.east, sites.west)[side].nodes.values()
+        older = node.metadata.machine
+        level = property(lambda self: 2 if self is older else 3)
+        monkeypatch.setattr(type(older), "level", level)
+        for each in sync(*clients), clients[side].cluster.promote("*"):
+            with pytest.raises(UnsupportedVersion, match="feature level 3"):
+                await each
 
     sites.run(scenario)
 
