@@ -6,6 +6,7 @@ cases, latency, failover   the workloads of a comparison, the same for every bro
 jobs, backlogs, neighbours more of those: waiting workers, large and failed backlogs, a flooded neighbour
 moves                      a large partition that moves to another group under load
 backups                    a backup under a steady sender, and its restore
+fairness                   fair queues, and a delivery rate through a failover
 child                      runs a client in another process
 features, recorded         those workloads on raftq alone; a recorded log as a workload
 warm_up                    waits for a JVM broker's JIT compiler

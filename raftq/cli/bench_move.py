@@ -49,12 +49,17 @@ def check_sizes(size: int, message_size: int, *, copies: int) -> None:
         raise typer.BadParameter(
             f"--message-size is {_MESSAGE_BYTES_MIN} to {MAX_MESSAGE_BYTES} bytes, and at most --size"
         )
+    check_room(copies * size, "--size")
+
+
+def check_room(size: int, option: str) -> None:
+    """Raises: typer.BadParameter if the temporary directory cannot hold `size` bytes."""
     directory = tempfile.gettempdir()
-    needed, free = copies * size + DISK_PRESSED_BYTES, shutil.disk_usage(directory).free
+    needed, free = size + DISK_PRESSED_BYTES, shutil.disk_usage(directory).free
     if needed > free:
         raise typer.BadParameter(
             f"this needs {needed / 1e9:.1f} GB, and {directory} has {free / 1e9:.1f} GB free; "
-            "lower --size or set TMPDIR"
+            f"lower {option} or set TMPDIR"
         )
 
 

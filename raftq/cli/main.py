@@ -14,6 +14,7 @@ from raftq.cli import (
     backup,
     bench,
     bench_backup,
+    bench_fair,
     bench_features,
     bench_move,
     bench_standby,
@@ -175,6 +176,7 @@ bench.app.command()(bench_features.features)
 bench.app.command()(bench_move.move)
 bench.app.command()(bench_backup.backup)
 bench.app.command()(bench_standby.standby)
+bench.app.command()(bench_fair.fair)
 bench.app.command()(compare.compare)
 app.add_typer(bench.app, name="bench")
 app.command("simulate")(simulate.simulate)
