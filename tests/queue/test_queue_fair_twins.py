@@ -60,6 +60,21 @@ class LimitedTwins(MovingTwins):
             return  # Some combinations are refused.
         self.configure(queue)
 
+    def pass_time(self):
+        """A tick that is cut short ends at different timers in different groups."""
+        super().pass_time()
+        self.catch_up()
+
+    def _next(self):
+        if self.number % 25 == 0:
+            self.retries = []  # Sessions give up replies after 30 numbers.
+        return super()._next()
+
+    def _switch(self, transfers, queues):
+        super()._switch(transfers, queues)
+        if "exported" in self.outcomes:
+            self.retries = []  # A session's own group may now stand for another cluster.
+
     def restart_copy(self):
         self.copy.group.restart()
 
