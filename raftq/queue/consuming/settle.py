@@ -28,6 +28,7 @@ from raftq.queue.commands.core import Ack, Extend, Item, Nack, Start
 from raftq.queue.commands.item_columns import ItemColumns
 from raftq.queue.config import DISCARD
 from raftq.queue.effects import DeadLettered, Effect, Result
+from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import Settled
 from raftq.queue.state import deliveries
 from raftq.queue.state.dead_letters import DELIVERY_LIMIT, REJECTED, DeadSpan
@@ -212,7 +213,8 @@ def _ack_in_bulk(
         if 0 < flight.stored <= 16 * len(same):
             subscription.in_flight.get(where[3])
         others: list[Item] = []
-        if partition.traits.keys is None and _is_whole_delivery(flight, starts, stops):
+        is_keyed = partition.traits.keys is not None and not partition.is_fair
+        if not is_keyed and _is_whole_delivery(flight, starts, stops):
             flight.held = []
         elif _suits_bulk(flight, starts, stops):
             starts, stops, others = _cut_within_spans(flight, same)
@@ -222,7 +224,9 @@ def _ack_in_bulk(
         messages = partition.finish_all(subscription, starts, stops)
         subscription.settled += messages
         subscription.in_flight_messages -= messages
-        if partition.traits.keys is not None:
+        if isinstance(subscription.ready_queue, FairQueue):
+            subscription.ready_queue.end_all(starts, stops)
+        elif partition.traits.keys is not None:
             for start, stop in zip(starts, stops, strict=True):
                 subscription.ready_queue.end(start, stop)
         if not (flight.held or flight.stored):

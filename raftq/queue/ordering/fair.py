@@ -21,10 +21,10 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heapify, heappop, heappush, merge, nlargest
-from itertools import islice
+from itertools import chain, islice, starmap
 from typing import Any, Final, NamedTuple
 
-from raftq.queue.delivery_limits import UNLIMITED, DeliveryLimits
+from raftq.queue.delivery_limits import DeliveryLimits, KeyLimits
 from raftq.queue.ordering.key_backlog import NOT_OFFERED, KeyBacklog
 from raftq.queue.ordering.key_rates import KeyRates
 from raftq.queue.ordering.per_key import Blocked
@@ -35,7 +35,7 @@ from raftq.queue.ordering.traits import Column
 from raftq.queue.structures.chunks import BATCH_ROWS, Steps, batches
 from raftq.queue.structures.deferred import array_chunks, read_numbers
 from raftq.queue.structures.ranges import RangeSet
-from raftq.queue.structures.spans import ROWS_PER_SPAN, Span, SpanFields
+from raftq.queue.structures.spans import BOUNDS, ROWS_PER_SPAN, Span, SpanFields
 
 MAX_IN_FLIGHT_PER_KEY: Final = "max_in_flight_per_key"
 DELIVERY_RATE_PER_KEY: Final = "delivery_rate_per_key"
@@ -61,14 +61,17 @@ class FairQueue:
     """A subscription's ready messages, listed by key."""
 
     __slots__ = (
-        "_changed", "_chosen", "_clock", "_column", "_eligible", "_heap", "_is_ordered", "_keys",
+        "_changed", "_chosen", "_clock", "_column", "_eligible", "_heap", "_is_only_fair", "_is_ordered", "_key_of", "_keys",
         "_limits", "_successors", "_taking", "_unkeyed", "postponed", "rates", "ready",
         "unindexed",
     )  # fmt: skip
 
     def __init__(self, column: Column, *, is_ordered: bool) -> None:
         self._column, self._is_ordered = column, is_ordered
+        self._key_of = column.get
         self._limits = DeliveryLimits()
+        self._is_only_fair = False
+        """Whether every key with a ready message is eligible."""
         self.ready = ReadySpans()
         self.postponed = RangeSet()
         """With order per key, the messages that are not yet due. They are listed too."""
@@ -96,6 +99,7 @@ class FairQueue:
     def configure(self, limits: DeliveryLimits) -> None:
         """A new rate per key starts with full buckets."""
         old, self._limits = self._limits, limits
+        self._is_only_fair = not self._is_ordered and limits.key == KeyLimits()
         keyless, key = limits.keyless.rate, limits.key.rate
         if keyless is None or key is None:
             self.rates = None
@@ -131,9 +135,7 @@ class FairQueue:
     @property
     def deliverable(self) -> int:
         self._refresh()
-        limits = self._limits.key
-        is_free = not self._is_ordered and limits.in_flight == UNLIMITED and limits.rate is None
-        return self.messages if is_free and self._eligible else self._eligible
+        return self.messages if self._is_only_fair and self._eligible else self._eligible
 
     @property
     def encoding_cost(self) -> int:
@@ -145,9 +147,6 @@ class FairQueue:
         backlog = self._top()
         return backlog.outstanding - backlog.retrying if backlog else 0
 
-    def _key_of(self, offset: int) -> int:
-        return self._column[offset] if offset >= self._column.first else 0
-
     def _first(self, backlog: KeyBacklog) -> int | None:
         if self._unkeyed and not backlog.key:
             return self.ready.first()
@@ -158,16 +157,24 @@ class FairQueue:
 
     def _offer(self, backlog: KeyBacklog) -> None:
         """Bring the key's entry up to date."""
-        entry = offset = self._first(backlog)
-        if offset is None or self._room(backlog) <= 0 or self._is_behind(backlog, offset):
-            entry = NOT_OFFERED
-        elif self._limits.is_fair:
-            entry = ((backlog.outstanding - backlog.retrying) << 64 | backlog.turn) << 64 | offset
-        if entry is not None and entry != backlog.entry:
-            self._eligible += (entry >= 0) - (backlog.entry >= 0)
+        if backlog.key and self._is_only_fair:  # The usual case, without calls.
+            offsets, at = backlog.offsets, backlog.at
+            offset = offsets[at] if at < len(offsets) else None
+        elif (offset := self._first(backlog)) is not None and (
+            self._room(backlog) <= 0 or self._is_behind(backlog, offset)
+        ):
+            offset = None
+        if offset is None:
+            self._eligible -= backlog.entry >= 0
+            backlog.entry = NOT_OFFERED
+            return
+        entry = offset
+        if self._limits.is_fair:
+            entry |= ((backlog.outstanding - backlog.retrying) << 64 | backlog.turn) << 64
+        if entry != backlog.entry:
+            self._eligible += backlog.entry < 0
             backlog.entry = entry
-            if entry >= 0:
-                heappush(self._heap, entry)
+            heappush(self._heap, entry)
 
     def _is_behind(self, backlog: KeyBacklog, first: int) -> bool:
         """Whether order per key holds back the key's first message."""
@@ -218,6 +225,9 @@ class FairQueue:
             if self._unkeyed and not backlog.key:
                 some = min(some, self._unkeyed)
                 self._take_unkeyed(some, taken)
+            elif some == 1:
+                offsets.append(backlog.offsets[backlog.at])
+                backlog.skip(1)
             else:
                 offsets += backlog.offsets[backlog.at : backlog.at + some]
                 backlog.skip(some)
@@ -284,19 +294,22 @@ class FairQueue:
                 backlog.offsets.extend(range(keyed, stop))
                 self._note_backlog(backlog)
                 return
+        known, changed = self._keys, self._changed
         for offset, key in enumerate(keys, keyed):
-            backlog = self._backlog(key)
+            backlog = known.get(key) or self._backlog(key)
             offsets = backlog.offsets
-            if offsets and offsets[-1] >= offset:
-                backlog.insert(offset)
+            if backlog.at < len(offsets) and offsets[-1] < offset:
+                offsets.append(offset)  # Its entry stays the same.
             else:
-                offsets.append(offset)
+                backlog.insert(offset)
+                changed[backlog] = None
             if len(offsets) >= _BACKLOG or not key:
                 self._note_backlog(backlog)
 
     def _note_backlog(self, backlog: KeyBacklog) -> None:
         if not backlog.turn & 1 and self._waiting(backlog) >= _BACKLOG:
             backlog.turn = self._clock + 1
+            self._changed[backlog] = None
 
     def _unlist(self, start: int, stop: int) -> None:
         start, keyed, stop = self._indexed(start, stop)
@@ -357,11 +370,20 @@ class FairQueue:
         self.end(span.start, span.stop)
 
     def end(self, start: int, stop: int) -> None:
-        for key, count in self._counts(start, stop):
-            backlog = self._keys[key]
+        self._end(self._counts(start, stop))
+
+    def end_all(self, starts: list[int], stops: list[int]) -> None:
+        """`end` for many ranges."""
+        offsets = chain.from_iterable(map(range, starts, stops))
+        self._end(Counter(map(self._key_of, offsets)).items())
+
+    def _end(self, counts: Iterable[tuple[int, int]]) -> None:
+        known, changed = self._keys, self._changed
+        for key, count in counts:
+            backlog = known[key]
             backlog.outstanding -= count
-            self._changed[backlog] = None
-            if not backlog.outstanding:
+            changed[backlog] = None
+            if backlog.at == len(backlog.offsets):
                 self._forget_if_idle(backlog)
 
     def count_outstanding(self, start: int, stop: int) -> None:
@@ -397,15 +419,16 @@ class FairQueue:
         """In a fair queue, the first message of each key, then the second of each, and so on."""
         if not self._limits.is_fair:
             return held
+        keys = list(map(self._key_of, chain.from_iterable(starmap(range, map(BOUNDS, held)))))
+        if len(set(keys)) in {1, len(keys)}:
+            return held
         seen: dict[int, int] = {}
-        ranked = []
+        ranked: list[tuple[int, int, Span]] = []
         for span in held:
             for offset in range(span.start, span.stop):
-                key = self._key_of(offset)
+                key = keys[len(ranked)]
                 seen[key] = rank = seen.get(key, 0) + 1
                 ranked.append((rank, offset, span))
-        if len(seen) in {1, len(ranked)}:
-            return held
         found: list[Span] = []
         for _, offset, span in sorted(ranked):
             if found and found[-1].stop == offset and span.start < offset:

@@ -72,6 +72,10 @@ class Column:
     def __getitem__(self, offset: int) -> int:
         return self._values[offset - self._base]
 
+    def get(self, offset: int) -> int:
+        """The value, or 0 below `first`."""
+        return self._values[offset - self._base] if offset >= self._first else 0
+
     def values(self, start: int, stop: int) -> list[int]:
         return self._values[start - self._base : stop - self._base].tolist()
 
