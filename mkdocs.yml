@@ -39,6 +39,7 @@ nav:
       - Retries and dead letters: guide/retries.md
       - Schedule messages: guide/scheduled.md
       - Prioritize messages: guide/priorities.md
+      - Fair queues and delivery limits: guide/fair-queues.md
       - Limit a queue's size: guide/bounded-queues.md
       - Deduplicate messages: guide/deduplication.md
       - Connect, fork and close: guide/clients.md

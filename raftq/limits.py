@@ -258,6 +258,11 @@ or bounded queue refuses the subscription, and another adds them in steps."""
 MAX_RECONFIGURED_MESSAGES = 10_000
 """Messages with their own timer or ordered by key, above which a queue cannot switch to SQS semantics, and an
 SQS FIFO queue cannot change its delay or semantics."""
+MAX_ADOPTED_MESSAGES = 200_000
+"""Messages in flight, waiting for a retry or requeued, above which a queue that is ordered by key cannot
+switch to `fair` or a limit per key."""
+MAX_LISTED_KEYS = 100
+"""The highest `limit` of `largest_keys`."""
 MAX_SWEEPS = 16
 """Purges and redrives in progress on one subscription of a partition."""
 MAX_REASON_BYTES = 1 * KIB

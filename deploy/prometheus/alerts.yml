@@ -116,7 +116,9 @@ groups:
           summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run raftq tls renew."
 
       - alert: RaftqQueueBacklogOld
-        expr: max by (job, queue, subscription) (raftq_queue_oldest_message_age_seconds{queue!~"__audit|__usage"}) > 900
+        expr: |
+          max by (job, queue, subscription) (raftq_queue_oldest_message_age_seconds{queue!~"__audit|__usage"}) > 900
+          unless on (job, queue, subscription) raftq_queue_paused{queue!="__other__", subscription!="__other__"} == 1
         for: 5m
         labels:
           severity: warning
@@ -124,12 +126,23 @@ groups:
           summary: "{{ $labels.queue }}/{{ $labels.subscription }} has a message older than 15 minutes. Run raftq queue why."
 
       - alert: RaftqQueueHasNoConsumers
-        expr: sum by (job, queue, subscription) (raftq_queue_ready{queue!~"__audit|__usage"}) > 0 and sum by (job, queue, subscription) (raftq_queue_consumers + raftq_queue_in_flight) == 0
+        expr: |
+          sum by (job, queue, subscription) (raftq_queue_ready{queue!~"__audit|__usage"}) > 0
+          and sum by (job, queue, subscription) (raftq_queue_consumers + raftq_queue_in_flight) == 0
+          unless on (job, queue, subscription) raftq_queue_paused{queue!="__other__", subscription!="__other__"} == 1
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.queue }}/{{ $labels.subscription }} has messages and no consumer."
+
+      - alert: RaftqQueuePaused
+        expr: max by (job, queue) (raftq_queue_paused) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.queue }} has been paused for an hour. Run raftq queue resume."
 
       - alert: RaftqDeadLetters
         expr: sum by (job, queue, subscription) (raftq_queue_dead{queue!~"__audit|__usage"}) > 0

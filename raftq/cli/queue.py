@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.cli import moves, past, standby
+from raftq.cli import deliveries, moves, past, standby
 from raftq.cli.connect import with_client
 from raftq.cli.declared import App, takes
 from raftq.cli.options import (
@@ -28,10 +28,13 @@ from raftq.wire import operations as ops
 app = App(
     no_args_is_help=True,
     rich_markup_mode="markdown",
-    help="Create, inspect, update, move, promote and delete queues.",
+    help="Create, inspect, update, pause, move, promote and delete queues.",
 )
 app.command("at")(past.at)
 app.command("history")(past.history)
+app.command()(deliveries.pause)
+app.command()(deliveries.resume)
+app.command()(deliveries.keys)
 app.command()(moves.move)
 app.command()(moves.moves)
 app.command()(standby.promote)
@@ -51,6 +54,7 @@ def create(
     raftq queue create orders
     raftq queue create orders --partitions 4 --ordering key --visibility-timeout 60
     raftq queue create mails --backoff 10 --delivery-limit 8 --message-ttl 86400
+    raftq queue create reports --fair --max-in-flight-per-key 5 --delivery-rate 600/m
     raftq queue create readings --retain-seconds 604800 --label team=shop
     ```
     """
@@ -76,6 +80,7 @@ def update(
 
     ```
     raftq queue update orders --visibility-timeout 120
+    raftq queue update orders --max-in-flight 50 --delivery-rate 0
     ```
     """
     changes = given(options)
@@ -135,6 +140,8 @@ def describe(
         print_text(
             f"{found.name} is a {standby.state_text(found.standby_lag)}; it serves no client until `raftq queue promote`"
         )
+    if found.config.get("paused"):
+        print_text(f"{found.name} is paused; to deliver again: raftq queue resume {found.name}")
     counts = found.counts
     print_text(
         f"{found.name}: {found.depth} unacknowledged for {found.subscription!r} "
@@ -164,7 +171,10 @@ def describe(
 
 
 def _state(queue: QueueSummary) -> str:
-    return standby.state_text(queue.standby_lag) if queue.state == "standby" else queue.state
+    state = standby.state_text(queue.standby_lag) if queue.state == "standby" else queue.state
+    if not queue.config.get("paused"):
+        return state
+    return "paused" if state == "active" else f"{state}, paused"
 
 
 def _setting(name: str, value: object) -> str:
@@ -175,6 +185,8 @@ def _setting(name: str, value: object) -> str:
         value = exact_size(value)
     elif (name, value) == ("delivery_limit", 0):
         value = "unlimited"
+    elif name.startswith("delivery_rate") and isinstance(value, int):
+        value = f"{value}/s"
     return f"{name} = {value}"
 
 
@@ -322,5 +334,5 @@ def _counts_map(counts: Any) -> Mapping[str, int]:
 
 
 def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
-    text = f"{verb} {queue.name}: {queue.partitions} partitions, {queue.state}"
+    text = f"{verb} {queue.name}: {queue.partitions} partitions, {_state(queue)}"
     print_result(as_json, text, **summary_map(queue))

@@ -13,6 +13,7 @@ DELIVERY: Final = "Handing out"
 ORDER: Final = "Order"
 TIME: Final = "Time"
 LIMITS: Final = "Limits"
+SHARING: Final = "Fairness and delivery limits"
 KEEPING: Final = "Keeping"
 OTHER: Final = "Other"
 
@@ -92,6 +93,34 @@ CHANGEABLE: Final[dict[str, Any]] = {
         DELIVERY,
         "Seconds before the first retry, doubled with each failure; 0 retries at once.",
         **DURATION,
+    ),
+    "fair": optional(
+        bool,
+        SHARING,
+        "Deliver next from the key with the fewest messages in flight.",
+        "--fair/--no-fair",
+    ),
+    "max_in_flight": optional(
+        int, SHARING, "Most unsettled messages of each subscription; 0 means no limit."
+    ),
+    "max_in_flight_per_key": optional(
+        int, SHARING, "Most unsettled messages of each key; 0 means no limit."
+    ),
+    "delivery_rate": optional(
+        str,
+        SHARING,
+        "Most deliveries of each subscription, per second or like 600/m; 0 means no limit.",
+        metavar="RATE",
+    ),
+    "delivery_rate_per_key": optional(
+        str, SHARING, "Most deliveries of each key; 0 means no limit.", metavar="RATE"
+    ),
+    "delivery_burst": optional(
+        int, SHARING, "Deliveries that --delivery-rate allows at once; 0 is one second's worth."
+    ),
+    "delivery_burst_per_key": optional(int, SHARING, "The same for --delivery-rate-per-key."),
+    "paused": optional(
+        bool, SHARING, "Deliver nothing until `raftq queue resume`.", "--paused/--no-paused"
     ),
     "delay": optional(float, TIME, "Default delivery delay, in seconds.", **DURATION),
     "message_ttl": optional(

@@ -161,7 +161,7 @@ def _queue_rows(queue: QueueStats) -> list[list[str]]:
         return [[f"{queue.name} (restoring)"]]
     return [
         [
-            label if name == "default" else f"{label}/{name}",
+            (label if name == "default" else f"{label}/{name}") + _held(each.held_by),
             *map(_number, (each.depth, each.in_flight, each.delayed)),
             _dead(queue, each.dead),
             _age(each.oldest_age),
@@ -169,6 +169,10 @@ def _queue_rows(queue: QueueStats) -> list[list[str]]:
         ]
         for name, each in queue.subscriptions.items()
     ] or [[label]]
+
+
+def _held(option: str | None) -> str:
+    return "" if option is None else " (paused)" if option == "paused" else " (limited)"
 
 
 def _dead(queue: QueueStats, own: int) -> str:

@@ -28,6 +28,7 @@ from raftq.parsing import (
     normalize_choice,
     parse_choice,
     parse_duration,
+    parse_rate,
     parse_size,
 )
 from raftq.wire import operations as ops
@@ -173,7 +174,7 @@ class QueueOptions(TypedDict, total=False):
         protected: Refuse `delete_queue`.
         semantics: "native", or "sqs" to follow Amazon SQS on retention, retries and message groups.
         fair: Deliver next from the key with the fewest messages in flight.
-        paused: Deliver nothing; sends go on.
+        paused: Deliver nothing; sends go on. See `pause_queue`.
         max_in_flight: The most unsettled messages of each subscription.
         max_in_flight_per_key: The same for each key.
         delivery_rate: The most deliveries of each subscription: a number per second, or like "600/m".
@@ -345,6 +346,9 @@ def options_of(config: ops.StoredConfig) -> QueueOptions:
             options.setdefault("labels", {})[name.removeprefix("label:")] = value
         elif name.endswith("_us") and isinstance(value, int):
             options[name.removesuffix("_us")] = value / SECOND_US
+        elif name in ("delivery_rate", "delivery_rate_per_key") and isinstance(value, str):
+            rate = parse_rate(value, name)
+            options[name] = float(rate) if parse_rate(float(rate), name) == rate else value
         else:
             options[name] = None if (name, value) == ("delivery_limit", 0) else value
     return cast("QueueOptions", options)

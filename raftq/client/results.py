@@ -260,6 +260,23 @@ class DeadLetter:
 
 
 @dataclass(frozen=True, slots=True)
+class KeyBacklog:
+    """The messages of one key in one subscription; see `AsyncClient.largest_keys`.
+
+    Attributes:
+        key: None for the messages without a key, and for a key that the node cannot read.
+        key_hash: 0 for the messages without a key, and the backlog from before the queue was fair.
+        ready: Waiting for delivery.
+        in_flight: Delivered and not yet settled.
+    """
+
+    key: bytes | None
+    key_hash: int
+    ready: int
+    in_flight: int
+
+
+@dataclass(frozen=True, slots=True)
 class Redriven:
     """How many dead letters `redrive` made ready (or would, in a dry run), in total and by reason."""
 

@@ -101,6 +101,8 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     list_queues = blocking(AsyncFederatedClient.list_queues)
     describe_queue = blocking(AsyncFederatedClient.describe_queue)
     update_queue = blocking(AsyncFederatedClient.update_queue)
+    pause_queue = blocking(AsyncFederatedClient.pause_queue)
+    resume_queue = blocking(AsyncFederatedClient.resume_queue)
     update_labels = blocking(AsyncFederatedClient.update_labels)
     delete_queue = blocking(AsyncFederatedClient.delete_queue)
     subscribe = blocking(AsyncFederatedClient.subscribe)

@@ -8,7 +8,12 @@ from raftq.federation.copying import options_of
 from raftq.federation.member import ClusterClient
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 
-_NOT_MIRRORED: Final = ("dead_letter_queue", "max_messages", "max_bytes", "overflow", "dedicated")
+_NOT_MIRRORED: Final = (
+    *("dead_letter_queue", "max_messages", "max_bytes", "overflow", "dedicated"),
+    # The target has its own consumers, and may be below feature level 3.
+    *("fair", "paused", "max_in_flight", "max_in_flight_per_key"),
+    *("delivery_rate", "delivery_rate_per_key", "delivery_burst", "delivery_burst_per_key"),
+)
 _FIXED: Final = ("ordering", "reorder_window", "priorities", "encrypted")
 _PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
 _DEFAULTS: Final[dict[str, Any]] = {

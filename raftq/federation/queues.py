@@ -290,6 +290,14 @@ class QueueAdministration:
         parts = await gather(each.update_queue(name, **options) for each in members)
         return _summary(await self._registry.lookup(name), parts[0])
 
+    async def pause_queue(self, name: str) -> FederatedQueue:
+        """Stop the deliveries of every part. Sends go on."""
+        return await self.update_queue(name, paused=True)
+
+    async def resume_queue(self, name: str) -> FederatedQueue:
+        """Let every part deliver again."""
+        return await self.update_queue(name, paused=False)
+
     async def update_labels(
         self,
         name: str,

@@ -64,12 +64,13 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     if known is not None:
         departures.check_not_exported(tables, known.queue)
         _check_not_deleting(known)
-        if _same(known.config, command.config):
+        present, wanted = _declared(known.config), _declared(command.config)
+        if _same(present, wanted):
             _check_still_colocated(tables, known)
             return _reply(tables, known)
         raise QueueExists(
             f"queue {command.name!r} exists with another configuration: it differs in "
-            f"{', '.join(_differing(known.config, command.config))}; update_queue changes what can be changed"
+            f"{', '.join(_differing(present, wanted))}; update_queue changes what can be changed"
         )
     partitions = _checked_partitions(command.config)
     _check_dead_letter_queue(tables, command.name, command.config)
@@ -391,6 +392,11 @@ def _check_not_deleting(queue: Queue, *, may_be_hidden: bool = False) -> None:
             f"queue {shown!r} is being deleted; retry when it is gone",
             retry_after=RETRY_AFTER_SECONDS,
         )
+
+
+def _declared(config: dict[str, Any]) -> dict[str, Any]:
+    """Without `paused`: an application that declares its queue must work while an operator pauses it."""
+    return {name: value for name, value in config.items() if name != "paused"}
 
 
 def _same(one: dict[str, Any], other: dict[str, Any]) -> bool:

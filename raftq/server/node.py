@@ -38,6 +38,7 @@ from raftq.server.admin.federation import FederationOperations
 from raftq.server.admin.group_operations import GroupOperations
 from raftq.server.admin.growth import QueueGrowth
 from raftq.server.admin.join import JoinOperation
+from raftq.server.admin.keys import KeyOperations
 from raftq.server.admin.log_export import LogExport
 from raftq.server.admin.message_states import MessageStatesOperation
 from raftq.server.admin.messages import MessageOperations
@@ -219,6 +220,7 @@ class Node:
         SessionOperations(context, router, operations)
         MessageOperations(context, router, operations, fan_out, stats)
         MessageStatesOperation(context, router, operations)
+        KeyOperations(context, router, operations)
         OffsetOperations(context, operations, fan_out)
         QueueStatsOperation(context, router, operations, stats)
         WhyOperation(context, router, operations, stats, health)

@@ -154,6 +154,12 @@ class FakeClient:
         self._asked("update_queue", name, **options)
         return SUMMARY
 
+    async def pause_queue(self, name):
+        self._asked("pause_queue", name)
+
+    async def resume_queue(self, name):
+        self._asked("resume_queue", name)
+
     async def list_queues(self):
         self._asked("list_queues")
         return [SUMMARY, QueueSummary("a", 4, {}, 1, "creating")]

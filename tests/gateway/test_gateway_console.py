@@ -56,6 +56,45 @@ def depths(visitor, path):
     return [point[1] for point in json.loads(html.unescape(points))]
 
 
+@pytest.mark.parametrize("kind", ["native", "standard"])
+def test_delivery_limits_are_created_edited_and_shown(site, name, kind):
+    limits = {"delivery_rate": "30/m", "max_in_flight_per_key": "2"}
+    fields = site.visitor.form(f"/ui/create?type={kind}") | {"queue": name} | limits
+    page = site.visitor.read(site.visitor.do("/ui/create", **fields))
+    assert "Maximum in flight per key 2 Delivery rate 30/m" in page
+    path = f"/ui/queues/{name}/edit"
+    fields = site.visitor.form(path)
+    assert site.visitor.do(path, **fields).endswith("unchanged")
+    assert site.visitor.post(path, **fields | {"delivery_rate": "fast"}).status == 400
+    site.visitor.do(path, **fields | {"delivery_rate": "", "delivery_rate_per_key": "600/m"})
+    options = site.admin.get_queue(name).options
+    assert (options.get("delivery_rate"), options["delivery_rate_per_key"]) == (None, 10)
+
+
+def test_only_a_manager_pauses_and_resumes(site, name):
+    site.admin.create_queue(name)
+    path, reader = f"/ui/queues/{name}", member(site, ["receive"], name)
+    assert f"{path}/pause" not in reader.get(path).text
+    assert reader.post(f"{path}/pause").status == 403
+    assert f"{path}/pause" in site.visitor.get(path).text
+    assert "The queue is paused" in site.visitor.read(site.visitor.do(f"{path}/pause"))
+    assert f"{name} paused" in site.visitor.read(f"/ui?q={name}")
+    assert f"{path}/resume" in site.visitor.get(path).text
+    site.visitor.do(f"{path}/resume")
+    assert site.admin.get_queue(name).options == {}
+
+
+def test_only_a_reader_sees_the_largest_keys(site, name):
+    site.admin.create_queue(name, fair=True)
+    site.admin.send_many(name, [b"x"] * 3, keys=MARKUP.encode())
+    site.admin.send(name, b"x")
+    path = f"/ui/queues/{name}"
+    markup = member(site, ["receive"], name).get(path).text
+    assert "<img src=x" not in markup
+    assert f"{MARKUP} 3 0 No key 1 0" in words(markup)
+    assert "onerror" not in member(site, ["send", "manage"], name).read(path)
+
+
 def test_units_are_read_back_exactly():
     assert (exact_duration(345_600), exact_duration(90.5)) == (
         "4 days",

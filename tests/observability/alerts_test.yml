@@ -79,6 +79,28 @@ tests:
           - {labels: '{alertname="RaftqQueueHasNoConsumers"}', value: 1}
           - {labels: '{alertname="RaftqDeadLetters"}', value: 1}
 
+  # A paused queue with an old backlog and no consumer raises one alert, after an hour.
+  - interval: 1m
+    input_series:
+      - series: 'raftq_queue_paused{job="raftq",instance="n1",queue="jobs",subscription="default"}'
+        values: 1x70
+      - series: 'raftq_queue_oldest_message_age_seconds{job="raftq",instance="n1",queue="jobs",subscription="default"}'
+        values: 0+60x70
+      - series: 'raftq_queue_ready{job="raftq",instance="n1",queue="jobs",subscription="default"}'
+        values: 5x70
+      - series: 'raftq_queue_in_flight{job="raftq",instance="n1",queue="jobs",subscription="default"}'
+        values: 0x70
+      - series: 'raftq_queue_consumers{job="raftq",instance="n1",queue="jobs",subscription="default"}'
+        values: 0x70
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 55m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 68m
+        exp_samples:
+          - {labels: '{alertname="RaftqQueuePaused"}', value: 1}
+
   # Messages expire at 5m and 70m. Leadership moves at 30m, after a gap, and back at 50m.
   - interval: 1m
     input_series:

@@ -114,6 +114,9 @@ async def use_queues(client):
     for name in ("q", "keyed"):
         await client.describe_queue(name)
         await client.why(name)
+    await client.update_queue("keyed", fair=True, max_in_flight=1, delivery_rate="30/m")
+    await client.describe_queue("keyed")
+    assert await client.largest_keys("keyed")
     await client.list_queues()
     await client.queue_stats()
     await client.cursors("q")

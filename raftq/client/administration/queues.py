@@ -2,6 +2,7 @@
 replacement.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Unpack
@@ -22,6 +23,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
     DEFAULT_SUBSCRIPTION,
     DeadLetter,
+    KeyBacklog,
     Outlook,
     PartitionDescription,
     QueueDescription,
@@ -69,6 +71,8 @@ class Administration:
     async def create_queue(self, name: str, **options: Unpack[QueueOptions]) -> QueueSummary:
         """Create a queue. This succeeds if it already exists with the same configuration.
 
+        `paused` applies only to a new queue: an existing one stays paused or running.
+
         Args:
             name: The name of the queue.
             **options: See `QueueOptions`.
@@ -105,6 +109,24 @@ class Administration:
             with suppress(RaftqError):  # Lets this client's producers use them at once.
                 await self._router.queue(name, min(self._seconds, REFRESH_SECONDS))
         return _summary(reply["queue"])
+
+    async def pause_queue(self, name: str) -> QueueSummary:
+        """Stop the deliveries of every subscription. Once it returns, no partition delivers.
+
+        Sends go on, and delivered messages can still be settled. Pausing a paused queue changes nothing.
+
+        Raises:
+            QueueNotFound: The queue does not exist.
+            UnsupportedVersion: The cluster is below feature level 3.
+        """
+        return await self.update_queue(name, paused=True)
+
+    async def resume_queue(self, name: str) -> QueueSummary:
+        """Let a paused queue deliver again. Resuming a running queue changes nothing.
+
+        Raises: QueueNotFound.
+        """
+        return await self.update_queue(name, paused=False)
 
     async def get_queue(self, name: str) -> QueueSummary:
         """Return the current configuration of the queue `name`, from the metadata leader.
@@ -273,6 +295,32 @@ class Administration:
         check_subscription(subscription)
         reply = await self._call(ops.WHY(name=name, subscription=subscription))
         return [Reason(each["code"], each["text"], each["facts"]) for each in reply["reasons"]]
+
+    async def largest_keys(
+        self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION, limit: int = 10
+    ) -> list[KeyBacklog]:
+        """Return the keys with the most ready messages, largest first.
+
+        Only a queue that is fair or has a limit per key counts them. For others the list is empty.
+
+        Args:
+            name: The name of the queue.
+            subscription: The name of the subscription.
+            limit: The most keys to return, up to 100.
+
+        Raises:
+            InvalidArgument: The subscription does not exist, or the limit is out of range.
+            QueueNotFound: The queue does not exist.
+        """
+        request = ops.LARGEST_KEYS(name=name, subscription=subscription, limit=limit)
+        ops.LARGEST_KEYS.check(request)
+        try:
+            rows = (await self._call(request))["keys"]
+        except ProtocolError as error:
+            if not str(error).startswith("no operation is called"):
+                raise
+            return []  # The node is too old to have a fair queue.
+        return [KeyBacklog(row["key"], row["hash"], row["ready"], row["in_flight"]) for row in rows]
 
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard a subscription's ready and delayed messages. Returns how many.
@@ -530,9 +578,9 @@ class Administration:
             return await self._call(request)
         except InvalidArgument as error:
             # This client has checked the names, so the node is older.
-            if not str(error).startswith("a queue has no option 'semantics'"):
+            if not (unknown := re.match(r"a queue has no option '(\w+)'", str(error))):
                 raise
-            message = "the option semantics needs feature level 3; upgrade every node"
+            message = f"the option {unknown[1]} needs feature level 3; upgrade every node"
             raise UnsupportedVersion(message) from error
 
     async def _call_until_done(self, request: ops.Call[ops.Reply]) -> ops.Reply:

@@ -8,6 +8,7 @@ from raftq.client.ports import SECOND_US
 from raftq.wire import operations as ops
 
 
+@added_fields("held_by")
 @dataclass(frozen=True, slots=True)
 class SubscriptionStats:
     """One subscription's messages by state. Rates are messages per second over about 5 seconds."""
@@ -27,6 +28,8 @@ class SubscriptionStats:
     consumers: int
     """Connected clients that have received from it, and an estimate of its SQS workers and other
     lease clients. May be a few seconds old."""
+    held_by: str | None = field(default=None, kw_only=True)
+    """"paused", or the delivery limit that holds ready messages back, such as "max_in_flight"."""
 
 
 @added_fields(
@@ -134,4 +137,5 @@ def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
         row["deliver_rate"],
         row["settle_rate"],
         row["consumers"],
+        held_by=row.get("limit") or None,
     )

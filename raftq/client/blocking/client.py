@@ -157,6 +157,8 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
 
     create_queue = blocking(AsyncClient.create_queue)
     update_queue = blocking(AsyncClient.update_queue)
+    pause_queue = blocking(AsyncClient.pause_queue)
+    resume_queue = blocking(AsyncClient.resume_queue)
     update_labels = blocking(AsyncClient.update_labels)
     delete_queue = blocking(AsyncClient.delete_queue)
     get_queue = blocking(AsyncClient.get_queue)
@@ -164,6 +166,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     describe_queue = blocking(AsyncClient.describe_queue)
     queue_stats = blocking(AsyncClient.queue_stats)
     why = blocking(AsyncClient.why)
+    largest_keys = blocking(AsyncClient.largest_keys)
     purge_queue = blocking(AsyncClient.purge_queue)
     subscribe = blocking(AsyncClient.subscribe)
     unsubscribe = blocking(AsyncClient.unsubscribe)

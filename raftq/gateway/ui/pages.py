@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raftq.client.administration.stats import QueueStats, SubscriptionStats
-from raftq.client.results import DEFAULT_SUBSCRIPTION, Reason
+from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.gateway.ui import queue_settings
 from raftq.gateway.ui.forms import integer
@@ -21,6 +21,8 @@ from raftq.wire.operations import Status
 QUEUES_PER_PAGE: Final = 50
 MESSAGES_PER_PAGE: Final = 20
 _STATS_SECONDS: Final = 6.0
+_BY_KEY: Final = frozenset(("fair", "max_in_flight_per_key", "delivery_rate_per_key", "semantics"))
+"""A queue counts messages by key only with one of these options."""
 _SUMMED: Final = ("depth", "ready", "in_flight", "delayed", "dead", "deliver_rate", "settle_rate")
 
 _ORDERS: Final[dict[str, Callable[[QueueStats], float]]] = {
@@ -152,6 +154,7 @@ async def queue_context(visit: Visit, params: Params) -> Context:
         "subscription": subscription,
         "totals": totals,
         "lost_target": lost_target,
+        "is_paused": any(each.held_by == "paused" for each in names.values()),
     }
 
 
@@ -161,10 +164,13 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     may_receive = visit.user.may("receive", name)
     reasons: list[Reason] = await client.why(name, subscription=subscription) if may_receive else []
     description, cursors = None, {}
+    keys: list[KeyBacklog] = []
     if not context["queue"].unavailable_partitions:
         description = await client.describe_queue(name, subscription=subscription)
         if may_receive and not (description.restoring_from or description.is_standby):
             cursors = await client.cursors(name)
+            if description.ready and not _BY_KEY.isdisjoint(description.config):
+                keys = await client.largest_keys(name, subscription=subscription)
     points = await sampler.read([context["queue"]], subscription)
     return context | {
         "reasons": reasons,
@@ -172,6 +178,7 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
         "description": description,
         "settings": description and queue_settings.describe(description),
         "cursors": cursors,
+        "keys": keys,
         "points": _with_now(points, context["totals"]),
         "url": visit.call.url(name),
         "arn": visit.call.arn(name),

@@ -1,4 +1,4 @@
-"""Creates, edits, purges and deletes queues. SQS queues go through the gateway's SQS operations."""
+"""Creates, edits, pauses, purges and deletes queues. SQS queues go through the gateway's SQS operations."""
 
 import json
 from collections.abc import Iterable
@@ -6,12 +6,20 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound
+from raftq.errors import (
+    AccessDenied,
+    InvalidArgument,
+    QueueExists,
+    QueueNotFound,
+    UnsupportedVersion,
+)
 from raftq.gateway.settings import ANY_QUEUE
 from raftq.gateway.sqs.call import Queue
 from raftq.gateway.ui.forms import require_confirmation
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.queue_settings import (
+    KEY_LIMITS,
+    SHARED_LIMITS,
     SQS_DEFAULTS,
     TYPES,
     Options,
@@ -39,7 +47,9 @@ def _creation_form(visit: Visit, kind: str) -> tuple[list[Setting], Options]:
         return applicable(kind), defaults
     gateway = visit.call.settings
     defaults["encrypted"] = gateway.encrypt_by_default and gateway.has_key(ANY_QUEUE)
-    return [each for each in applicable(kind) if each.attribute], defaults | SQS_DEFAULTS
+    limits = (*SHARED_LIMITS, *KEY_LIMITS)
+    settings = [each for each in applicable(kind) if each.attribute or each.name in limits]
+    return settings, defaults | SQS_DEFAULTS
 
 
 def _edited(settings: Iterable[Setting], params: Params, before: Options) -> Options:
@@ -98,7 +108,19 @@ async def create(visit: Visit, params: Params) -> str:
     else:
         attributes |= {"FifoQueue": "true"} if kind == "fifo" else {}
         await visit.sqs("CreateQueue", QueueName=name, Attributes=attributes)
+        if options:
+            await _limit_new_queue(visit, name, options)
     return queue_url(name, done="created")
+
+
+async def _limit_new_queue(visit: Visit, name: str, options: Options) -> None:
+    """SQS has no attributes for delivery limits, so they are set after the queue is created."""
+    try:
+        await visit.client.update_queue(name, **options)
+    except (InvalidArgument, UnsupportedVersion) as error:
+        raise InvalidArgument(
+            f"queue {name!r} was created without its limits, so edit it to set them: {error}"
+        ) from error
 
 
 async def _editable(visit: Visit, name: str) -> tuple[str, list[Setting], Options]:
@@ -130,6 +152,21 @@ async def edit(visit: Visit, params: Params) -> str:
     if options:
         await visit.client.update_queue(name, **options)
     return queue_url(name, done="saved" if attributes or options else "unchanged")
+
+
+async def pause(visit: Visit, params: Params) -> str:
+    await visit.client.pause_queue(params["name"])
+    return _overview(params, "paused")
+
+
+async def resume(visit: Visit, params: Params) -> str:
+    await visit.client.resume_queue(params["name"])
+    return _overview(params, "resumed")
+
+
+def _overview(params: Params, done: str) -> str:
+    subscription = params.get("subscription", DEFAULT_SUBSCRIPTION)
+    return queue_url(params["name"], subscription=subscription, done=done)
 
 
 async def confirmation(visit: Visit, params: Params) -> Context:

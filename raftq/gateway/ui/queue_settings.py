@@ -9,9 +9,16 @@ from typing import Any, Final, Literal, NamedTuple
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.call import RESERVED, Queue
-from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
+from raftq.parsing import (
+    exact_duration,
+    exact_rate,
+    exact_size,
+    parse_duration,
+    parse_rate,
+    parse_size,
+)
 
-Kind = Literal["duration", "size", "count", "flag", "choice", "queue"]
+Kind = Literal["duration", "size", "count", "rate", "flag", "choice", "queue"]
 Options = dict[str, Any]
 
 
@@ -38,6 +45,9 @@ class Setting(NamedTuple):
             return ""
         if self.kind == "duration":
             return exact_duration(value)
+        if self.kind == "rate":
+            rate = exact_rate(parse_rate(value, self.label))
+            return rate if isinstance(rate, str) else f"{rate}/s"
         return exact_size(value) if self.kind == "size" else str(value)
 
     def shown(self, value: Any) -> str:
@@ -58,6 +68,8 @@ class Setting(NamedTuple):
             if not isfinite(seconds := parse_duration(text, self.label)):
                 raise InvalidArgument(f"{self.label} must be a finite duration")
             return seconds
+        if self.kind == "rate":
+            return exact_rate(parse_rate(text, self.label))
         if self.kind == "size":
             return parse_size(text, self.label)
         if self.kind == "count":
@@ -111,6 +123,15 @@ SETTINGS: Final = (
     Setting("backoff", "First retry delay", "duration", None, "Doubles with each failure.", "None"),
     Setting("max_handling_time", "Maximum handling time", "duration", None,
             "How long a native consumer lets a handler keep a message.", "Unlimited"),
+    Setting("fair", "Fair", "flag", False, "Serve the key with the fewest messages in flight first."),
+    Setting("max_in_flight", "Maximum in flight", "count", None,
+            "Unsettled messages of each subscription.", "Unlimited"),
+    Setting("max_in_flight_per_key", "Maximum in flight per key", "count", unset="Unlimited"),
+    Setting("delivery_rate", "Delivery rate", "rate", None, "Such as 10/s or 600/m.", "Unlimited"),
+    Setting("delivery_burst", "Delivery burst", "count", None,
+            "Deliveries that the rate allows at once.", "One second's worth"),
+    Setting("delivery_rate_per_key", "Delivery rate per key", "rate", unset="Unlimited"),
+    Setting("delivery_burst_per_key", "Delivery burst per key", "count", unset="One second's worth"),
     Setting("max_messages", "Backlog limit in messages", "count", unset="Unlimited"),
     Setting("max_bytes", "Backlog limit in bytes", "size", unset="Unlimited"),
     Setting("overflow", "When full", "choice", "reject", choices={
@@ -129,6 +150,7 @@ SETTINGS: Final = (
     Setting("protected", "Protected from deletion", "flag", False),
 )
 _SHOWN_ONLY: Final = (
+    Setting("paused", "Paused", "flag", False),
     Setting("min_partitions", "Fewest open partitions", "count"),
     Setting("max_partitions", "Most open partitions", "count"),
     Setting("partition_size", "Partition size", "size"),
@@ -139,6 +161,8 @@ _SHOWN_ONLY: Final = (
 # fmt: on
 _SQS_ONLY: Final = ("receive_wait", "content_deduplication")
 _SET_BY_SQS: Final = ("ordering", "priorities", "dedup_window", "on_expiry", "partitions")
+SHARED_LIMITS: Final = ("max_in_flight", "delivery_rate", "delivery_burst")
+KEY_LIMITS: Final = tuple(f"{name}_per_key" for name in SHARED_LIMITS)
 SQS_DEFAULTS: Final[Options] = {"message_ttl": 4 * 86_400, "delivery_limit": None}
 TYPES: Final = {"standard": "SQS standard", "fifo": "SQS FIFO", "native": "Native"}
 
@@ -154,7 +178,12 @@ def applicable(kind: str) -> list[Setting]:
     """The settings of a queue of one of the `TYPES`."""
     if kind == "native":
         return [each for each in SETTINGS if each.name not in _SQS_ONLY]
-    left_out = (*_SET_BY_SQS, *(() if kind == "fifo" else ("content_deduplication",)))
+    # A standard queue is always fair, and a FIFO queue serves its groups in its own way.
+    left_out = (
+        *_SET_BY_SQS,
+        "fair",
+        *(KEY_LIMITS if kind == "fifo" else ("content_deduplication",)),
+    )
     return [each for each in SETTINGS if each.name not in left_out]
 
 

@@ -69,6 +69,8 @@ _DONE: Final = {
     "created": "The queue was created.",
     "saved": "The changes were saved.",
     "unchanged": "Nothing was edited.",
+    "paused": "The queue was paused.",
+    "resumed": "The queue was resumed.",
     "deleted": "The queue was deleted.",
     "user_created": "The user was created, without permissions.",
     "user_deleted": "The user was deleted.",
@@ -149,6 +151,8 @@ class Dashboard:
         actions: dict[str, tuple[_Action, str]] = {
             "/create": (queue_forms.create, "/create"),
             f"{queue}/edit": (queue_forms.edit, f"{queue}/edit"),
+            f"{queue}/pause": (queue_forms.pause, queue),
+            f"{queue}/resume": (queue_forms.resume, queue),
             f"{queue}/purge": (queue_forms.purge, f"{queue}/purge"),
             f"{queue}/delete": (queue_forms.delete, f"{queue}/delete"),
             f"{queue}/send": (messages.send, f"{queue}/send"),

@@ -141,10 +141,12 @@ class MetadataProposer:
         header: bytes,
         settled: Callable[[QueueReply], bool],
         otherwise: str = LEADERLESS,
+        retried: Callable[[], bool] | None = None,
     ) -> None:
         """Propose, then call `settled` on each metadata change until it has responded.
 
         After `_WAIT_SECONDS` the request fails with Busy and the message `otherwise`.
+        If the command itself gets Busy, `retried` may take the request over and return True.
         """
 
         def applied(reply: object, _position: LogPosition) -> None:
@@ -152,7 +154,11 @@ class MetadataProposer:
             if not settled(reply):
                 self._wait(request, lambda: settled(reply), otherwise)
 
-        self.propose(request, header, answer_with(request, applied))
+        def done(reply: object, position: LogPosition | None) -> None:
+            if not (isinstance(reply, Busy) and retried is not None and retried()):
+                answer_with(request, applied)(reply, position)
+
+        self.propose(request, header, done)
 
     def _wait(self, request: Request, waiter: Waiter, otherwise: str) -> None:
         def give_up() -> None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotEmpty, RaftqError
 from raftq.ids import METADATA_GROUP
-from raftq.limits import MAX_RECONFIGURED_MESSAGES
+from raftq.limits import MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES
 from raftq.metadata import (
     CreateQueue,
     DeleteQueue,
@@ -22,7 +22,7 @@ from raftq.metadata import (
 )
 from raftq.metadata.commands import Avoid, GrowQueue, Ties
 from raftq.queue.administration.reconfigure import visits_backlog
-from raftq.queue.config import QueueConfig
+from raftq.queue.config import BY_KEY, QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin import colocation
 from raftq.server.admin.fan_out import FanOut, by_group
@@ -157,8 +157,21 @@ class QueueOperations:
             request.answer_map({"queue": queue_map(present)})  # Only its forwarder has changed.
             return True
 
+        def retried() -> bool:
+            """A pause is urgent, so it does not wait for the client's retry after another update."""
+            machine = self._context.metadata.machine
+            latest = machine.queue_by_id(present.queue) if machine is not None else None
+            if (
+                list(fields["config"]) != ["paused"]
+                or not latest
+                or latest.version == present.version
+            ):
+                return False
+            self._proposer.when_current(self._update_queue)(request, fields)
+            return True
+
         def propose(command: UpdateQueue | GrowQueue) -> None:
-            self._proposer.propose_queue(request, encode(command), settled)
+            self._proposer.propose_queue(request, encode(command), settled, retried=retried)
 
         def grow(command: GrowQueue) -> None:
             machine = self._router.metadata()
@@ -173,8 +186,11 @@ class QueueOperations:
             else:
                 self._place(request, partial(self._growth.plan, request, present, config, grow))
 
-        if visits_backlog(old, new) and self._router.metadata().level >= 3:
+        is_checked = self._router.metadata().level >= 3
+        if is_checked and visits_backlog(old, new):
             self._check_backlog(request, present, begin)
+        elif is_checked and old.ordering == BY_KEY and new.needs_keys and not old.needs_keys:
+            self._check_adopted(request, present, begin)
         else:
             begin()
 
@@ -191,6 +207,21 @@ class QueueOperations:
             then()
 
         parts = [ops.GROUP_BACKLOG(**part) for part in by_group(queue)]
+        FanOut(self._router).gather(request, parts, counted)
+
+    def _check_adopted(self, request: Request, queue: Queue, then: Callable[[], None]) -> None:
+        """Like `_check_backlog`, for a queue that is ordered by key and becomes fair."""
+
+        def counted(replies: list[ops.Count]) -> None:
+            if sum([reply["count"] for reply in replies]) > MAX_ADOPTED_MESSAGES:
+                raise InvalidArgument(
+                    f"queue {queue.name!r} has over {MAX_ADOPTED_MESSAGES} messages that are in flight "
+                    "or to be retried, too many to switch on fair or a limit per key; settle or "
+                    "purge them first"
+                )
+            then()
+
+        parts = [ops.GROUP_ADOPTED(**part) for part in by_group(queue)]
         FanOut(self._router).gather(request, parts, counted)
 
     def _update_labels(self, request: Request[ops.Labelled], fields: ops.UpdateLabels) -> None:

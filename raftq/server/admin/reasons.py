@@ -9,6 +9,7 @@ table, and may be a few seconds old. Each reason has a stable code, advice, and 
     unavailable               no_leader, partition_moving, replica_damaged
     rejects publishes         disk_full
     dead letters are stuck    not_forwarded
+    held by an option         paused, or the names of delivery limits (see limit_reasons.py)
     delivering                moving, and key_blocked if a key is hot
     ready but not delivered   key_blocked, handing_out, consumers_unknown, no_consumer, no_credit
     not ready                 in_flight, delayed, empty
@@ -24,7 +25,10 @@ from typing import Any, Final, NamedTuple
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
 from raftq.presence.facts import Consumer
+from raftq.queue.config import QueueConfig
 from raftq.queue.ordering.per_key import WINDOW
+from raftq.queue.state.throttle import PAUSED
+from raftq.server.admin.limit_reasons import limit_reasons
 from raftq.server.stats.lease_clients import RECENT_MICROS
 from raftq.server.stats.rates import WINDOW_SECONDS
 from raftq.wire import operations as ops
@@ -104,6 +108,7 @@ class Situation(NamedTuple):
     dead_letter_queue: str = ""
     fenced: Sequence[int] = ()
     """The partitions that a move has taken out of service."""
+    config: QueueConfig = QueueConfig()
 
 
 def reasons(state: Situation) -> Iterator[Reason]:
@@ -144,6 +149,11 @@ class _Totals:
         self.lease_holders = status.get("lease_holders", 0)
         known = state.connected.consumers + self.lease_holders
         self.consumers = known or int(status.get("is_polled", False))
+        self.deliverable = status.get("deliverable", 0)
+        self.limits = [
+            Reason(*each) for each in limit_reasons(state.queue, state.config, status, self.ready)
+        ]
+        self.has_window = not state.config.needs_keys
         self.holders = []
         for group, session, messages, _ in status["holders"]:
             holder = state.connected.idle.get((group, session))
@@ -154,7 +164,7 @@ class _Totals:
     @property
     def has_hot_key(self) -> bool:
         """Whether blocked keys may fill a partition's window, so that other keys wait too."""
-        return any(row[3] + self.delayed > WINDOW for row in self.blocked)
+        return self.has_window and any(row[3] + self.delayed > WINDOW for row in self.blocked)
 
     @property
     def is_key_blocked(self) -> bool:
@@ -197,14 +207,17 @@ class _Totals:
 
 
 def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
-    if total.rates["delivered"] or total.rates["settled"]:
+    yield from total.limits
+    is_paused = any(each.code == PAUSED for each in total.limits)
+    if not is_paused and (total.rates["delivered"] or total.rates["settled"]):
         yield _moving(total)
         if total.has_hot_key:
             yield _key_blocked(total)
         return
-    if total.is_key_blocked:
+    is_held = is_paused or (total.limits and not total.deliverable)
+    if not is_paused and (total.is_key_blocked or (is_held and total.blocked)):
         yield _key_blocked(total)
-    elif total.ready:
+    elif total.ready and not is_held:
         undelivered = _undelivered(state, total)
         yield undelivered
         if undelivered.code == "no_credit":
@@ -324,6 +337,8 @@ def _moving(total: _Totals) -> Reason:
             ". Deliveries time out or are requeued, and none is settled: check the consumers for "
             "errors, and that the visibility timeout is long enough"
         )
+    elif total.is_growing and total.limits:
+        text += f". The backlog is growing, because {total.limits[0].code} allows no more"
     elif total.is_growing and not total.has_hot_key:
         text += ". The backlog is growing: " + (
             "all ready messages wait for an earlier one of their key (message group), so more "

@@ -10,13 +10,15 @@ from raftq.host import Group
 from raftq.ids import GroupId, QueueId
 from raftq.queue.administration.queries import HOLDERS_MAX, PartitionStats
 from raftq.queue.machine import QueueMachine
+from raftq.queue.state.partition import Partition
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
+from raftq.server.stats.limits import holding_limit
 from raftq.server.stats.queues import published_at
 from raftq.server.stats.rates import RateCounters
 from raftq.wire import operations as ops
 
 BLOCKED_MAX = 100
-"""The number of blocked partitions listed in one status."""
+"""The number of blocked, or of limited, partitions listed in one status."""
 
 
 def subscription_statuses(
@@ -36,11 +38,17 @@ def subscription_statuses(
     def wall(log_time: int | None) -> int | None:
         return None if log_time is None else log_time - lead
 
+    by_number: dict[int, Partition] = {}
     for stats in partitions:
+        if stats.partition not in by_number:
+            by_number |= {each.number: each for each in group.machine.partitions_of(stats.queue)}
+        partition = by_number.get(stats.partition)  # None while it moves.
         for counts, status in zip(stats.subscriptions, stats.statuses, strict=True):
             rates = counters.rates(stats.queue, stats.partition, counts.name)
             # Busy clients and failed spans are counted over the whole group, so only with the first partition.
             hosted = () if counts.name in found else group.machine.partitions_of(stats.queue)
+            subscription = partition.subscriptions.get(counts.name) if partition else None
+            limit = holding_limit(subscription, now + lead) if subscription else ""
             found.setdefault(counts.name, []).append(
                 {
                     "now": now,
@@ -55,6 +63,8 @@ def subscription_statuses(
                         ),
                         default=0,
                     ),
+                    "deliverable": subscription.deliverable if subscription else 0,
+                    "limited": [(stats.partition, limit, counts.ready)] if limit else [],
                     "oldest_ready_at": wall(
                         published_at(group, stats.queue, stats.partition, status.first_ready)
                     ),
@@ -98,6 +108,8 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
         "lease_holders": sum(part.get("lease_holders", 0) for part in parts),
         "is_polled": any(part.get("is_polled") for part in parts),
         "failed_spans": max(part.get("failed_spans", 0) for part in parts),
+        "deliverable": sum(part.get("deliverable", 0) for part in parts),
+        "limited": [row for part in parts for row in part.get("limited", ())][:BLOCKED_MAX],
         "oldest_ready_at": _first(part["oldest_ready_at"] for part in parts),
         "next_due": _first(part["next_due"] for part in parts),
         "next_expiry": _first(part["next_expiry"] for part in parts),

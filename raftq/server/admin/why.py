@@ -10,6 +10,7 @@ from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
+from raftq.queue.config import QueueConfig
 from raftq.server.admin.fan_out import by_group, send_each
 from raftq.server.admin.reasons import (
     Connected,
@@ -147,6 +148,7 @@ class _Collector:
             },
             self.queue.config.get("dead_letter_queue", ""),
             sorted(row["partition"] for row in rows if row.get("moving")),
+            QueueConfig.from_map(self.queue.config),
         )
 
     def _deletion_target(self) -> str | None:

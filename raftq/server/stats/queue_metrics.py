@@ -17,6 +17,7 @@ from raftq.limits import MAX_FAILED_SPANS, SECOND
 from raftq.metadata import Queue
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.group import DELETED_QUEUES
+from raftq.queue.state.throttle import PAUSED
 from raftq.server.context import NodeContext
 from raftq.server.stats.discards import discarded
 from raftq.server.stats.hosted import numbers_in
@@ -39,6 +40,18 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
         lambda sample: sample.ready + sample.in_flight + sample.delayed,
     ),
     "raftq_queue_ready": ("Messages waiting for a consumer.", lambda sample: sample.ready),
+    "raftq_queue_deliverable": (
+        "An estimate of the ready messages that key order, a pause and delivery limits allow now; more consumers help only while it is above 0.",
+        lambda sample: sample.deliverable,
+    ),
+    "raftq_queue_paused": (
+        "1 while the queue is paused; aggregate with max.",
+        lambda sample: sample.limit == PAUSED,
+    ),
+    "raftq_queue_delivery_limit_reached": (
+        "1 while a limit in flight or a delivery rate holds ready messages back; aggregate with max.",
+        lambda sample: sample.limit not in ("", PAUSED),
+    ),
     "raftq_queue_in_flight": ("Delivered, not yet acknowledged.", lambda sample: sample.in_flight),
     "raftq_queue_delayed": ("Scheduled, or waiting for a retry.", lambda sample: sample.delayed),
     "raftq_queue_dead": ("Dead letters.", lambda sample: sample.dead),

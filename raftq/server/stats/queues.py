@@ -12,6 +12,7 @@ from raftq.queue.administration import backlog
 from raftq.queue.machine import QueueMachine
 from raftq.server.stats.hosted import hosted
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
+from raftq.server.stats.limits import holding_limit
 from raftq.server.stats.rates import RateCounters
 
 
@@ -32,6 +33,9 @@ class SubscriptionSample(Struct, gc=False):
     is_polled: bool = False
     failed_spans: int = 0
     """In the partition with the most."""
+    deliverable: int = 0
+    limit: str = ""
+    """What `holding_limit` says of some partition."""
 
     def add(self, other: "SubscriptionSample") -> None:
         self.ready += other.ready
@@ -46,6 +50,8 @@ class SubscriptionSample(Struct, gc=False):
         self.consumers += other.consumers
         self.is_polled |= other.is_polled
         self.failed_spans = max(self.failed_spans, other.failed_spans)
+        self.deliverable += other.deliverable
+        self.limit = self.limit or other.limit
 
 
 class QueueSample(Struct):
@@ -96,6 +102,8 @@ def sample_queue(
         for name, subscription in partition.subscriptions.items():
             sample = SubscriptionSample(*backlog.counts(subscription))
             sample.failed_spans = subscription.failed_spans
+            sample.deliverable = subscription.deliverable
+            sample.limit = holding_limit(subscription, group.raft.log_time())
             oldest = backlog.oldest_offset(partition, subscription)
             since = published_at(group, queue, partition.number, oldest)
             if since is not None:

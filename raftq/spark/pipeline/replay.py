@@ -34,6 +34,9 @@ _NOT_COPIED: Final = frozenset(
         "message_ttl_us",
         # These describe the source's deployment.
         *("dead_letter_queue", "colocate_with", "dedicated", "protected"),
+        # These would hold back the consumers of the replay.
+        *("paused", "max_in_flight", "max_in_flight_per_key", "delivery_rate"),
+        *("delivery_rate_per_key", "delivery_burst", "delivery_burst_per_key"),
     )
 )
 _LEAD_SECONDS: Final = 0.5

@@ -7,7 +7,13 @@ from raftq.ids import GroupId, NodeIncarnation, QueueId, ReplicaId, Term
 from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
 from raftq.wire.operations.federation import GetRegistry, Registry
-from raftq.wire.operations.queues import Letter, PartitionStatus, QueueSample, SubscriptionStatus
+from raftq.wire.operations.queues import (
+    KeyRow,
+    Letter,
+    PartitionStatus,
+    QueueSample,
+    SubscriptionStatus,
+)
 from raftq.wire.operations.sessions import OfSession, OpenProducer, ProducerState
 
 Count = TypedDict("Count", {"count": int})
@@ -33,6 +39,18 @@ InGroup = TypedDict("InGroup", {"group": GroupId, "queue": QueueId, "partitions"
 GROUP_BACKLOG = Operation("group_backlog", InGroup, Count, "node", "group leader")
 """The messages that a change of `semantics`, or of a FIFO queue's `delay`, would visit. Counting may stop
 above the limit. Needs feature level 3."""
+GROUP_ADOPTED = Operation("group_adopted", InGroup, Count, "node", "group leader")
+"""Like `group_backlog`, for switching a queue that is ordered by key to `fair` or a limit per key."""
+
+
+class KeysInGroup(InGroup):
+    subscription: str
+    limit: int
+
+
+GroupKeys = TypedDict("GroupKeys", {"keys": list[KeyRow], "is_subscribed": bool})
+GROUP_KEYS = Operation("group_keys", KeysInGroup, GroupKeys, "node", "group leader")
+"""One group's part of `largest_keys`. Needs feature level 3."""
 
 
 class DescribeInGroup(InGroup, total=False):

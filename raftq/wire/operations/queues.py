@@ -3,7 +3,7 @@
 from typing import Annotated, Any, NotRequired, TypedDict
 
 from raftq.ids import GroupId, QueueId
-from raftq.limits import DELAY_MICROS_MAX, MAX_ACK_RANGES, MAX_REASON_BYTES
+from raftq.limits import DELAY_MICROS_MAX, MAX_ACK_RANGES, MAX_LISTED_KEYS, MAX_REASON_BYTES
 from raftq.wire.control import LETTERS_MAX
 from raftq.wire.operations.declaration import (
     U32,
@@ -173,7 +173,8 @@ class SubscriptionSample(Counts):
     """A subscription's messages by state, its rates per second, and its consumers.
 
     `consumers` includes an estimate of the lease clients. `is_polled` says whether one of those
-    made a request in the last 30 seconds. `failed_spans` is as in `SubscriptionStatus`.
+    made a request in the last 30 seconds. `failed_spans` and `deliverable` are as in
+    `SubscriptionStatus`. `limit` is "paused", an option that holds ready messages back, or "".
     """
 
     oldest_age_us: int
@@ -182,6 +183,8 @@ class SubscriptionSample(Counts):
     consumers: int
     is_polled: NotRequired[bool]
     failed_spans: NotRequired[int]
+    deliverable: NotRequired[int]
+    limit: NotRequired[str]
 
 
 class QueueSample(TypedDict):
@@ -215,6 +218,7 @@ QUEUE_STATS = Operation("queue_stats", GetStats, Stats, "authenticated", "all gr
 """One queue, or one page of all. Unless `next` is null, pass it as `after` for the next page."""
 
 Rates = TypedDict("Rates", {"published": float, "delivered": float, "settled": float})
+LimitRow = Annotated[tuple[int, str, int], "partition, option, ready"]
 
 
 class SubscriptionStatus(TypedDict):
@@ -222,7 +226,9 @@ class SubscriptionStatus(TypedDict):
 
     `lease_holders` counts the lease requests whose messages are still in flight. `failed_spans`
     counts the dead letters and pending retries of the partition with the most; adjacent messages that
-    failed together are one.
+    failed together are one. `deliverable` estimates the ready messages that order and delivery limits
+    allow now, and is 0 exactly if there are none. `limited` lists up to 100 partitions in which a
+    delivery limit holds ready messages back.
     """
 
     now: int
@@ -230,6 +236,8 @@ class SubscriptionStatus(TypedDict):
     lease_holders: NotRequired[int]
     is_polled: NotRequired[bool]
     failed_spans: NotRequired[int]
+    deliverable: NotRequired[int]
+    limited: NotRequired[list[LimitRow]]
     oldest_ready_at: int | None
     next_due: int | None
     next_expiry: int | None
@@ -279,6 +287,17 @@ Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any
 Findings = TypedDict("Findings", {"reasons": list[Finding]})
 WHY = Operation("why", OfSubscription, Findings, "receive", "all group leaders")
 """Why messages are not delivered, most important reason first. The `facts` depend on the `code`."""
+
+
+class GetKeys(OfSubscription):
+    limit: Annotated[int, Field(low=1, high=MAX_LISTED_KEYS)]
+
+
+KeyRow = TypedDict("KeyRow", {"key": bytes | None, "hash": int, "ready": int, "in_flight": int})
+Keys = TypedDict("Keys", {"keys": list[KeyRow]})
+LARGEST_KEYS = Operation("largest_keys", GetKeys, Keys, "receive", "all group leaders")
+"""The keys with the most waiting messages, in a queue that is fair or has a limit per key. `hash` is 0
+for the messages without a key. `key` is null for those, and if the leader cannot read it."""
 
 
 class GetMessageStates(OfSubscription):

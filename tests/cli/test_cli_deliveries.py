@@ -1,0 +1,63 @@
+"""The flags for fairness and delivery limits, and `raftq queue pause`, `resume` and `keys`."""
+
+import dataclasses
+from unittest import mock
+
+import cli_fakes
+import pytest
+
+from raftq import KeyBacklog
+
+pytestmark = pytest.mark.sampled
+
+
+@pytest.mark.parametrize("command", ["create", "update"])
+def test_every_option_has_a_flag(client, objects, command):
+    objects(
+        *("queue", command, "orders", "--fair", "--no-paused", "--max-in-flight", 0),
+        *("--max-in-flight-per-key", 2, "--delivery-rate", "600/m", "--delivery-burst", 3),
+        *("--delivery-rate-per-key", "0.5", "--delivery-burst-per-key", 4),
+    )
+    assert client.calls[0][2] == {
+        "fair": True,
+        "paused": False,
+        "max_in_flight": 0,
+        "max_in_flight_per_key": 2,
+        "delivery_rate": "600/m",
+        "delivery_burst": 3,
+        "delivery_rate_per_key": "0.5",
+        "delivery_burst_per_key": 4,
+    }
+
+
+@pytest.mark.parametrize("command", ["pause", "resume"])
+def test_pause_and_resume(client, objects, run, command):
+    assert objects("queue", command, "orders") == [{"name": "orders", "paused": command == "pause"}]
+    assert client.calls == [(f"{command}_queue", ("orders",), {})]
+    assert run("queue", command, "missing").exit_code != 0
+
+
+def test_a_pause_and_rates_are_shown(client, run, monkeypatch):
+    config = {"paused": True, "delivery_rate": 10, "delivery_rate_per_key": "30/m"}
+    for name in ("SUMMARY", "DESCRIPTION"):
+        changed = dataclasses.replace(getattr(cli_fakes, name), config=config)
+        monkeypatch.setattr(cli_fakes, name, changed)
+    assert "paused" in run("queue", "list").stdout
+    text = run("queue", "describe", "orders").stdout
+    assert "raftq queue resume orders" in text
+    assert "delivery_rate = 10/s" in text
+    assert "delivery_rate_per_key = 30/m" in text
+
+
+def test_keys_are_printed_without_control_characters(client, objects, run):
+    found = [KeyBacklog(b"[red]\x1b\xff", 1, 9, 2), KeyBacklog(None, 0, 5, 0)]
+    client.largest_keys = mock.AsyncMock(return_value=found)
+    assert objects("queue", "keys", "orders", "--limit", 2) == [
+        {"key": "[red]\x1b\\xff", "key_hash": "0000000000000001", "ready": 9, "in_flight": 2},
+        {"key": None, "key_hash": "0000000000000000", "ready": 5, "in_flight": 0},
+    ]
+    client.largest_keys.assert_awaited_once_with("orders", subscription="default", limit=2)
+    text = run("queue", "keys", "orders").stdout
+    assert "[red]" in text
+    assert "(no key)" in text
+    assert "\x1b" not in text

@@ -1,0 +1,69 @@
+"""Pauses and delivery limits in federations and mirrors."""
+
+import pytest
+from federation_world import bodies, numbered, simulate, take_all
+
+import raftq
+from raftq.federation.mirror import Mirror
+
+pytestmark = pytest.mark.sampled
+
+
+@pytest.mark.parametrize("is_exact", [True, False])
+def test_a_paused_queue_is_declared_and_moved_and_stays_paused(request, is_exact):
+    if not is_exact:
+        request.getfixturevalue("without_admin")
+
+    async def scenario(_, client):
+        options = {"clusters": ["a", "b"], "fair": True, "delivery_rate": "6000/m"}
+        await client.create_queue("q", **options)
+        await client.pause_queue("q")
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        await client.create_queue("q", **options)
+        await client.move_queue("q", to="c")
+        assert await client.receive("q", wait=2) == []
+        assert (await client.resume_queue("q")).options == {"fair": True, "delivery_rate": 100}
+        assert sorted(bodies(await take_all(client))) == sorted(numbered(20))
+
+    simulate(scenario)
+
+
+def test_a_mirror_copies_a_paused_queue_and_leaves_its_target_alone():
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", paused=True, fair=True, delivery_rate="1/d")
+            await a.send_many("q", numbered(5))
+            await Mirror(a, b, "q").run(once=True)
+            assert bodies(await take_all(b)) == numbered(5)
+            await a.resume_queue("q")
+            await b.update_queue("q", paused=True, max_in_flight=3)
+            await Mirror(a, b, "q").run(once=True)
+            assert (await b.get_queue("q")).options == {"paused": True, "max_in_flight": 3}
+
+    simulate(scenario, members="")
+
+
+def test_below_level_3_every_option_is_refused():
+    async def scenario(world, _):
+        async with world.direct("a") as a:
+            await a.create_queue("q")
+            for options in (
+                {"fair": True},
+                {"paused": True},
+                {"max_in_flight": 1},
+                {"max_in_flight_per_key": 1},
+                {"delivery_rate": 1, "delivery_burst": 2},
+                {"delivery_rate_per_key": "1/m", "delivery_burst_per_key": 2},
+            ):
+                for name, call in (
+                    ("new", a.create_queue),
+                    ("q", a.create_queue),
+                    ("q", a.update_queue),
+                ):
+                    with pytest.raises(raftq.UnsupportedVersion):
+                        await call(name, **options)
+            with pytest.raises(raftq.UnsupportedVersion):
+                await a.pause_queue("q")
+            assert await a.largest_keys("q") == []
+
+    simulate(scenario, members="", max_feature_level=2)
