@@ -96,6 +96,26 @@ def test_sums_over_nodes_count_everything_once_also_after_a_failover():
         world.carry_out(after_failover)
 
 
+def test_a_pause_and_a_limit_are_reported():
+    async def scenario(client):
+        async def gauges():
+            await scraper.scrape()
+            names = ("ready", "deliverable", "paused", "delivery_limit_reached")
+            return [scraper.total(f"queue_{name}", queue="q") for name in names]
+
+        await client.create_queue("q", max_in_flight=2)
+        await client.send_many("q", [b"x"] * 5)
+        assert await gauges() == [5, 2, 0, 0]
+        await client.receive("q", max_messages=5)
+        assert await gauges() == [3, 0, 0, 1]
+        await client.pause_queue("q")
+        assert await gauges() == [3, 0, 1, 0]
+
+    with World("n1") as world:
+        scraper = Scraper(world)
+        world.carry_out(scenario)
+
+
 def test_queues_and_subscriptions_beyond_the_limits_share_a_label():
     async def scenario(client):
         for name in "abc":

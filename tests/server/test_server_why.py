@@ -14,6 +14,7 @@ from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.limits import DISK_RESERVE_BYTES
 from raftq.presence.replica import StatusReplica
+from raftq.server.admin import limit_reasons
 from raftq.wire import requests
 
 pytestmark = pytest.mark.sampled
@@ -408,5 +409,7 @@ def test_every_code_is_explained_to_operators():
     source = (root / "raftq" / "server" / "admin" / "reasons.py").read_text(encoding="utf-8")
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
-    assert len(codes) == 17
-    assert codes == set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))
+    assert len(codes) == 18
+    assert {*codes, "paused", *limit_reasons._CAUSES} == set(
+        re.findall(r"^\| `(\w+)`", page, re.MULTILINE)
+    )
