@@ -121,7 +121,7 @@ def _summary(progress: "StandbyProgress") -> str:
     seconds = progress.largest_lag_seconds()
     lag = "first copy in progress" if seconds is None else f"lag {seconds:.1f} s"
     return (
-        f"{len(progress.followed):,} standby queues, {lag}, {progress.lag_messages():,} messages "
+        f"queues: {len(progress.followed):,}, {lag}, {progress.lag_messages():,} messages "
         f"behind, {progress.copied_bytes:,} bytes copied"
     )
 

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from raftq.backup.cluster import Cluster
 from raftq.backup.cut import Cut, Key
-from raftq.errors import Corrupted, QueueNotEmpty
+from raftq.errors import Corrupted, InvalidArgument, ProducerFenced, QueueNotEmpty
 from raftq.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.partition_copy import PartitionCopy
@@ -101,7 +101,13 @@ class FollowedPartition:
             await self._copy.copy_batches()
 
     async def _import(self, request: ops.Call[Any], /) -> Any:
-        return await self._target.call(ops.Call(request, do=ops.STANDBY_BATCHES.name))
+        return await self._write(ops.Call(request, do=ops.STANDBY_BATCHES.name))
+
+    async def _write(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        try:
+            return await self._target.call(request)
+        except InvalidArgument as error:  # A promotion or a recovery has overtaken the request.
+            raise ProducerFenced(str(error)) from error
 
     async def _export(self, request: ops.Call[Any], /) -> Any:
         """Answers `export_batches`."""
@@ -175,7 +181,7 @@ class FollowedPartition:
             **self._to,
         )
         try:
-            while not (await self._target.call(request))["saved"]:
+            while not (await self._write(request))["saved"]:
                 pass
         except Corrupted as error:
             raise CannotFollow(

@@ -6,7 +6,7 @@ from typing import Any, Final, cast
 from raftq.backup.cluster import Cluster
 from raftq.backup.manifest import SavedQueue
 from raftq.backup.placement import Placement
-from raftq.errors import InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
 from raftq.standby.selection import Selection
 from raftq.wire import operations as ops
 
@@ -46,7 +46,7 @@ class StandbyQueues:
         if row is None:
             row = await self._create(catalog, queue)
         elif row["queue"]["state"] == "deleting":
-            raise CannotFollow("its standby is being deleted")
+            raise Busy(f"standby queue {row['name']!r} is being deleted")
         elif row["run"] != self._run:
             request = ops.CLAIM_STANDBY(id=row["queue"]["id"], run=self._run)
             row = (await self._target.call(request))["standby"]

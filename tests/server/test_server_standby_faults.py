@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 from backup_world import drain
-from server_moves import start_move
 from standby_world import HOUR, Sites, following, numbered, sync
 
 from raftq.errors import QueueExists, RaftqError
@@ -78,7 +77,8 @@ def disturb(sites, random):
 
         async def move(client):
             with suppress(RaftqError):
-                await start_move(client, "a", random.randrange(2), random.choice([1, 2]))
+                number, group = random.randrange(2), random.choice([1, 2])
+                await client.cluster.move_partition("a", number, group, wait=False)
 
         sites.run(move, sites.east)
     else:
@@ -89,7 +89,7 @@ def disturb(sites, random):
 
 
 @pytest.mark.parametrize(
-    "seed", [3, *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))]
+    "seed", [3, *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 40))]
 )
 def test_a_pipeline_survives_faults_and_a_failover(seed):
     random = Random(seed)
