@@ -1,4 +1,4 @@
-"""Values as people type and save them: durations, sizes, rates, choices, timestamps, paths and text.
+"""Values as people type and save them: durations, sizes, choices, timestamps, paths and text.
 
 The library, the command line and configuration files all parse here. Ambiguous input is refused
 with a message that names the cause; it is never guessed. Callers check ranges.
@@ -7,15 +7,16 @@ with a message that names the cause; it is never guessed. Callers check ranges.
 import codecs
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from fractions import Fraction
-from math import isfinite
 from pathlib import Path
 from typing import Final
 
 from raftq.errors import InvalidArgument
+from raftq.rates import UNIT_SECONDS
+from raftq.rates import Rate as Rate  # noqa: PLC0414
+from raftq.rates import exact_rate as exact_rate  # noqa: PLC0414
+from raftq.rates import parse_rate as parse_rate  # noqa: PLC0414
 
 Duration = float | timedelta | str
 """Seconds, a `timedelta`, or text with units such as "500ms", "30s" or "1h30m"."""
@@ -23,26 +24,9 @@ Duration = float | timedelta | str
 Size = int | str
 """Bytes, or text with a unit such as "10MB" or "1GiB"."""
 
-Rate = float | str
-"""A number per second, or text such as "600/m" or "100/10s"."""
-
 _LENGTH_MAX: Final = 100
-_RATE_DENOMINATOR_MAX: Final = 1_000_000
 _QUANTITY: Final = re.compile(r"(?<![\d.])(\d+(?:\.\d*)?|\.\d+)\s*([a-zA-Zµμ]+)\s*")
 
-_SECONDS: Final = {
-    unit: Decimal(seconds)
-    for units, seconds in {
-        "us µs μs microsecond microseconds": "0.000001",
-        "ms msec millisecond milliseconds": "0.001",
-        "s sec secs second seconds": "1",
-        "m min mins minute minutes": "60",
-        "h hr hrs hour hours": "3600",
-        "d day days": "86400",
-        "w week weeks": "604800",
-    }.items()
-    for unit in units.split()
-}
 _BYTES: Final[dict[str, int]] = {"b": 1, "byte": 1, "bytes": 1} | {
     prefix + suffix: base**power
     for power, prefix in enumerate("kmgtp", 1)
@@ -95,9 +79,11 @@ def parse_duration(value: object, name: str) -> float:
             raise InvalidArgument(
                 f"{name} {value!r} is ambiguous: M could mean minutes or months; use m or d"
             )
-        is_known = all(unit.lower() in _SECONDS for _, unit in parts)
+        is_known = all(unit.lower() in UNIT_SECONDS for _, unit in parts)
         if parts and is_known and not _QUANTITY.sub("", value).strip():
-            return float(sum(Decimal(number) * _SECONDS[unit.lower()] for number, unit in parts))
+            return float(
+                sum(Decimal(number) * UNIT_SECONDS[unit.lower()] for number, unit in parts)
+            )
     raise InvalidArgument(
         f"{name} is a number of seconds or a value like 500ms, 30s, 5m, 1h30m or 7d, "
         f"not {value!r:.100}"
@@ -130,40 +116,6 @@ def parse_size(value: object, name: str) -> int:
     raise InvalidArgument(
         f"{name} is a number of bytes or a value like 64KiB, 10MB or 1GiB, not {value!r:.100}"
     )
-
-
-def parse_rate(value: object, name: str) -> Fraction:
-    """Return a `Rate` per second.
-
-    Raises: InvalidArgument.
-    """
-    count, seconds = value, 1.0
-    if isinstance(value, str) and len(value) <= _LENGTH_MAX:
-        _refuse_comma(value, name)
-        number, slash, period = (part.strip() for part in value.partition("/"))
-        if period == "M":
-            parse_duration("1M", name)  # It says why this is ambiguous.
-        with suppress(ValueError, InvalidArgument):
-            if slash and not period[-1:].isdigit():
-                seconds = parse_duration(
-                    period if period[:1] in "0123456789." else f"1{period}", name
-                )
-            count = None if slash and period[-1:].isdigit() else float(number)
-    is_number = type(count) is int or (isinstance(count, float) and isfinite(count))
-    if is_number and isinstance(count, int | float) and isfinite(seconds) and seconds > 0:
-        exact = Fraction(count) / Fraction(seconds)
-        return exact.limit_denominator(_RATE_DENOMINATOR_MAX) or exact
-    raise InvalidArgument(
-        f"{name} is a number per second or a value like 10/s, 600/m or 100/10s, not {value!r:.100}"
-    )
-
-
-def exact_rate(rate: Fraction) -> int | str:
-    """What `parse_rate` reads back: a whole number per second, or text such as "30/m"."""
-    for unit, seconds in ("", 1), ("m", 60), ("h", 3_600), ("d", 86_400):
-        if (count := rate * seconds).denominator == 1:
-            return f"{count}/{unit}" if unit else int(count)
-    return f"{rate.numerator}/{rate.denominator}s"
 
 
 def exact_duration(seconds: float) -> str:

@@ -33,7 +33,7 @@ from raftq.limits import (
     SECOND,
     VISIBILITY_MICROS_MAX,
 )
-from raftq.parsing import exact_rate, parse_rate
+from raftq.rates import exact_rate, parse_rate
 
 DEFAULT_SUBSCRIPTION: Final = "default"
 COUNT_MAX: Final = 1 << 50

@@ -8,8 +8,8 @@ from fractions import Fraction
 from typing import Final, NamedTuple
 
 from raftq.ids import Partition
-from raftq.parsing import parse_rate
 from raftq.queue.config import QueueConfig, share
+from raftq.rates import parse_rate
 
 UNLIMITED: Final = 1 << 62
 NANOS: Final = 1_000

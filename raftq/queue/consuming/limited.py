@@ -32,8 +32,9 @@ def turns(partitions: Iterable[Partition], name: str, messages: int) -> list[Tur
 
 def _in_flight(turn: Turn) -> int:
     ready_queue = turn[1].ready_queue
-    is_fair = isinstance(ready_queue, FairQueue)
-    return ready_queue.next_in_flight() if is_fair else turn[1].in_flight_messages
+    if isinstance(ready_queue, FairQueue):
+        return ready_queue.next_in_flight()
+    return turn[1].in_flight_messages
 
 
 def take_messages(

@@ -207,7 +207,7 @@ class FairQueue:
     def head(self) -> Span | None:
         """One message, since the next may be another key's."""
         self._chosen = self._top()
-        return self._chosen and self.ready.one(self._chosen.entry & _OFFSET_MASK)
+        return self.ready.one(self._chosen.entry & _OFFSET_MASK) if self._chosen else None
 
     def take_head(self, stop: int) -> None:
         assert self._chosen is not None, "there is a head"
