@@ -369,7 +369,8 @@ class BaseClient(
             queue: The name of the queue.
             subscription: The subscription to consume; it is created if missing.
             prefetch: The most unacknowledged messages, 0 to 10,000. None fetches about a quarter
-                second of work ahead, up to 1,000 messages.
+                second of work ahead, up to 1,000 messages. On a queue that is fair or has delivery
+                limits, next to nothing is fetched ahead, whatever this allows.
             prefetch_bytes: Stop fetching ahead when about this many bytes are unacknowledged.
             visibility_timeout: Seconds until the messages of an unresponsive consumer are
                 redelivered. None uses the queue's setting.

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from raftq.client import tracing
+from raftq.client.consuming.pace import pace_of
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
@@ -180,6 +181,12 @@ class Dispatcher:
         log.info("consuming %r with concurrency %d", info.name, self._policy.slots)
 
     def _apply_options(self, feed: Feed, info: QueueInfo) -> None:
+        pace = pace_of(info)
+        feed.is_limited = bool(pace and pace.is_limited)
+        has_parallel_keys = bool(pace and pace.has_parallel_keys)
+        if has_parallel_keys != feed.has_parallel_keys:
+            feed.has_parallel_keys = has_parallel_keys
+            self._changed.set()
         feed.has_backoff = bool(info.config.get("backoff_us"))
         feed.time_limit = self._policy.max_handling_time or info.max_handling_us / SECOND_US or None
 
@@ -255,7 +262,7 @@ class Dispatcher:
             job.overdue_reason,
         )
         if len(self._running) >= self._policy.slots:
-            self._scheduler.pause()
+            self._scheduler.pause(self._feeds)
         await self._settle(feed, job.message, job.overdue_reason)
 
     async def _settle(self, feed: Feed, message: BaseMessage, reason: Outcome) -> None:

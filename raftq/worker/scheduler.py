@@ -1,6 +1,7 @@
 """Picks the message that gets a free slot.
 
-1. Messages of one queue with the same key are handled one at a time.
+1. Messages of one queue with the same key are handled one at a time, unless the queue is fair or
+   limited per key, and has no order.
 2. A slot goes to the queue with the fewest running handlers, and among those to the one that has
    waited longest.
 3. If that queue's next message is still being fetched, the last slot is briefly kept from a queue
@@ -11,6 +12,7 @@
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -38,10 +40,12 @@ class Feed:
         self.prefetch = consumer.prefetch
         """Its limit, to restore after a pause."""
         self.is_by_key = False
+        self.has_parallel_keys = False
+        self.is_limited = False
         self.has_backoff = False
         self.time_limit: float | None = None
         self.running = 0
-        self.busy_keys: set[object] = set()
+        self.busy_keys = Counter[object]()
         self.turn = 0
         self.started_at = 0.0
         self.last_seconds = 0.0
@@ -82,7 +86,7 @@ class Scheduler:
         self._free_since: float | None = None
 
     def is_eligible(self, feed: Feed, message: BaseMessage) -> bool:
-        if feed.key(message) in feed.busy_keys:
+        if not feed.has_parallel_keys and feed.key(message) in feed.busy_keys:
             return False
         if message.source.suspicion and self._isolates_suspects:
             self._suspect = self._suspect or (feed, message)
@@ -135,10 +139,10 @@ class Scheduler:
 
     def _started(self, feed: Feed, message: BaseMessage, now: float) -> None:
         if (key := feed.key(message)) is not None:
-            feed.busy_keys.add(key)
+            feed.busy_keys[key] += 1
         self._turn += 1
         free_since, self._free_since = self._free_since, None
-        is_shared = self._may_pause and len(self._feeds) > 1
+        is_shared = len(self._feeds) > 1 and self._pausable()
         if is_shared and free_since is not None and now - free_since >= _IDLE_SECONDS:
             self._surplus_timer = self._loop.call_later(
                 _IDLE_SECONDS, self._requeue_surplus, self._turn
@@ -155,7 +159,9 @@ class Scheduler:
         return self._suspect is not None and self._suspect[1] is message
 
     def finished(self, feed: Feed, message: BaseMessage, seconds: float) -> None:
-        feed.busy_keys.discard(feed.key(message))
+        key = feed.key(message)
+        if (others := feed.busy_keys.pop(key, 1) - 1) > 0:
+            feed.busy_keys[key] = others
         feed.running -= 1
         feed.last_seconds = seconds
         if self.is_isolating(message):
@@ -175,7 +181,7 @@ class Scheduler:
             self._free_since = None
         elif self._free_since is None:
             self._free_since = self._loop.time()
-        if free or self._is_paused or self._pause_timer or not self._may_pause:
+        if free or self._is_paused or self._pause_timer or not self._pausable():
             return
         if is_shared or not self._feeds[0].running:
             pause = partial(self._pause, self._turn)
@@ -185,7 +191,7 @@ class Scheduler:
         """Several queues may have delivered at once for the last slot."""
         if turn != self._turn or self._free_since is not None:
             return
-        for feed in self._feeds:
+        for feed in self._pausable():
             if not feed.running and feed.consumer.requeue_first_deliveries():
                 feed.empty_since = None
                 self._wake()
@@ -195,12 +201,16 @@ class Scheduler:
         if turn != self._turn:
             self._wake()  # Handlers have started meanwhile. `expect` sets the timer again.
             return
-        self.pause()
+        self.pause(self._pausable())
 
-    def pause(self) -> None:
+    def _pausable(self) -> Sequence[Feed]:
+        """A fixed prefetch exempts a queue from rule 4, unless its messages count against a limit."""
+        return self._feeds if self._may_pause else [feed for feed in self._feeds if feed.is_limited]
+
+    def pause(self, feeds: Sequence[Feed]) -> None:
         """Requeue what was fetched, and fetch nothing until `resume`."""
         self._is_paused = True
-        for feed in self._feeds:
+        for feed in feeds:
             if feed.consumer.has_buffered():
                 feed.empty_since, feed.has_backlog = None, True
             feed.consumer.prefetch = 0

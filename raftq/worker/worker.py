@@ -48,8 +48,9 @@ class Worker:
     """Calls a function for each message of a queue: `raftq.Worker(handle, "jobs").run()`.
 
     A message is acknowledged when the handler returns and nacked when it raises, unless the handler
-    has settled it. Messages with the same key are handled one at a time. A separate thread keeps
-    messages alive and reconnects without limit.
+    has settled it. Messages with the same key are handled one at a time, except on a queue without
+    order that is fair or limited per key. A separate thread keeps messages alive and reconnects
+    without limit.
 
     Args:
         handler: Takes the message. An `async def` gets a `Message` and runs on the event loop of

@@ -14,6 +14,8 @@ Rules:
 3. With `auto_ack` the application gets a message after its ack is committed, so never twice.
 4. Iteration yields to the event loop regularly, even if the handler never does.
 5. Only `take_ready` and `ack_nowait` may be called from other threads.
+6. On a queue that is fair or limited, it fetches for waiting callers, whatever `prefetch` allows
+   (`pace.py`). It checks the queue's options while it receives or buffers messages.
 """
 
 import asyncio
@@ -28,6 +30,7 @@ from raftq.client import tracing
 from raftq.client.consuming.acks import Acks, receipts_in
 from raftq.client.consuming.flow import CREDIT_US, Demand, Flow
 from raftq.client.consuming.keep_alive import KeepAlive
+from raftq.client.consuming.pace import Pace, pace_of
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH, HandlingRate, PrefetchBuffer
 from raftq.client.consuming.receive import Receiver
 from raftq.client.consuming.reconnect import Reconnect, log
@@ -127,6 +130,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._rate = HandlingRate(self._clock)
         self._ahead = 0
         """The size of an automatic prefetch, as last computed."""
+        self._pace: Pace | None = None
+        self._accepted_at = 0
+        self._auto_acking = 0
         self._unacked = UnackedMessages()
         self._acks = Acks(settling, self._fail, self._reconnect)
         self._thread_acks = ThreadAcks(self._collect)
@@ -163,6 +169,11 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self.is_open = False
         self.nacks_overdue = True
         """Internal: a worker that enforces `max_handling_time` itself clears it before `open`."""
+        self.free_slots: Callable[[], int] | None = None
+        """Internal, for a reader that only passes messages on: how many more could start now.
+
+        Under rule 6 it replaces the number of waiting callers. Call `review` when it changes.
+        """
 
     @property
     def prefetch(self) -> int:
@@ -200,6 +211,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._handling_us = (self._handling_us or info.max_handling_us) if self.nacks_overdue else 0
         self._is_by_key = info.is_by_key
         self._info = info
+        self._pace = pace_of(info)
+        self._receiver.turns.count_held = self._unacked.by_group
         self._gate.isolation_seconds = self._visibility_us / SECOND_US
         self._keep_alive.begin(self._visibility_us)
         self._thread_acks.loop = self._loop
@@ -207,7 +220,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         works = [
             self._fetch(self._receiver),
             self._keep_alive.run(),
-            self._shrink(),
+            self._shrink(self._receiver),
             self._reconnect.watch_loop(),
         ]
         if self._handling_us:
@@ -353,8 +366,17 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._readers_peak = max(self._readers_peak, readers)
             self._is_stalled = False
             self._acks.send_now()
+        self.review()
+
+    def review(self) -> None:
+        """Internal: the application may want more messages than before, or fewer."""
         self._review_credit()
         self._wake_fetcher()
+
+    @property
+    def pace(self) -> Pace | None:
+        """Internal: None unless the queue is fair or limited."""
+        return self._pace
 
     def has_buffered(self) -> bool:
         """Internal: whether it holds messages that the application has not taken."""
@@ -459,6 +481,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             full_buffer = self._acks.note(message)
             if full_buffer is not None:
                 await self._reconnect.run(full_buffer.settle)
+        if self._pace and self._pace.is_limited:
+            self._acks.send_now()
 
     def ack_nowait(self, message: BaseMessage) -> bool:
         """Internal: buffer an ack from any thread. Returns False if the consumer is closed."""
@@ -470,6 +494,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         for message in messages:
             self._acks.note(message)
         if messages:
+            if self._pace and self._pace.is_limited:
+                self._acks.send_now()
             self.settled(messages)
 
     async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[Nack]) -> None:
@@ -525,11 +551,13 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     async def _fetch(self, receiver: Receiver[AnyMessage]) -> None:
         """Poll once, then keep a flow running. After a failure, poll until the cluster responds."""
         demand = Demand(
-            room=lambda: 0 if self._is_stalled else self._prefetch - self._unacked.count,
+            room=self._room_left,
             wanted=self._wanted,
             wanted_bytes=self._fetch_bytes,
             wanted_for_us=lambda: (
-                AHEAD_CREDIT_MICROS if self._is_automatic and self._ahead else CREDIT_US
+                AHEAD_CREDIT_MICROS
+                if (self._is_automatic or self._pace) and self._ahead
+                else CREDIT_US
             ),
             is_idle=self._is_idle,
             accept=self._accept,
@@ -544,6 +572,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             await self._take(receiver, existing=True)
 
         try:
+            if self._pace and not self._wanted():  # The first receive may be far off.
+                await receiver.subscribe()
             await self._reconnect.run(partial(self._take, receiver, existing=False))
             while self.is_open:
                 self._flow = receiver.flow(
@@ -571,11 +601,16 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         )
         if messages:
             self._accept(messages, self._clock.monotonic() - begun)
+            if self._pace:
+                receiver.turns.update()
 
     def _accept(self, messages: list[AnyMessage], took_us: int) -> None:
         if not self.is_open:
             self._unused += messages
             return
+        self._accepted_at = self._clock.monotonic()
+        if self._receiver is not None:
+            self._receiver.check_options()
         self._keep_alive.delivered()
         self._rate.fetched(took_us)
         self._gate.review(messages)
@@ -583,6 +618,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._buffer.pending += messages
         self._is_none_eligible = False
         self._requeue_surplus()  # The limit may have been lowered meanwhile.
+        if self._pace and len(messages) > self._readers_peak + self._pace.ahead_max:
+            self._keep_only(self._takers() + self._ahead)  # They were asked for before the limit.
         self._wake_reader.set()
 
     def _is_idle(self) -> bool:
@@ -590,6 +627,28 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     def _fetch_bytes(self) -> int:
         return min((self._prefetch_bytes + 1) // 2, MAX_RECEIVE_BYTES)
+
+    def _room_left(self) -> int:
+        room = 0 if self._is_stalled else self._prefetch - self._unacked.count
+        if self._pace and not self._pace.ahead_max:
+            return max(min(room, self._wanted_at(self._pace)), 0)
+        return room
+
+    def _takers(self) -> int:
+        return self._readers if self.free_slots is None else self.free_slots()
+
+    def _wanted_at(self, pace: Pace) -> int:
+        """Rule 6, apart from `prefetch`. It may be negative."""
+        takers, buffered = self._takers(), len(self._buffer)
+        if self._auto_ack:
+            buffered += self._auto_acking + len(self._ready)
+        if takers and self._is_none_eligible and buffered:
+            return max(takers - buffered, int(buffered <= takers)) if pace.is_limited else takers
+        self._readers_peak = max(self._readers_peak, takers)
+        recent = max(self._rate.recent() - self._readers_peak, 0)
+        self._ahead = min(self._rate.briefly(recent), pace.ahead_max)
+        is_early = 2 * (buffered - takers) > self._ahead
+        return 0 if is_early else takers + self._ahead - buffered
 
     def _wanted(self) -> int:
         """How many messages to fetch now; 0 while a larger fetch later is better."""
@@ -599,11 +658,14 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         buffered = len(self._buffer)
         is_blocked = self._readers and self._is_none_eligible
         is_early = 2 * room < self._prefetch or (self._is_automatic and 2 * buffered > self._ahead)
-        if is_early and buffered > self._readers and not is_blocked:
+        if is_early and buffered > self._readers and not (is_blocked or self._pace):
             return 0
         is_full = self._unacked.bytes + self._fetch_bytes() > self._prefetch_bytes
         if is_full and (buffered or not self._readers):
             return 0
+        if pace := self._pace:
+            most = 1 + self._ahead if pace.is_one_by_one else room
+            return max(min(self._wanted_at(pace), most, room), 0)
         if not self._is_automatic:
             return room
         if is_blocked:
@@ -633,15 +695,38 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._unacked.end(messages)
         self._settling.requeue(runs_of(messages))
 
-    async def _shrink(self) -> None:
+    def _keep_only(self, messages: int) -> None:
+        """Requeue the rest of the buffer."""
+        if len(self._buffer) > max(messages, 0):
+            buffered = self._buffer.recall()
+            self._requeue([buffered.pop() for _ in range(len(buffered) - max(messages, 0))][::-1])
+            self._wake_reader.set()
+
+    async def _shrink(self, receiver: Receiver[AnyMessage]) -> None:
         """When the handler slows down, let other consumers have what was prefetched for it."""
-        while True:
-            before = self._rate.taken
-            await asyncio.sleep(SHRINK_SECONDS)
-            keep = max(2 * (self._rate.taken - before), 1)
-            if self._is_automatic and not self._readers and len(self._buffer) > keep:
-                buffered = self._buffer.recall()
-                self._requeue([buffered.pop() for _ in range(len(buffered) - keep)][::-1])
+        with receiver.observing(self._options_changed):
+            while True:
+                before, begun = self._rate.taken, self._clock.monotonic()
+                await asyncio.sleep(SHRINK_SECONDS)
+                if not self._buffer:
+                    continue
+                receiver.check_options()
+                if self._readers:
+                    continue
+                if self._pace is None and self._is_automatic:
+                    self._keep_only(max(2 * (self._rate.taken - before), 1))
+                elif self._pace and self._accepted_at <= begun:
+                    self._keep_only(0 if self._pace.is_limited else 1)
+
+    def _options_changed(self, info: QueueInfo) -> None:
+        pace, before = pace_of(info), self._pace
+        self._pace = pace
+        if pace == before or not self.is_open:
+            return
+        if pace:
+            self._ahead = min(self._rate.briefly(self._rate.recent()), pace.ahead_max)
+            self._keep_only(0 if info.config.get("paused") else self._readers + self._ahead)
+        self.review()
 
     # --- Overdue messages and auto_ack -----------------------------------------------------------
 
@@ -684,6 +769,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             count = min(2 * count, AHEAD_MAX) if begun - done < took else max(count // 2, 1)
             some = [buffered.popleft() for _ in range(min(count, len(buffered)))]
             self._unacked.end(some)
+            self._auto_acking = len(some)
             self._wake_fetcher()
             stale: list[DeliveryReceipt] = []
             try:
@@ -694,6 +780,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 self._fail(error)
                 return
             self._ready += [message for message in some if message.receipt not in stale]
+            self._auto_acking = 0
             done = self._clock.monotonic()
             took = done - begun
             self._demand.clear()

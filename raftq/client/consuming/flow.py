@@ -15,7 +15,8 @@ Rules:
    came from, and moves at random now and then, so that crowded groups do not keep the same workers.
    Right after a large delivery none is given, because its shares would split the next batches.
 4. A notification that cannot be used at once is passed on.
-5. One group is taken from at a time, in rotation among those that have notified.
+5. One group is taken from at a time, in rotation among those that have notified. The groups of a fair
+   queue share what is wanted, in the order of `GroupTurns`.
 6. Any failure, or its age, ends the flow, once its receives have ended. The caller polls, and starts another.
 """
 
@@ -25,6 +26,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic
 
+from raftq.client.consuming.group_turns import GroupTurns
 from raftq.client.consuming.watches import Watches
 from raftq.client.message import AnyMessage
 from raftq.client.ports import SECOND_US
@@ -55,6 +57,9 @@ STAY_US: Final = 2 * SECOND_US
 _BULK_MESSAGES: Final = 32
 """A delivery of this many messages suggests that more will follow, and in batches."""
 _BULK_US: Final = 250_000
+
+_POLL_AFTER_US: Final = 100_000
+"""After a handler this slow, a fair queue's unwatched groups are polled before one with a backlog."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,6 +123,7 @@ class Flow(Generic[AnyMessage]):
         *,
         groups: list[GroupId],
         home: Home,
+        turns: Callable[[], GroupTurns | None],
         fetch: Fetch[AnyMessage],
         demand: Demand[AnyMessage],
         one_group: bool,
@@ -129,6 +135,8 @@ class Flow(Generic[AnyMessage]):
         self._entropy = router.outside.entropy
         self._subscription = (info.id, subscription)
         self._home = home
+        self._turns = turns
+        """Returns None unless the queue is fair and has several groups."""
         self._fetch = fetch
         self._demand = demand
         self._one_group = one_group
@@ -235,6 +243,9 @@ class Flow(Generic[AnyMessage]):
             self._revoke()
         if wanted and demand.is_idle():
             if self._busy_since is not None:
+                if now - self._busy_since > _POLL_AFTER_US and self._turns():
+                    for group, lane in self._lanes.items():
+                        lane.is_ready |= group not in self._watches.standing
                 self._is_slow, self._busy_since = now - self._busy_since > GRACE_US, None
         else:
             self._busy_since = now if self._busy_since is None else self._busy_since
@@ -305,6 +316,8 @@ class Flow(Generic[AnyMessage]):
         except RaftqError as error:
             self._watch_failed(error)
             return
+        if turns := self._turns():
+            turns.update()
         ready = self._next_ready()
         lanes = self._take(ready, wanted) if ready else self._give_credit(wanted)
         for lane in lanes[1:]:
@@ -313,6 +326,9 @@ class Flow(Generic[AnyMessage]):
             await self._receive(lanes[0], wanted)
 
     def _next_ready(self) -> _Lane | None:
+        if turns := self._turns():
+            ready = [group for group, lane in self._lanes.items() if lane.is_ready]
+            return self._lanes[min(ready, key=turns.rank)] if ready else None
         for lane in self._lanes.values():
             if lane.is_ready:
                 return lane
@@ -327,9 +343,11 @@ class Flow(Generic[AnyMessage]):
             self._revoke()
             return []
         self._is_taking = True
+        is_shared = self._turns() and not self._one_group
+        sharing = sum([each.is_ready for each in self._lanes.values()]) if is_shared else 1
         lane.is_ready = lane.is_notified = False
         self._lanes[lane.session.group] = self._lanes.pop(lane.session.group)
-        self._ask(lane, wanted - self._asked)
+        self._ask(lane, -((self._asked - wanted) // sharing))
         return [lane]
 
     def _give_credit(self, wanted: int) -> list[_Lane]:
@@ -416,6 +434,8 @@ class Flow(Generic[AnyMessage]):
                 self._bulk_until = self._now() + _BULK_US
             self._choose_home(lane.session.group)
             self._demand.accept(messages, 0 if credit else self._now() - begun)
+            if turns := self._turns():
+                turns.update()
         self.review(has_received=bool(messages))
         self.wake()
 

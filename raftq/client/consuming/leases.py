@@ -4,6 +4,7 @@ import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
 from functools import partial
+from hashlib import sha256
 from typing import Any, Final, Literal, NamedTuple, cast
 from zlib import crc32
 
@@ -56,6 +57,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         super().__init__(*arguments)
         self._request_id, self._visibility = request_id, visibility
         self._rows: dict[tuple[int, int], tuple[bytes, int]] = {}
+        self._served: set[GroupId] = set()
         # A retry starts at the same group as the first request.
         self._turn = crc32(text_bytes(request_id, "request_id")) % len(self._groups)
 
@@ -81,6 +83,8 @@ class _LeaseReceiver(Receiver[BaseMessage]):
             visibility=self._visibility,
             max_messages=wanted.max_messages,
         )
+        if group in self._served:  # The same id would return its first share again.
+            fields["request_id"] = sha256(b"rest " + self._request_id.encode()).hexdigest()
         if wanted.placement:
             fields["placement"] = wanted.placement
 
@@ -105,6 +109,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         if reply is None:
             raise NoQuorum(f"group {group} has no quorum; see `raftq cluster status`")
         for handle, first in leases.ROW.iter_unpack(reply["leases"]):
+            self._served.add(group)
             lease = leases.read(handle)
             self._rows[lease.partition, lease.delivery] = (handle, first)
         return wanted.session, requests.decode_delivered(memoryview(reply["delivered"]))

@@ -18,6 +18,8 @@ _HORIZON_MIN_US: Final = 250_000
 _HORIZON_MAX_US: Final = 2_000_000
 _HORIZON_FETCHES: Final = 4
 _SAMPLE_US: Final = 10_000
+_BRIEF_MIN_US: Final = 20_000
+_BRIEF_FETCHES: Final = 2
 
 
 class PrefetchBuffer(Generic[AnyMessage]):
@@ -69,12 +71,18 @@ class HandlingRate:
         self.taken = 0
         self._clock = clock
         self._horizon_us = _HORIZON_MIN_US
+        self._brief_us = _BRIEF_MIN_US
         self._samples: deque[tuple[int, int]] = deque()
 
     def fetched(self, took_us: int) -> None:
         """Note how long a fetch took."""
         self._horizon_us = min(max(_HORIZON_FETCHES * took_us, _HORIZON_MIN_US), _HORIZON_MAX_US)
+        self._brief_us = min(max(_BRIEF_FETCHES * took_us, _BRIEF_MIN_US), self._horizon_us)
         self.recent()
+
+    def briefly(self, recent: int) -> int:
+        """The part of that many recent messages that keeps the application busy during a fetch."""
+        return recent * self._brief_us // self._horizon_us
 
     def recent(self) -> int:
         now, samples = self._clock.monotonic(), self._samples

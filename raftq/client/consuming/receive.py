@@ -16,15 +16,18 @@ Rules:
    error.
 5. Each request states the placement that it was planned with. After a later move it gets Moved, and
    the receiver looks the groups up again. Until it knows of a first move, the old group relays.
+6. The groups of a fair queue each get a share of a `take`. Those that filled theirs supply the rest.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Generic
 
 from raftq.client.consuming.flow import CREDIT_US, Demand, Flow, Home
+from raftq.client.consuming.group_turns import GroupTurns
+from raftq.client.consuming.pace import is_fair
 from raftq.client.consuming.settle import requeue, runs_of
 from raftq.client.consuming.watches import Watches
 from raftq.client.encryption import MARK, Open
@@ -90,6 +93,8 @@ class Receiver(Generic[AnyMessage]):
         self._groups = list(info.by_group())
         self._turn = router.outside.entropy.below(len(self._groups))
         self._home = Home(self._groups[self._turn], router.outside.clock.monotonic())
+        self.turns = GroupTurns(router.outside.clock)
+        self._is_fair = is_fair(info)
         self._skipped_until: dict[GroupId, int] = {}
         """Unavailable groups, and until when each is skipped."""
         self._is_pinned = False
@@ -214,6 +219,7 @@ class Receiver(Generic[AnyMessage]):
             *(self._router, self._sessions, info, self._subscription),
             groups=groups,
             home=self._home,
+            turns=self._fair_turns,
             fetch=fetch,
             demand=demand,
             one_group=not prefetch,
@@ -232,6 +238,34 @@ class Receiver(Generic[AnyMessage]):
     @property
     def info(self) -> QueueInfo:
         return self._info
+
+    def _fair_turns(self) -> GroupTurns | None:
+        return self.turns if self._is_fair and len(self._groups) > 1 else None
+
+    @contextmanager
+    def observing(self, changed: Callable[[QueueInfo], None]) -> Iterator[None]:
+        """Report the queue's metadata now, and whenever the client learns of other options."""
+
+        def observe(info: QueueInfo) -> None:
+            if (info.name, info.id) == (self._info.name, self._info.id):
+                self._is_fair = is_fair(info)
+                changed(info)
+
+        observe(self._router.known(self._info.name) or self._info)
+        self._router.queue_observers[observe] = None
+        try:
+            yield
+        finally:
+            del self._router.queue_observers[observe]
+
+    def check_options(self) -> None:
+        """Look the queue up in the background, unless the client has done so recently."""
+        self._router.suspect_move(self._info.name, QUEUE_CACHE_US)
+
+    async def subscribe(self) -> None:
+        """Try to create the subscription if it is missing, without receiving anything."""
+        with suppress(RaftqError):
+            await self._watch(0)
 
     @property
     def _placement(self) -> int:
@@ -307,8 +341,7 @@ class Receiver(Generic[AnyMessage]):
             has_moved = False
             order, info = self._groups_to_poll(), self._info
             self._turn = (self._turn + 1) % len(self._groups)
-            for group in order:
-                wanted = max_messages - len(found)
+            for group, wanted in self._shares(order, found, max_messages, one_group=one_group):
                 if wanted <= 0 or max_bytes <= 0 or (found and one_group):
                     break
                 if self._info is not info:
@@ -351,6 +384,23 @@ class Receiver(Generic[AnyMessage]):
             if deadline.left() <= GROUP_RETRY_SECONDS:
                 raise problem
 
+    def _shares(
+        self, groups: list[GroupId], found: list[AnyMessage], messages: int, *, one_group: bool
+    ) -> Iterator[tuple[GroupId, int]]:
+        """Which group to ask next, and for how many messages, while the caller adds to `found`."""
+        if turns := self._fair_turns():
+            groups = sorted(groups, key=turns.rank)
+        if turns and not one_group:
+            sharing, groups = groups, []
+            for position, group in enumerate(sharing):
+                before = len(found)
+                share = -((before - messages) // (len(sharing) - position))
+                yield group, share
+                if len(found) - before == share:
+                    groups.append(group)
+        for group in groups:
+            yield group, messages - len(found)
+
     async def current_info(self, seconds: float) -> QueueInfo | None:
         """The queue's latest known metadata, or None if it is unavailable or the queue is gone."""
         with suppress(RaftqError):
@@ -375,6 +425,8 @@ class Receiver(Generic[AnyMessage]):
     def _adopt(self, info: QueueInfo) -> None:
         """Raises: Moved if it is pinned to a group that may no longer be the right one."""
         known = self._info
+        if info.id == known.id:
+            self._is_fair = is_fair(info)
         is_newer = (info.placement, len(info.groups)) > (known.placement, len(known.groups))
         if info.id != known.id or not is_newer:
             return
@@ -446,6 +498,8 @@ class Receiver(Generic[AnyMessage]):
             raise ProtocolError("messages were delivered without a batch")
         for reason, items in unread.items():
             requeue(self._sessions, {target: items}, reason)
+        if found and self._is_fair:
+            self.turns.served(group)
         return found
 
     def _check_placement(self, planned_with: QueueInfo) -> None:
@@ -537,7 +591,7 @@ class Receiver(Generic[AnyMessage]):
             partitions=self._relayed,
         )
         try:
-            await watches.connect(groups, seconds)
+            await watches.connect(groups, seconds or GROUP_RETRY_SECONDS)
             for group in groups:
                 watches.send(group, int(seconds * SECOND_US))
             async with asyncio.timeout(seconds + WATCH_GRACE_SECONDS):

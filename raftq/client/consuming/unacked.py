@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from raftq.batch import Batch
 from raftq.client.consuming.settle import Runs
 from raftq.client.message import BaseMessage, DeliveryReceipt, Source
+from raftq.ids import GroupId
 from raftq.wire.requests import Item
 
 
@@ -93,6 +94,12 @@ class UnackedMessages:
     def holds(self, message: BaseMessage) -> bool:
         run = self._runs.get(message.source)
         return run is not None and not run.gone[message.offset - run.source.start]
+
+    def by_group(self) -> Counter[GroupId]:
+        found = Counter[GroupId]()
+        for source, run in self._runs.items():
+            found[source.target.group] += run.left
+        return found
 
     def runs(self) -> Runs:
         """All tracked ranges."""

@@ -87,6 +87,8 @@ class Router(ConnectionPool):
         self._discovery: asyncio.TimerHandle | None = None
         self._lookups: dict[asyncio.Task[None], None] = {}
         self._queues_checked: dict[str, int] = {}
+        self.queue_observers: dict[Callable[[QueueInfo], None], None] = {}
+        """Called with the metadata of a queue that is new to the cache, or has other options."""
         self._moved: dict[str, QueueInfo] = {}
         """The newest metadata of each queue whose partitions have moved. It outlives the cache."""
         self.placed_together: dict[frozenset[tuple[QueueId, int]], None] = {}
@@ -363,7 +365,10 @@ class Router(ConnectionPool):
                 info = self.latest(queue_info(queue))
                 if info.placement:
                     self._moved[info.name] = info
-                self._queues[info.name] = info
+                known, self._queues[info.name] = self._queues.get(info.name), info
                 self._queues_checked[info.name] = self.outside.clock.monotonic()
+                if known is None or known.config != info.config:
+                    for observer in list(self.queue_observers):
+                        observer(info)
         except (KeyError, TypeError) as error:
             raise ProtocolError(f"malformed metadata: {error}") from error

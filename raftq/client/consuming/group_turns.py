@@ -1,0 +1,53 @@
+"""The order in which a receiver asks the groups of a fair queue.
+
+Keys compete only within a group, so the client keeps the groups fair to each other. A consumer
+asks first where it holds the fewest messages, and then where its handlers have spent the least
+time. Mere rotation would leave every worker busy with the group that has a slow key. A receiver
+that does not know what the application holds asks the group that it served longest ago.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from raftq.client.ports import SECOND_US
+from raftq.env import Clock
+from raftq.ids import GroupId
+
+_LEAD_MAX_US: Final = 10 * SECOND_US
+"""However slow its messages were, a group waits for no more than this much of another's work."""
+
+
+class GroupTurns:
+    """Start-time fair queuing over groups."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.count_held: Callable[[], Counter[GroupId]] = Counter
+        """Set by a consumer: its unsettled messages in each group."""
+        self._clock = clock
+        self._held = Counter[GroupId]()
+        self._held_since = 0
+        self._used_us: dict[GroupId, int] = {}
+        self._start_us = 0
+        """What the group served last had used by then. An empty group saves up no more than that."""
+        self._turns: dict[GroupId, int] = {}
+        self._turn = 0
+
+    def rank(self, group: GroupId) -> tuple[int, int, int]:
+        """The lowest is asked first."""
+        return self._held[group], self._used(group), self._turns.get(group, 0)
+
+    def update(self) -> None:
+        """Charge the groups for what was held since the last call."""
+        now = self._clock.monotonic()
+        for group, messages in self._held.items():
+            used_us = self._used(group) + messages * (now - self._held_since)
+            self._used_us[group] = min(used_us, self._start_us + _LEAD_MAX_US)
+        self._held, self._held_since = self.count_held(), now
+
+    def served(self, group: GroupId) -> None:
+        self._start_us = self._used(group)
+        self._turn = self._turns[group] = self._turn + 1
+
+    def _used(self, group: GroupId) -> int:
+        return max(self._used_us.get(group, 0), self._start_us)

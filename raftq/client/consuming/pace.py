@@ -1,0 +1,60 @@
+"""How far a consumer may fetch ahead on a queue that is fair or has delivery limits.
+
+The cluster applies both when it delivers. They hold at the handler only if messages do not wait in
+between, so such a consumer fetches for the callers that wait, and for a quick handler a few more.
+"""
+
+from typing import Final, NamedTuple
+
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.parsing import parse_rate
+
+_AHEAD_MAX: Final = 500
+
+_LIMIT_FRACTION: Final = 64
+"""A consumer fetches ahead at most this fraction of the smallest limit or burst."""
+
+
+class Pace(NamedTuple):
+    """What a queue's options mean for its consumers."""
+
+    is_fair: bool
+    is_limited: bool
+    """It is paused, or has a rate or a limit of messages in flight."""
+    ahead_max: int
+    """The most messages to fetch that no caller waits for."""
+    has_parallel_keys: bool
+    """Its keys name tenants and imply no order, so a worker may run several messages of one."""
+    is_one_by_one: bool
+    """A larger receive could spend the limit on messages that must wait for each other."""
+
+
+def is_fair(info: QueueInfo) -> bool:
+    """A standard SQS queue is fair as soon as a message has a key."""
+    config = info.config
+    return bool(config.get("fair")) or (
+        config.get("semantics") == "sqs" and config.get("ordering", "arrival") == "arrival"
+    )
+
+
+def pace_of(info: QueueInfo) -> Pace | None:
+    """None for a queue that is neither fair nor limited."""
+    config = info.config
+    slots_per_key = config.get("max_in_flight_per_key")
+    key_burst = _burst(config.get("delivery_rate_per_key"), config.get("delivery_burst_per_key"))
+    burst = _burst(config.get("delivery_rate"), config.get("delivery_burst"))
+    given = (config.get("max_in_flight"), burst, slots_per_key, key_burst)
+    limits = [0] if config.get("paused") else [limit for limit in given if limit]
+    if not (limits or is_fair(info)):
+        return None
+    return Pace(
+        is_fair=is_fair(info),
+        is_limited=bool(limits),
+        ahead_max=min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in limits)]),
+        has_parallel_keys=bool(is_fair(info) or slots_per_key or key_burst) and not info.is_by_key,
+        is_one_by_one=bool(limits) and info.is_by_key and slots_per_key != 1,
+    )
+
+
+def _burst(rate: int | str | None, burst: int | None) -> int:
+    return (burst or max(int(parse_rate(rate, "delivery_rate")), 1)) if rate else 0
