@@ -13,6 +13,7 @@ On each connection's private thread:
 
     broker        the raftq client, and the owner of these parts:
     deliveries    consumers, acks and keep-alive
+    slots         fetching from a fair or limited queue
     publishing    routing and events
     lengths       length limits
     queues        declaring and deleting, and expiry of temporary queues
@@ -24,6 +25,7 @@ On each connection's private thread:
 Pure translation:
 
     arguments     queue arguments
+    limits        those for fairness and delivery limits
     mapping       names and messages
     dead_letters  the header `x-death`
 """

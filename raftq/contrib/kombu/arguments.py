@@ -12,6 +12,7 @@ from typing import Any, Final, Self
 from amqp.exceptions import PreconditionFailed
 
 from raftq.client.options import QueueOptions
+from raftq.contrib.kombu import limits
 from raftq.limits import MAX_DELIVERY_LIMIT, MAX_PRIORITIES, MIB, SECOND
 
 QUORUM_DELIVERY_LIMIT: Final = 20
@@ -49,6 +50,7 @@ class Settings:
     counts_requeues: bool
     dead_letter_exchange: str | None
     dead_letter_key: str | None
+    limits_in_flight: bool = False
 
     @property
     def is_bounded(self) -> bool:
@@ -74,6 +76,7 @@ class Settings:
             counts_requeues=bool(limit) and ("delivery_limit" in config or _LIMIT in labels),
             dead_letter_exchange=labels.get(_EXCHANGE),
             dead_letter_key=labels.get(_KEY),
+            limits_in_flight="max_in_flight" in config or "max_in_flight_per_key" in config,
         )
 
 
@@ -131,6 +134,13 @@ def new_options(
         "max_message_bytes": 16 * MIB,
     }
     options.update(overrides)
+    limit_options, limit_labels = limits.changes(arguments, {})
+    options.update(limit_options)
+    labels |= limit_labels
+    if highest:
+        limits.refuse_with_priorities(options, "remove it, or x-max-priority")
+    if limits.needs_keys(options) and "priorities" not in overrides:
+        options["priorities"] = 1
     if _EXCHANGE in given:
         labels[_NAME] = name[:_LABEL_CHARACTERS]
         options.update(_dead_lettering(outbox))
@@ -149,8 +159,11 @@ def changed_options(
 ) -> tuple[QueueOptions, list[str]]:
     """Return what a declaration changes in an existing queue, and the arguments that conflict."""
     given, before = checked(arguments), _labels_in(config)
-    labels, conflicts = dict(before), []
-    options: QueueOptions = {}
+    options, limit_labels = limits.changes(arguments, before)
+    labels, conflicts = before | limit_labels, []
+    if config.get("priorities", 1) > 1:
+        remedy = f"queue {name!r} was created with them; delete it, or use another name"
+        limits.refuse_with_priorities(options, remedy)
     for key, value in given.items():
         if before.get(key) == str(value):
             continue

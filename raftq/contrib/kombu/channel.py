@@ -75,6 +75,7 @@ class Channel(base.StdChannel):
         self._mailboxes: dict[str, str] = {}
         """The name of a worker's mailbox -> the queue that this channel uses for it."""
         self._durable: set[str] = set()
+        self._warned: set[tuple[str, str]] = set()
 
     @property
     def _broker(self) -> Broker:
@@ -257,7 +258,8 @@ class Channel(base.StdChannel):
         queue = self._own(queue)
         settings = broker.run(broker.queues.settings(queue))
         deliver = partial(self._deliver, callback, consumer_tag, no_ack, settings)
-        subscription = Subscription(deliver, no_ack)
+        pool = worker.current if worker.current and worker.current.runs_tasks_of(queue) else None
+        subscription = Subscription(deliver, no_ack, pool)
         name = broker.queues.stored_name(queue)
         prefetch = _NO_ACK_PREFETCH if no_ack else self._prefetch
         broker.run(broker.queues.mark_consumed(queue))
@@ -279,13 +281,27 @@ class Channel(base.StdChannel):
         settings: Settings,
         stored: Message,
     ) -> None:
-        if (message := self._accept(stored, no_ack, settings)) is not None:
-            message.delivery_info["consumer_tag"] = consumer_tag
-            self._is_delivering = True
-            try:
+        deliveries, message = self._broker.deliveries, None
+        try:
+            if (message := self._accept(stored, no_ack, settings)) is not None:
+                message.delivery_info["consumer_tag"] = consumer_tag
+                if settings.limits_in_flight:
+                    self._check_acks(settings.name, message.headers.get("task"))
+                self._is_delivering = True
                 callback(message)
-            finally:
-                self._is_delivering = False
+        finally:
+            self._is_delivering = False
+            deliveries.passed_on(stored, {} if message is None else message.headers)
+
+    def _check_acks(self, queue: str, task: Any) -> None:
+        if worker.current and worker.current.acks_early(task) and (queue, task) not in self._warned:
+            self._warned.add((queue, task))
+            log.warning(
+                "queue %r limits the tasks in flight, but %s is acknowledged when it starts, so "
+                "any number can run at once; set acks_late",
+                queue,
+                printable(task),
+            )
 
     def _accept(self, stored: Message, no_ack: bool, settings: Settings) -> Any:
         try:

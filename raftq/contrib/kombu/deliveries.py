@@ -4,9 +4,10 @@ import asyncio
 import select
 import socket
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Literal
 
 from raftq.client.client import AsyncClient
@@ -14,6 +15,8 @@ from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import Message
 from raftq.contrib.kombu.arguments import Settings
 from raftq.contrib.kombu.queues import log
+from raftq.contrib.kombu.slots import Slots
+from raftq.contrib.kombu.worker import Worker
 from raftq.errors import RaftqError
 from raftq.redaction import printable
 
@@ -33,7 +36,11 @@ class Subscription:
 
     deliver: Callable[[Message], None]
     no_ack: bool
+    pool: Worker | None = None
+    """The Celery worker that runs its messages as tasks."""
     prefetch: int = 0
+    is_paced: bool = False
+    """Its queue was fair or limited when the last message arrived."""
     waiting: deque[Message] = field(default_factory=deque)
     error: Exception | None = None
 
@@ -79,7 +86,10 @@ class Inbox:
 
 
 class Deliveries:
-    """One connection's unacknowledged messages. Other threads may use `is_busy`, `ack` and `settle_soon`."""
+    """One connection's unacknowledged messages.
+
+    Other threads may use `is_busy`, `passed_on`, `ack` and `settle_soon`.
+    """
 
     def __init__(self, client: AsyncClient, inbox: Inbox, visibility_seconds: float) -> None:
         self._client = client
@@ -88,6 +98,7 @@ class Deliveries:
         self._loop = asyncio.get_running_loop()
         self._consumers: dict[Subscription, tuple[Consumer[Message], asyncio.Task[None]]] = {}
         self._held: dict[int, tuple[Message, Subscription | None]] = {}
+        self._slots = Slots(self._review, lambda message: id(message) in self._held)
         self._acks: deque[Message] = deque()
         self._is_ack_timer_set = False
         self._settling: set[asyncio.Task[None]] = set()
@@ -105,6 +116,7 @@ class Deliveries:
         # A worker is more often evicted than killed by a task, and running tasks one at a time
         # idles its pool. So only an attempt that could dead-letter a task is made alone.
         consumer.isolate_after(settings.delivery_limit)
+        consumer.free_slots = partial(self._free_slots, subscription)
         subscription.prefetch = prefetch
         pump = asyncio.create_task(self._pump(consumer, subscription))
         self._consumers[subscription] = consumer, pump
@@ -113,11 +125,30 @@ class Deliveries:
         try:
             async for message in consumer:
                 self._held[id(message)] = message, subscription
+                subscription.is_paced = consumer.pace is not None
+                if subscription.is_paced:
+                    self._slots.received(message, subscription)
                 subscription.waiting.append(message)
                 self._inbox.put(subscription)
         except Exception as error:
             subscription.error = error
             self._inbox.put(subscription)
+
+    def _free_slots(self, subscription: Subscription) -> int:
+        others = [each for each in self._consumers if each.pool and not each.is_paced]
+        return self._slots.free(subscription, sum([len(each.waiting) for each in others]))
+
+    def _review(self) -> None:
+        for consumer, _ in self._consumers.values():
+            if consumer.pace:
+                consumer.review()
+
+    def passed_on(self, message: Message, headers: Mapping[str, Any]) -> None:
+        """The message's callback has returned."""
+        if self._slots.is_tracked(message):
+            task = str(headers.get("id")), bool(headers.get("eta"))
+            with suppress(RuntimeError):  # The callback has closed the connection.
+                self._loop.call_soon_threadsafe(self._slots.passed_on, message, *task)
 
     async def set_prefetch(self, subscription: Subscription, prefetch: int) -> None:
         self._consumers[subscription][0].prefetch = subscription.prefetch = prefetch
@@ -126,6 +157,8 @@ class Deliveries:
         """Stop fetching. Messages that were fetched stay alive until they are settled."""
         consumer, pump = self._consumers.pop(subscription)
         pump.cancel()
+        self._slots.forget(subscription)
+        self._review()
         self._send_acks()
         subscription.error = None
         await asyncio.wait([self._in_background(consumer.close())], timeout=_CANCEL_SECONDS)
@@ -140,7 +173,7 @@ class Deliveries:
     def ack(self, message: Message) -> None:
         """As `settle_soon`, but acks share a wakeup of the private thread, and a commit."""
         _, owner = self._held.pop(id(message), (None, None))
-        if owner is None or owner.prefetch < _BATCHING_PREFETCH:
+        if owner is None or owner.prefetch < _BATCHING_PREFETCH or owner.is_paced:
             if not message.source.settler.ack_nowait(message):
                 self.settle_soon([message], "ack")
             return

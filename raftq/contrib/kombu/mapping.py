@@ -20,6 +20,8 @@ from raftq.limits import DELAY_MICROS_MAX, MAX_PRIORITIES, SECOND
 _LONGEST_SECONDS: Final = DELAY_MICROS_MAX / SECOND
 _ZERO_TTL_SECONDS: Final = 0.1
 """A TTL of 0 means "only if a consumer is waiting", and a waiting consumer needs time to fetch."""
+KEY_HEADER: Final = "x-key"
+"""Celery copies a task's headers to its retries."""
 _VALID_NAME: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._-]{1,80}")
 
 
@@ -45,9 +47,11 @@ def topic_matches(pattern: str, key: str) -> bool:
 
 
 def send_options(message: Mapping[str, Any], queue: Settings, now: float) -> MessageOptions:
-    """Return a message's priority, TTL and due time in a queue. `now` is in seconds since 1970."""
+    """Return a message's key, priority, TTL and due time in a queue. `now` is seconds since 1970."""
     options: MessageOptions = {}
     properties, headers = message["properties"], message["headers"]
+    if (key := headers.get(KEY_HEADER)) not in (None, "", b""):
+        options["key"] = key if isinstance(key, bytes) else str(key).encode(errors="surrogatepass")
     priority = int(properties.get("priority") or 0)
     if priority > 0 and queue.has_priorities:
         if queue.max_priority:

@@ -19,9 +19,10 @@ _FAILURE_SLOTS: Final = 1 << 16
 class Worker:
     """Created in a worker's main process, and inherited by its pool processes."""
 
-    def __init__(self, event_exchange: str, tasks: Mapping[str, Any]) -> None:
-        self._tasks = tasks
-        self._event_exchange = event_exchange
+    def __init__(self, controller: Any) -> None:
+        self._controller = controller
+        self._tasks: Mapping[str, Any] = controller.app.tasks
+        self._event_exchange: str = controller.app.conf.event_exchange
         self._main = process_id()
         self._state = sys.modules["celery.worker.state"]
         self._is_stopping = mmap.mmap(-1, 1)
@@ -33,6 +34,27 @@ class Worker:
     def is_event(self, exchange: str) -> bool:
         """Whether this is the main process publishing an event."""
         return exchange == self._event_exchange and self._main == process_id()
+
+    def runs_tasks_of(self, queue: str) -> bool:
+        """Whether this is the main process, and the queue feeds its pool."""
+        return self._main == process_id() and queue in self._controller.app.amqp.queues.consume_from
+
+    def size(self) -> int:
+        """How many tasks can run at once. An autoscaler grows the pool only for reserved tasks."""
+        controller = self._controller
+        autoscaler = getattr(controller, "autoscaler", None)
+        if autoscaler is not None:
+            return int(autoscaler.max_concurrency)
+        return int(controller.pool.num_processes or controller.concurrency)
+
+    def counts(self) -> tuple[int, int]:
+        """The reserved tasks, and those of them that are running."""
+        return len(self._state.reserved_requests), len(self._state.active_requests)
+
+    def progress(self, task_id: str) -> tuple[bool, bool]:
+        """Whether the task is reserved, and whether it is running."""
+        request = self._state.requests.get(task_id)
+        return request in self._state.reserved_requests, request in self._state.active_requests
 
     def revoke(self, task_id: str) -> None:
         self._state.revoked.add(task_id)

@@ -1,0 +1,183 @@
+"""Queue arguments for fairness and delivery limits, and what the transport fetches under them."""
+
+import asyncio
+import sys
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from amqp.exceptions import ChannelError, PreconditionFailed
+from celery import Celery
+from kombu import Connection, Queue
+
+import raftq
+from raftq.contrib.kombu import worker
+from raftq.contrib.kombu.deliveries import Subscription
+from raftq.contrib.kombu.slots import Slots
+from raftq.embedded import Node
+
+pytestmark = pytest.mark.sampled
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    with Node(data=tmp_path_factory.mktemp("limits")) as node, raftq.Client(node.url) as client:
+        yield SimpleNamespace(url=node.url, native=client)
+
+
+@pytest.fixture
+def name():
+    return uuid.uuid4().hex
+
+
+@pytest.fixture
+def declare(client, name):
+    def declare(arguments, **options):
+        with Connection(client.url, transport_options=options) as connection:
+            Queue(name, queue_arguments=arguments)(connection.default_channel).declare()
+        config = client.native.describe_queue(name).config
+        return {key: value for key, value in config.items() if not key.startswith("label:")}
+
+    return declare
+
+
+def test_every_option_has_an_argument(declare):
+    options = {
+        "fair": True,
+        "paused": True,
+        "max_in_flight": 8,
+        "max_in_flight_per_key": 2,
+        "delivery_rate": 10,
+        "delivery_rate_per_key": "30/m",
+        "delivery_burst": 3,
+        "delivery_burst_per_key": 4,
+    }
+    config = declare({"x-" + key.replace("_", "-"): value for key, value in options.items()})
+    assert options.items() <= config.items()
+    assert "priorities" not in config
+
+
+def test_only_a_changed_argument_replaces_what_an_operator_has_set(declare, client, name):
+    assert declare({})["priorities"] == 10
+    assert declare({"x-delivery-rate": 10})["delivery_rate"] == 10
+    client.native.update_queue(name, delivery_rate=2)
+    assert declare({"x-delivery-rate": 10})["delivery_rate"] == 2
+    assert declare({"x-delivery-rate": "1200/m"})["delivery_rate"] == 20
+    assert declare({})["delivery_rate"] == 20
+    assert "delivery_rate" not in declare({"x-delivery-rate": None})
+
+
+def test_what_cannot_work_is_refused_with_the_reason(declare):
+    with pytest.raises(PreconditionFailed, match=r"x-fair .* x-max-priority"):
+        declare({"x-fair": True, "x-max-priority": 5})
+    with pytest.raises(ChannelError, match="delivery_rate"):
+        declare({"x-delivery-rate": "fast"})
+    declare({})
+    with pytest.raises(PreconditionFailed, match=r"x-max-in-flight-per-key .* use another name"):
+        declare({"x-max-in-flight-per-key": 1})
+
+
+def test_the_transport_option_makes_new_queues_fair(declare):
+    assert declare({}, queue_options={"fair": True})["fair"]
+
+
+def test_a_task_keeps_its_key_when_it_is_retried(client, name):
+    with Celery(broker=client.url, set_as_current=False) as app:
+        app.conf.task_queues = [Queue(name, queue_arguments={"x-fair": True})]
+        app.conf.task_default_queue = name
+
+        @app.task(shared=False)
+        def task():
+            pass
+
+        task.apply_async(headers={"x-key": 7})
+        with app.connection_for_read() as connection:
+            message = Queue(name)(connection.default_channel).get(no_ack=True)
+        task.push_request(message.headers, args=(), kwargs={}, called_directly=False)
+        task.retry(countdown=0, throw=False)
+    assert [each.key for each in client.native.receive(name, wait=20)] == [b"7"]
+
+
+@pytest.fixture
+def celery_state(monkeypatch):
+    """Stands in for Celery's record of its tasks, in a worker with a pool of 2."""
+    state = SimpleNamespace(requests={}, reserved_requests=set(), active_requests=set())
+    state.should_stop = state.should_terminate = None
+    monkeypatch.setitem(sys.modules, "celery.worker.state", state)
+    tasks = {"early": SimpleNamespace(acks_late=False), "late": SimpleNamespace(acks_late=True)}
+    app = SimpleNamespace(tasks=tasks, conf=SimpleNamespace(event_exchange="events"))
+    state.worker = worker.Worker(SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2)))
+    return state
+
+
+def reserve(state, task_id, *, running):
+    state.requests[task_id] = task_id
+    state.reserved_requests.add(task_id)
+    if running:
+        state.active_requests.add(task_id)
+
+
+def test_a_task_takes_a_slot_from_its_arrival_to_its_end(celery_state):
+    async def scenario():
+        slots, message = Slots(lambda: None, lambda _: True), object()
+        own = Subscription(print, no_ack=False, pool=celery_state.worker)
+        assert slots.free(own, 0) == 2
+        slots.received(message, own)
+        assert slots.free(own, 0) == 1
+        reserve(celery_state, "a", running=True)
+        slots.passed_on(message, "a", has_eta=False)
+        assert slots.free(own, 0) == 1
+        celery_state.reserved_requests.clear()
+        celery_state.active_requests.clear()
+        assert slots.free(own, 0) == 2
+
+    asyncio.run(scenario())
+
+
+def test_a_task_in_celerys_timer_keeps_its_slot_only_briefly(celery_state):
+    async def scenario():
+        now = [0.0]
+        asyncio.get_running_loop().time = lambda: now[0]
+        slots, message = Slots(lambda: None, lambda _: True), object()
+        own = Subscription(print, no_ack=False, pool=celery_state.worker)
+        slots.received(message, own)
+        slots.passed_on(message, "a", has_eta=True)
+        assert slots.free(own, 0) == 1
+        now[0] = 2.0
+        assert slots.free(own, 0) == 2
+
+    asyncio.run(scenario())
+
+
+def test_one_task_may_wait_behind_those_of_an_unlimited_queue(celery_state):
+    async def scenario():
+        slots, message = Slots(lambda: None, lambda _: True), object()
+        own = Subscription(print, no_ack=False, pool=celery_state.worker)
+        reserve(celery_state, "a", running=True)
+        reserve(celery_state, "b", running=True)
+        assert slots.free(own, 0) == 0
+        reserve(celery_state, "c", running=False)
+        assert slots.free(own, 0) == 1
+        slots.received(message, own)
+        reserve(celery_state, "own", running=False)
+        slots.passed_on(message, "own", has_eta=False)
+        assert slots.free(own, 0) <= 0
+
+    asyncio.run(scenario())
+
+
+def test_a_limit_in_flight_warns_once_of_a_task_that_acks_early(
+    client, name, celery_state, monkeypatch, caplog
+):
+    with Connection(client.url) as connection:
+        queue, got = Queue(name, queue_arguments={"x-max-in-flight": 5}), []
+        with connection.Consumer(queue, on_message=got.append):
+            for task in ("early", "late", "early"):
+                connection.Producer().publish({}, routing_key=name, headers={"task": task})
+            with monkeypatch.context() as patch:
+                patch.setattr(worker, "current", celery_state.worker)
+                while len(got) < 3:
+                    connection.drain_events(timeout=60)
+    warnings = [each for each in caplog.messages if "acks_late" in each]
+    assert len(warnings) == 1
+    assert "early is acknowledged" in warnings[0]
