@@ -370,18 +370,41 @@ def test_a_dead_letter_keeps_its_attributes_through_a_chain_of_deleted_queues(sq
 def test_redrive_and_move_back(sqs, other, name, suffix):
     url, dead, arn = with_dead_letter_queue(sqs, name + suffix)
     assert sqs.list_dead_letter_source_queues(QueueUrl=dead)["queueUrls"] == [url]
-    fields = {"MessageGroupId": "g", "MessageDeduplicationId": "d"} if suffix else {}
-    [sent] = send(sqs, url, "poison", **fields)["Successful"]
+    fields = {"MessageDeduplicationId": "d"} if suffix else {}
+    [sent] = send(sqs, url, "poison", MessageGroupId="g", **fields)["Successful"]
     assert [len(receive(sqs, url, VisibilityTimeout=0)) for _ in range(3)] == [1, 1, 0]
     [letter] = receive(sqs, dead, WaitTimeSeconds=20, VisibilityTimeout=0)
     assert letter["MessageId"] == sent["MessageId"]
     assert letter["Attributes"]["DeadLetterQueueSourceArn"] == ARN + name + suffix
+    assert letter["Attributes"]["MessageGroupId"] == "g"
     assert "MessageAttributes" not in letter
     sqs.start_message_move_task(SourceArn=arn)
     assert task_in("COMPLETED", other, arn)["ApproximateNumberOfMessagesMoved"] == 1
-    assert bodies(receive(sqs, url)) == ["poison"]
+    [back] = receive(sqs, url)
+    assert (back["Body"], back["Attributes"]["MessageGroupId"]) == ("poison", "g")
     sqs.delete_queue(QueueUrl=url)
     assert receive(sqs, dead) == []
+
+
+def test_message_groups_make_a_standard_queue_fair_and_block_nothing(sqs, url):
+    send(sqs, url, *["none"] * 10)
+    for _ in range(3):
+        send(sqs, url, *["noisy"] * 10, MessageGroupId="noisy")
+    assert set(bodies(receive(sqs, url, 4))) == {"none", "noisy"}
+    sent = sqs.send_message(QueueUrl=url, MessageBody="quiet", MessageGroupId="q" * 128)
+    assert "SequenceNumber" not in sent
+    [quiet] = receive(sqs, url, 1)
+    assert quiet["Attributes"]["MessageGroupId"] == "q" * 128
+    rest = [each for _ in range(4) for each in receive(sqs, url)]
+    groups = [each["Attributes"].get("MessageGroupId") for each in rest]
+    assert (groups.count(None), groups.count("noisy")) == (8, 28)
+
+
+@pytest.mark.parametrize("group", ["", "a b", "é", "g" * 129])
+def test_a_standard_queue_validates_message_groups(sqs, url, group):
+    with refused("InvalidParameterValue"):
+        sqs.send_message(QueueUrl=url, MessageBody="x", MessageGroupId=group)
+    assert failures(send(sqs, url, "x", MessageGroupId=group)) == {"0": "InvalidParameterValue"}
 
 
 def test_a_move_task_fails_or_is_cancelled_without_loss(sqs, other, native, name):

@@ -278,6 +278,20 @@ def test_a_receive_takes_from_every_group_and_still_fills_up(method):
     run(scenario, fair=True, partitions=3)
 
 
+@pytest.mark.parametrize("option", ["paused", "delivery_rate", "delivery_rate_per_key"])
+def test_a_long_poll_for_a_lease_wakes_when_the_limit_allows(option):
+    async def scenario(fleet):
+        await fleet.send(3, b"a")
+        await fleet.client.lease("q")
+        polling = asyncio.create_task(fleet.client.lease("q", wait=20))
+        await asyncio.sleep(1.8)
+        assert not polling.done()
+        await fleet.client.update_queue("q", paused=False)
+        assert len(await asyncio.wait_for(polling, 0.3)) == 1
+
+    run(scenario, semantics="sqs", **{option: option == "paused" or "30/m"})
+
+
 def test_a_receive_of_one_message_asks_the_busy_group_last():
     async def scenario(fleet):
         hot, *quiet = await fleet.keys_in_each_group()
