@@ -115,8 +115,8 @@ def _warn_of_incomplete(manifest: Manifest, *, as_json: bool) -> None:
     if manifest.incomplete:
         print_warning(
             f"backup {manifest.name} lacks the messages of {', '.join(manifest.incomplete)}: a restore "
-            "or a move from another cluster had not finished. Finish it (see `raftq queue moves`), "
-            "and back up again",
+            "or a move from another cluster had not finished, or they are standby queues. Finish it "
+            "(see `raftq queue moves`) and back up again, or back up the primary",
             as_json=as_json,
         )
 

@@ -156,6 +156,7 @@ def test_a_promoted_queue_behaves_like_its_twin(sites, seed):
         {},
         {"ordering": "key"},
         {"priorities": 3},
+        {"fair": True, "max_in_flight_per_key": 1},
         {"ordering": "timestamp", "reorder_window": 0.25},
         {"semantics": "sqs", "max_bytes": 1_000},
         {"retain": "log", "dedicated": True},
@@ -179,6 +180,39 @@ def test_messages_beyond_the_last_generation_keep_their_offsets(sites, monkeypat
     async def consume(west):
         assert sorted(await drain(west, "q")) == [*numbered(3), b"new"]
         assert (await west.describe_queue("q")).depth == 0
+
+    sites.run(scenario)
+    sites.west.kill("w1")
+    sites.west.start()
+    sites.run(consume, sites.west)
+
+
+@pytest.mark.parametrize(
+    ("options", "changes"),
+    [
+        ({"ordering": "key"}, {"semantics": "sqs"}),
+        ({}, {"fair": True}),
+        ({}, {"partitions": 3}),
+    ],
+    ids=["sqs", "fair", "grown"],
+)
+def test_an_update_beyond_the_last_generation_is_applied(sites, monkeypatch, options, changes):
+    async def scenario(east, west):
+        await east.create_queue("q", **options)
+        await east.subscribe("q", "second")
+        await east.send_many("q", numbered(3), keys=numbered(3))
+        await sync(east, west)
+        fail_commits(monkeypatch)
+        config = (await east.update_queue("q", **changes)).config
+        with pytest.raises(Timeout):
+            await sync(east, west)
+        await west.cluster.promote("q")
+        assert (await west.describe_queue("q")).config == config
+        await west.send_many("q", numbered(9, 3), keys=numbered(9))
+
+    async def consume(west):
+        assert sorted(await drain(west, "q")) == sorted(numbered(12))
+        assert (await west.describe_queue("q", subscription="second")).depth == 12
 
     sites.run(scenario)
     sites.west.kill("w1")

@@ -7,9 +7,11 @@ from random import Random
 
 import pytest
 from backup_world import drain
-from standby_world import HOUR, Sites, following, numbered, sync
+from recovery_world import Disaster
+from standby_world import HOUR, Site, Sites, following, numbered, sync
 
-from raftq.errors import QueueExists, RaftqError
+from raftq import AsyncClient
+from raftq.errors import InvalidArgument, QueueExists, RaftqError
 from raftq.host.tuning import Tuning
 from raftq.limits import SECOND
 from raftq.sim.environment.hardware import WALL_ERROR_MICROS_MAX
@@ -239,3 +241,28 @@ def test_a_primary_that_lost_messages_does_not_overwrite_them(sent_after):
         disk._names, disk._durable_names = earlier, dict(earlier)
         east.start()
         sites.run(after_the_loss)
+
+
+@pytest.mark.parametrize("loser", ["primary", "standby"])
+def test_an_abandoned_group_is_reported_and_destroys_no_copy(loser):
+    with Disaster(3, replication_factor=1) as world:
+        other = Site(world, ["o1"], seed=1, groups=1, tuning=world.tuning)
+        clients = [world.client, AsyncClient("o1:70", outside=other.client_environment)]
+        primary, standby = clients if loser == "primary" else clients[::-1]
+        world.call(primary.create_queue("p", partitions=3))
+        world.call(primary.send_many("p", numbered(9), keys=numbered(9)))
+        world.call(sync(primary, standby, "p"))
+        group = world.metadata.queue_by_name("p").groups[0]
+        (node,) = world.hosts(group)
+        world.lose(node)
+        world.run(2)
+        world.call(world.client.cluster.abandon(group, lost=[node]))
+        with pytest.raises(QueueExists, match="has lost"):
+            world.call(sync(primary, standby, "p"))
+        if loser == "standby":
+            with pytest.raises(InvalidArgument, match="no complete copy"):
+                world.call(standby.cluster.promote("p"))
+            world.call(standby.delete_queue("p", force=True))
+            world.call(sync(primary, standby, "p"))
+        world.call(standby.cluster.promote("p"))
+        assert sorted(world.call(drain(standby, "p"))) == numbered(9)

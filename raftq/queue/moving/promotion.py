@@ -5,7 +5,6 @@ from typing import Final
 
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import configure
-from raftq.queue.administration.reconfigure import apply_to_backlog
 from raftq.queue.commands.core import Configure
 from raftq.queue.commands.move import Move
 from raftq.queue.commands.packing import OFFSET_MAX
@@ -51,26 +50,25 @@ def _install(
 ) -> tuple[Effect, ...]:
     """As a restore does: deliveries are requeued, and dead letters in flight are resolved."""
     transit = Transit(standby.queue, standby.number, 0, VERIFIED, standby.arrival)
-    transit.replaced, transit.shift, transit.loaded_at = standby.replaced, chosen.shift, meta.index
+    transit.replaced = (0, chosen.partition.config)
+    transit.shift, transit.loaded_at = chosen.shift, meta.index
     transit.offsets = verified = RangeSet()
     verified.add(0, OFFSET_MAX)
     source = (source_queue, standby.number)
     transit.parts = list(backups.importable(source, chosen.parts, verified, chosen.arrived))
     export = loading.result(transit)
     assert isinstance(export, Export), f"a saved state cannot be loaded: {export}"
-    partition, old = export.partition, export.partition.config
+    partition = export.partition
     partition.holds.clear()  # They belong to mirrors of the primary.
     _skip_to(partition, standby.copied)
     if state.shared.released[0] and partition.released < partition.needed_from:
         partition.release_below(partition.needed_from)  # This log may be truncated further.
     state.put_transit(transit)
     effects = loading.install(state, transit, meta.log_time)
-    # The queue's configuration can be one update ahead of the state.
-    partition.origins.reconfigure(partition.next_offset, old, partition.config)
-    if old.is_sqs or partition.config.is_sqs:
-        apply_to_backlog(state, partition, old, meta.log_time)
-        state.watch_sweeps(partition)
-    return effects
+    # The queue's configuration can be ahead of the state, and is applied as any update is.
+    assert standby.replaced is not None, "a standby has replaced an empty partition"
+    configure(state, meta, Configure(standby.queue, standby.number, *standby.replaced))
+    return (*effects, *partition.available)
 
 
 def _skip_to(partition: Partition, stop: int) -> None:
