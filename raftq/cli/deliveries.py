@@ -1,6 +1,6 @@
 """`raftq queue pause`, `resume` and `keys`."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -16,6 +16,9 @@ from raftq.cli.options import (
 from raftq.cli.output import print_json, print_result, print_table, print_text
 from raftq.client.results import KeyBacklog
 from raftq.limits import MAX_LISTED_KEYS
+
+_SHOWN_MAX: Final = 60
+"""The characters of a key in the table. JSON has all."""
 
 
 def pause(
@@ -80,4 +83,6 @@ def _text(backlog: KeyBacklog) -> str | None:
 
 
 def _label(backlog: KeyBacklog) -> str:
-    return _text(backlog) or (f"(hash {backlog.key_hash:016x})" if backlog.key_hash else "(no key)")
+    if (text := _text(backlog)) is None:
+        return f"(hash {backlog.key_hash:016x})" if backlog.key_hash else "(no key)"
+    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."

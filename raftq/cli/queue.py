@@ -107,8 +107,10 @@ def list_queues(
         for queue in queues:
             print_json(summary_map(queue))
     elif queues:
-        rows = [(queue.name, queue.partitions, _state(queue), queue.id) for queue in queues]
-        print_table(("queue", "partitions", "state", "id"), rows)
+        rows = [(q.name, q.partitions, _state(q), q.id, _delivery(q.config)) for q in queues]
+        headers = ("queue", "partitions", "state", "id", "delivery")
+        width = len(headers) - (not any(row[-1] for row in rows))
+        print_table(headers[:width], [row[:width] for row in rows])
     else:
         print_text("there are no queues; create one: raftq queue create NAME")
 
@@ -175,6 +177,13 @@ def _state(queue: QueueSummary) -> str:
     if not queue.config.get("paused"):
         return state
     return "paused" if state == "active" else f"{state}, paused"
+
+
+def _delivery(config: Mapping[str, object]) -> str:
+    """A queue's fairness and delivery limits."""
+    names = sorted(each for each in config if each.startswith(("max_in_flight", "delivery_rate")))
+    limits = [_setting(name, config[name]).replace(" ", "") for name in names]
+    return " ".join(["fair"] * ("fair" in config) + limits)
 
 
 def _setting(name: str, value: object) -> str:

@@ -42,7 +42,7 @@ def test_a_pause_and_rates_are_shown(client, run, monkeypatch):
     for name in ("SUMMARY", "DESCRIPTION"):
         changed = dataclasses.replace(getattr(cli_fakes, name), config=config)
         monkeypatch.setattr(cli_fakes, name, changed)
-    assert "paused" in run("queue", "list").stdout
+    assert {"paused", "delivery_rate=10/s"} <= set(run("queue", "list").stdout.split())
     text = run("queue", "describe", "orders").stdout
     assert "raftq queue resume orders" in text
     assert "delivery_rate = 10/s" in text

@@ -4,7 +4,9 @@ import asyncio
 import json
 from contextlib import contextmanager, suppress
 from itertools import count
+from subprocess import PIPE
 
+import compat_limited
 import compat_services
 import pytest
 from compat_archive import clusters
@@ -167,6 +169,38 @@ def with_released_consumer(url, release):
         drain(client, "jobs", 60 - client.describe_queue("jobs").settled)
 
 
+@contextmanager
+def with_limits(url, releases):
+    """A released consumer holds messages of a backlog, which is made fair and limited after the block.
+
+    Yields a function that checks that the options are still refused.
+    """
+    with raftq.Client(url, timeout=WAIT_SECONDS) as client:
+
+        def is_refused():
+            for option, value in compat_limited.OPTIONS.items():
+                with pytest.raises(raftq.UnsupportedVersion):
+                    client.update_queue("limited", **{option: value})
+            with pytest.raises(raftq.UnsupportedVersion):
+                client.pause_queue("limited")
+
+        client.create_queue("limited", visibility_timeout=DAY, delivery_limit=None)
+        client.send_many("limited", numbered(range(1000)), keys=b"busy")
+        script = HERE / "compat_limited.py"
+        with spawn(releases[-1], script, "consume", url, stdin=PIPE, stdout=PIPE) as consumer:
+            try:
+                wait_for("the consumer", lambda: client.describe_queue("limited").in_flight)
+                yield is_refused
+                client.update_queue("limited", **compat_limited.OPTIONS)
+                client.send("limited", b"x", key=b"quiet")
+                assert consumer.communicate("go\n", WAIT_SECONDS)[0] == "fair and limited\n"
+            finally:
+                consumer.kill()
+        client.pause_queue("limited")
+        for tree in releases:
+            run_script(tree, script.name, "describe", url)
+
+
 def test_a_rolling_upgrade_with_a_rollback_loses_nothing(release, second_release, tmp_path):
     def restart(name, tree, *options):
         nodes.stop(name)
@@ -178,6 +212,7 @@ def test_a_rolling_upgrade_with_a_rollback_loses_nothing(release, second_release
         restart(name, tree, *options)
         feed()
         check_sqs()
+        check_limits()
         assert all(levels(nodes, each) <= {2} for each in nodes.names)
 
     with Nodes(tmp_path, 3) as nodes:
@@ -188,6 +223,7 @@ def test_a_rolling_upgrade_with_a_rollback_loses_nothing(release, second_release
             with_backlog(nodes.url),
             with_pipelines(nodes.url, [release, second_release]) as move_partitions,
             with_sqs_backlog(nodes.url) as check_sqs,
+            with_limits(nodes.url, [release, second_release]) as check_limits,
             under_load(nodes.url) as progress,
             with_released_consumer(nodes.url, second_release) as feed,
         ):

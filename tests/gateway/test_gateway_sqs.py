@@ -424,6 +424,14 @@ def test_a_move_task_fails_or_is_cancelled_without_loss(sqs, other, native, name
         other.cancel_message_move_task(TaskHandle=handle)
 
 
+def test_a_move_task_fails_on_a_paused_queue(sqs, native, name):
+    _, _, arn = with_dead_letter_queue(sqs, name)
+    native.send("dead" + name, b"x")
+    native.pause_queue("dead" + name)
+    sqs.start_message_move_task(SourceArn=arn, DestinationArn=ARN + name)
+    assert task_in("FAILED", sqs, arn)["FailureReason"] == "QueuePaused"
+
+
 def test_a_task_whose_gateway_died_fails_and_can_be_started_again(sqs, native, name):
     _, _, arn = with_dead_letter_queue(sqs, name)
     record = [0, 1, int(time.time()) - moves.STALE_SECONDS - 1, None, None, 5, 2, "RUNNING"]

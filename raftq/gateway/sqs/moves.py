@@ -136,8 +136,11 @@ class _Mover:
                 self._source.name, max_messages=count, visibility_timeout=STALE_SECONDS
             )
             if not messages:
-                if not (await client.describe_queue(self._source.name)).ready:
+                source = await client.describe_queue(self._source.name)
+                if not source.ready:
                     break
+                if source.config.get("paused"):
+                    raise SqsError("QueuePaused", "Resume the source queue.")
                 await asyncio.sleep(_REPORT_SECONDS)  # Their groups are held by other consumers.
             await self._move(list(messages))
             due = now + len(messages) / task.rate if task.rate else now
