@@ -11,9 +11,11 @@ from celery import Celery
 from kombu import Connection, Queue
 
 import raftq
+from raftq.client.consuming.pace import pace_of
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.contrib.kombu import worker
-from raftq.contrib.kombu.deliveries import Subscription
 from raftq.contrib.kombu.slots import Slots
+from raftq.contrib.kombu.subscription import Subscription
 from raftq.embedded import Node
 
 pytestmark = pytest.mark.sampled
@@ -157,6 +159,8 @@ def test_one_task_may_wait_behind_those_of_an_unlimited_queue(celery_state):
         reserve(celery_state, "b", running=True)
         assert slots.free(own, 0) == 0
         reserve(celery_state, "c", running=False)
+        assert slots.free(own, 0) == 2
+        own.pace = pace_of(QueueInfo("q", 1, (1,), {"delivery_rate": 5}, 1))
         assert slots.free(own, 0) == 1
         slots.received(message, own)
         reserve(celery_state, "own", running=False)

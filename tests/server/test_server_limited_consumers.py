@@ -131,10 +131,10 @@ def test_one_quick_consumer_reaches_a_high_rate():
     async def scenario(fleet):
         await fleet.send(2_000)
         await fleet.hire("consumer")
-        await asyncio.sleep(0.5)
-        assert 380 <= len(await fleet.during(0.4)) <= 420
+        await asyncio.sleep(0.6)
+        assert 190 <= len(await fleet.during(0.2)) <= 210
 
-    run(scenario, delivery_rate=1_000, delivery_burst=640)
+    run(scenario, delivery_rate=1_000, delivery_burst=200)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -11,7 +11,7 @@ from raftq.parsing import parse_rate
 
 _AHEAD_MAX: Final = 500
 
-_LIMIT_FRACTION: Final = 64
+_LIMIT_FRACTION: Final = 16
 """A consumer fetches ahead at most this fraction of the smallest limit or burst."""
 
 

@@ -13,6 +13,7 @@ On each connection's private thread:
 
     broker        the raftq client, and the owner of these parts:
     deliveries    consumers, acks and keep-alive
+    subscription  the state of one consumer
     slots         fetching from a fair or limited queue
     publishing    routing and events
     lengths       length limits

@@ -27,8 +27,9 @@ from raftq.client.message import Message
 from raftq.contrib.kombu import deadlines, mapping, revocations, worker
 from raftq.contrib.kombu.arguments import Settings
 from raftq.contrib.kombu.broker import CLOSE_SECONDS, Broker
-from raftq.contrib.kombu.deliveries import Outcome, Subscription
+from raftq.contrib.kombu.deliveries import Outcome
 from raftq.contrib.kombu.queues import Declaration, log
+from raftq.contrib.kombu.subscription import Subscription
 from raftq.contrib.kombu.topology import Tables, alternate_of
 from raftq.env.clock import monotonic_seconds
 from raftq.limits import MAX_RECEIVE_MESSAGES

@@ -4,9 +4,8 @@ import asyncio
 import select
 import socket
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -16,7 +15,7 @@ from raftq.client.message import Message
 from raftq.contrib.kombu.arguments import Settings
 from raftq.contrib.kombu.queues import log
 from raftq.contrib.kombu.slots import Slots
-from raftq.contrib.kombu.worker import Worker
+from raftq.contrib.kombu.subscription import Subscription
 from raftq.errors import RaftqError
 from raftq.redaction import printable
 
@@ -28,21 +27,6 @@ _ACK_SECONDS: Final = 0.025
 """From that prefetch on, acks wait this long, or until they make up a quarter of it."""
 _CANCEL_SECONDS: Final = 1.0
 """How long cancelling waits for a consumer's last acks, which then continue in the background."""
-
-
-@dataclass(eq=False)
-class Subscription:
-    """One `basic_consume`. `deliver` is called on the application's thread."""
-
-    deliver: Callable[[Message], None]
-    no_ack: bool
-    pool: Worker | None = None
-    """The Celery worker that runs its messages as tasks."""
-    prefetch: int = 0
-    is_paced: bool = False
-    """Its queue was fair or limited when the last message arrived."""
-    waiting: deque[Message] = field(default_factory=deque)
-    error: Exception | None = None
 
 
 class Inbox:
@@ -125,8 +109,8 @@ class Deliveries:
         try:
             async for message in consumer:
                 self._held[id(message)] = message, subscription
-                subscription.is_paced = consumer.pace is not None
-                if subscription.is_paced:
+                subscription.pace = consumer.pace
+                if subscription.pace:
                     self._slots.received(message, subscription)
                 subscription.waiting.append(message)
                 self._inbox.put(subscription)
@@ -135,7 +119,9 @@ class Deliveries:
             self._inbox.put(subscription)
 
     def _free_slots(self, subscription: Subscription) -> int:
-        others = [each for each in self._consumers if each.pool and not each.is_paced]
+        if subscription in self._consumers:
+            subscription.pace = self._consumers[subscription][0].pace
+        others = [each for each in self._consumers if each.pool and not each.pace]
         return self._slots.free(subscription, sum([len(each.waiting) for each in others]))
 
     def _review(self) -> None:
@@ -173,7 +159,7 @@ class Deliveries:
     def ack(self, message: Message) -> None:
         """As `settle_soon`, but acks share a wakeup of the private thread, and a commit."""
         _, owner = self._held.pop(id(message), (None, None))
-        if owner is None or owner.prefetch < _BATCHING_PREFETCH or owner.is_paced:
+        if owner is None or owner.prefetch < _BATCHING_PREFETCH or owner.pace:
             if not message.source.settler.ack_nowait(message):
                 self.settle_soon([message], "ack")
             return

@@ -25,6 +25,10 @@ KEY_HEADER: Final = "x-key"
 _VALID_NAME: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._-]{1,80}")
 
 
+class SendOptions(MessageOptions, total=False):
+    key: bytes
+
+
 def queue_name(name: str) -> str:
     """Return the name if raftq accepts it, or else a readable part of it with a hash."""
     if _VALID_NAME.fullmatch(name):
@@ -46,9 +50,9 @@ def topic_matches(pattern: str, key: str) -> bool:
     return len(words) in reached
 
 
-def send_options(message: Mapping[str, Any], queue: Settings, now: float) -> MessageOptions:
+def send_options(message: Mapping[str, Any], queue: Settings, now: float) -> SendOptions:
     """Return a message's key, priority, TTL and due time in a queue. `now` is seconds since 1970."""
-    options: MessageOptions = {}
+    options: SendOptions = {}
     properties, headers = message["properties"], message["headers"]
     if (key := headers.get(KEY_HEADER)) not in (None, "", b""):
         options["key"] = key if isinstance(key, bytes) else str(key).encode(errors="surrogatepass")

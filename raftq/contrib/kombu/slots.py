@@ -7,13 +7,11 @@ Celery does not tell a transport when a task has ended, so its counts are polled
 import asyncio
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.client.message import Message
-
-if TYPE_CHECKING:
-    from raftq.contrib.kombu.deliveries import Subscription
-    from raftq.contrib.kombu.worker import Worker
+from raftq.contrib.kombu.subscription import Subscription
+from raftq.contrib.kombu.worker import Worker
 
 _POLL_SECONDS_MIN: Final = 0.002
 _POLL_SECONDS_MAX: Final = 0.05
@@ -25,7 +23,7 @@ _TIMER_SECONDS: Final = 1.0
 
 
 class _Task(NamedTuple):
-    subscription: "Subscription"
+    subscription: Subscription
     message: Message
     reserved_by: float
 
@@ -47,7 +45,7 @@ class Slots:
         self._received_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def received(self, message: Message, subscription: "Subscription") -> None:
+    def received(self, message: Message, subscription: Subscription) -> None:
         self._received[id(message)] = subscription
         self._received_at = self._loop.time()
 
@@ -61,15 +59,15 @@ class Slots:
             self._tasks[task_id] = _Task(subscription, message, reserved_by)
         self._poll()
 
-    def forget(self, subscription: "Subscription") -> None:
+    def forget(self, subscription: Subscription) -> None:
         received = self._received.items()
         self._received = {key: owner for key, owner in received if owner is not subscription}
 
-    def free(self, subscription: "Subscription", untracked: int) -> int:
+    def free(self, subscription: Subscription, untracked: int) -> int:
         """How many more messages could start; negative if some wait.
 
         `untracked` messages of other queues wait for their callbacks. While such queues keep the
-        pool full, this one may have one message waiting too, or it would never get a turn.
+        pool full, this one must have messages waiting too, or it would never get a turn.
         """
         coming = Counter(self._received.values())
         pool = subscription.pool
@@ -80,14 +78,14 @@ class Slots:
         free = pool.size() - reserved - coming.total()
         if reserved or coming or untracked:
             self._poll_later()
-        has_rivals = untracked or reserved - running > waiting.total()
-        if has_rivals and not (coming[subscription] or waiting[subscription]):
-            return max(free, 1)
+        if untracked or reserved - running > waiting.total():
+            most = 1 if subscription.pace and subscription.pace.is_limited else pool.size()
+            return max(free, most - coming[subscription] - waiting[subscription])
         return free
 
-    def _unstarted(self, pool: "Worker", due: Counter["Subscription"]) -> Counter["Subscription"]:
+    def _unstarted(self, pool: Worker, due: Counter[Subscription]) -> Counter[Subscription]:
         """Count the tasks that wait for the pool, and add those in Celery's timer to `due`."""
-        waiting, now = Counter["Subscription"](), self._loop.time()
+        waiting, now = Counter[Subscription](), self._loop.time()
         for task_id, task in list(self._tasks.items()):
             is_reserved, is_running = pool.progress(task_id)
             if is_reserved and not is_running:

@@ -1,0 +1,24 @@
+"""The state of one consumer, which the application's thread and the private thread share."""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from raftq.client.consuming.pace import Pace
+from raftq.client.message import Message
+from raftq.contrib.kombu.worker import Worker
+
+
+@dataclass(eq=False)
+class Subscription:
+    """One `basic_consume`. `deliver` is called on the application's thread."""
+
+    deliver: Callable[[Message], None]
+    no_ack: bool
+    pool: Worker | None = None
+    """The Celery worker that runs its messages as tasks."""
+    prefetch: int = 0
+    pace: Pace | None = None
+    """Its consumer's, as last seen."""
+    waiting: deque[Message] = field(default_factory=deque)
+    error: Exception | None = None
