@@ -26,6 +26,8 @@ _VALID_NAME: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._-]{1,80}")
 
 
 class SendOptions(MessageOptions, total=False):
+    """The options of `send` that a kombu message can set."""
+
     key: bytes
 
 
