@@ -42,6 +42,9 @@ def simulate(
     moves: Annotated[
         bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")
     ] = False,
+    limits: Annotated[
+        bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
+    ] = False,
     bug: Annotated[
         str | None,
         typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -82,6 +85,7 @@ def simulate(
         "faults": faults,
         "kinds": kinds,
         "moves": moves,
+        "limits": limits,
         "table": table,
     }
     if bug is not None:
@@ -126,7 +130,7 @@ def _reproduction(seed: int, options: dict[str, Any]) -> str:
     defaults = {"nodes": None, "seconds": SECONDS, "operations": OPERATIONS, "faults": FAULTS}
     flags = [f"--{name} {options[name]}" for name in defaults if options[name] != defaults[name]]
     flags += [f"--kind {kind}" for kind in options["kinds"]]
-    flags += ["--moves"] if options["moves"] else []
+    flags += [f"--{name}" for name in ("moves", "limits") if options[name]]
     return " ".join([command, *flags, "--table"])
 
 

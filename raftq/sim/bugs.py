@@ -33,6 +33,7 @@ class SeededBug(NamedTuple):
     terms: int = TERMS_PER_SCENARIO
     tuning: Tuning | None = None
     moves: bool = False
+    limits: bool = False
 
 
 async def power_fails_everywhere(driver: ScenarioDriver) -> None:
@@ -275,6 +276,19 @@ async def copying_is_slow(driver: ScenarioDriver) -> None:
     await driver.pause(8.0, 10.0)
 
 
+async def leaders_take_turns(driver: ScenarioDriver) -> None:
+    """Leadership is transferred often, and so quickly that no token bucket refills meanwhile."""
+    for _ in range(12):
+        await driver.pause(0.5, 1.0)
+        old = await driver.leader(GroupId(1))
+        driver.transfer(old, driver.others(old)[0])
+
+
+async def nothing_fails(driver: ScenarioDriver) -> None:
+    """The workload alone exposes the bug."""
+    await driver.pause(8.0, 10.0)
+
+
 BUGS: Final[dict[str, SeededBug]] = {
     "ack-before-fsync": SeededBug("ack_before_fsync", power_fails_everywhere),
     "vote-not-synced": SeededBug("vote_unsynced", voter_forgets),
@@ -323,6 +337,10 @@ BUGS: Final[dict[str, SeededBug]] = {
     "last-batches-skipped": SeededBug(
         "last_batches_skipped", copying_is_slow, operations=2_000, moves=True
     ),
+    "refill-on-election": SeededBug(
+        "refill_on_election", leaders_take_turns, operations=2_000, limits=True
+    ),
+    "slot-not-counted": SeededBug("slot_not_counted", nothing_fails, limits=True),
 }
 
 
@@ -338,6 +356,7 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
         terms=bug.terms,
         tuning=bug.tuning,
         moves=bug.moves,
+        limits=bug.limits,
     )
     with planted(bug.mutation) if inject else planted():
         return run_plan(seed, plan, table=table)

@@ -33,7 +33,7 @@ from raftq.sim.operators.mistake_run import MistakeRun, is_mistake_run
 from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
 from raftq.sim.scenario import Scenario, ScenarioDriver
-from raftq.sim.workloads.hosts import CRASHING, HOSTS
+from raftq.sim.workloads.hosts import CRASHING, HOSTS, WITH_LIMITS
 from raftq.sim.workloads.workload import Workload
 
 SECONDS = 30
@@ -94,7 +94,8 @@ class Plan:
     With `nodes` 0 the seed chooses 3 or 5. `kinds` limits the faults that are drawn. A `scenario`
     replaces the drawn faults, runs to its own end, and may use up to `terms` terms. Bodies have up
     to `message_bytes` of padding. `features` fixes the queue features that are otherwise drawn.
-    `moves` makes sure that partitions are moved for most of `seconds`.
+    `moves` makes sure that partitions are moved for most of `seconds`. With `limits`, queues are
+    fair, limited and paused in turn.
     """
 
     nodes: int = 0
@@ -108,6 +109,7 @@ class Plan:
     tuning: Tuning | None = None
     features: tuple[str, ...] | None = None
     moves: bool = False
+    limits: bool = False
 
 
 def simulate(
@@ -119,10 +121,11 @@ def simulate(
     faults: int = FAULTS,
     kinds: Iterable[str] = (),
     moves: bool = False,
+    limits: bool = False,
     table: bool = False,
 ) -> Result:
     """Run one seed with random faults. With `table`, the result includes the events."""
-    plan = Plan(nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves)
+    plan = Plan(nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves, limits=limits)
     return run_plan(seed, plan, table=table)
 
 
@@ -178,6 +181,7 @@ class _Run:
             message_bytes=plan.message_bytes,
             availability=self.availability,
             features=plan.features,
+            limits=plan.limits,
         )
         self.nemesis = Nemesis(loop, self.cluster, generator(seed, "nemesis"))
         self.scaler = Scaler(self.cluster, generator(seed, "scaling"), self.nemesis.crash)
@@ -187,7 +191,8 @@ class _Run:
         self._upgrades: dict[str, int] = {}
         """Nodes that start at feature level 1, and the microseconds until each is upgraded."""
         upgrade = generator(seed, "upgrade")
-        if plan.scenario is None and plan.faults and not upgrade.randrange(UPGRADE_ONE_IN):
+        may_upgrade = plan.scenario is None and plan.faults and not plan.limits
+        if may_upgrade and not upgrade.randrange(UPGRADE_ONE_IN):
             node = upgrade.choice(self.cluster.nodes)
             self._upgrades[node] = upgrade.randrange(self.duration - self.quiet)
             self.cluster.held_back.add(node)
@@ -319,7 +324,8 @@ class _Run:
         workload = self.workload
         client = workload.client(environment, workload.generator(host))
         loop = asyncio.get_running_loop()
-        tasks = [loop.create_task(kind(workload, client, host).run()) for kind in HOSTS[host]]
+        kinds = (WITH_LIMITS if self.plan.limits else HOSTS)[host]
+        tasks = [loop.create_task(kind(workload, client, host).run()) for kind in kinds]
         for task in tasks:
             await task
         await client.close()

@@ -6,5 +6,6 @@ ledger.py           messages and availability, as clients see them
 prefetch.py         the messages in flight to one consumer
 register.py         linearizability of queue creation and deletion
 queue_model.py      the reference model of the queue state machine, which uses
-                    partition_model.py, key_order.py and lateness.py
+                    partition_model.py, key_order.py, lateness.py and delivery_limits.py
+allowances.py       a partition's share of the delivery limits, and windows of log time
 """

@@ -2,6 +2,7 @@
 
 from raftq.queue.commands.move import Move
 from raftq.queue.moving.guests import guest_id
+from raftq.sim.checks.delivery_limits import LimitModel
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError
 
@@ -12,6 +13,7 @@ class Homes:
     def __init__(self) -> None:
         self.partitions: dict[PartitionKey, PartitionModel] = {}
         """All that exist, in service or not."""
+        self.limits: dict[PartitionKey, LimitModel] = {}
         self.clients: dict[int, int] = {}
         """The session that each guest stands for."""
         self.executed: dict[tuple[int, int], bool] = {}
@@ -26,6 +28,7 @@ class Homes:
     def created(self, where: PartitionKey, partition: PartitionModel) -> None:
         if self.partitions.setdefault(where, partition) is not partition:
             raise ViolationError(f"{where} was created in a second group")
+        self.limits[where] = LimitModel(where, partition)
 
     def guest(self, origin: int, session: int, where: PartitionKey) -> int:
         """The id of a session's guest."""

@@ -158,6 +158,17 @@ class PartitionModel:
         is_new = not any(message and message.count for message in delivered)
         return is_new and self._waits_at(offset, self._fired)
 
+    def is_certainly_ready(self, offset: int, now: int) -> bool:
+        """Whether a tick must have woken a message that was never delivered, and nothing has ended it."""
+        return (
+            self.dues.get(offset, 0) <= self._fired
+            and self.expiries.get(offset, NEVER) > now
+            and offset >= self.delay_changed_at
+            and offset not in self.maybe_cancelled
+            and not self.may_have_expired(offset)
+            and not self.purges
+        )
+
     def _waits_at(self, offset: int, tick: int) -> bool:
         first_timer = min(self.dues.get(offset, 0), self.expiries.get(offset, NEVER))
         return first_timer > tick and offset not in self.undeliverable
@@ -180,8 +191,7 @@ class PartitionModel:
         """Add a batch. Return each duplicate's index in the batch, with its original's offset."""
         base = self.next_offset
         self.next_offset = base + batch.count
-        if self.config.ordering == BY_KEY:
-            self.keys += column(body, batch, "key_hash") or [0] * batch.count
+        self.keys += column(body, batch, "key_hash") or [0] * batch.count
         duplicates = list(self._duplicates(batch, body, base, now))
         for position, _ in duplicates:
             self.undeliverable[base + position] = "a duplicate"

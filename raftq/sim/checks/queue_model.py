@@ -18,6 +18,7 @@ Rules
 7. In an SQS queue, retention follows the current setting and also ends leases. In a standard one,
    every handle of a message works on it unless a session holds it.
 8. All of this holds across moves: a partition's model passes to the model of its new group (`homes.py`).
+9. Deliveries respect pauses, limits and fairness (`delivery_limits.py`).
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -136,16 +137,18 @@ class QueueModel:
         if where in self.partitions:
             if reply.version == command.version:
                 self.partitions[where].configure(command.config, now=meta.log_time)
+                self._homes.limits[where].configure(meta.log_time)
             return
         partition = self.partitions[where] = PartitionModel(command.config, self._ticked)
         self._homes.created(where, partition)
         for name, expires in command.subscriptions:
             partition.subscribe(name, 0, now=meta.log_time, expires=expires)
+        self._homes.limits[where].configure(meta.log_time)
 
     def _drop(self, _: Meta, command: commands.Drop, reply: object) -> None:
         where = (command.queue, command.partition)
         if not isinstance(reply, DropWaits) and self.partitions.pop(where, None) is not None:
-            del self._homes.partitions[where]
+            del self._homes.partitions[where], self._homes.limits[where]
 
     def _publish(self, meta: Meta, stamp_header: bytes, body: Buffer, reply: object) -> None:
         assert isinstance(reply, Published), "a publish that is in the log is not refused"
@@ -154,6 +157,7 @@ class QueueModel:
             raise ViolationError(f"{where} took a publish in a group where it is not in service")
         base = partition.next_offset
         repeated = partition.publish(read_header(body), body, meta.log_time, self._lead)
+        self._homes.limits[where].published(base)
         partition.note_stale(base, now=meta.log_time, level=self._level)
         if (reply.base_offset, reply.repeated) != (base, tuple(repeated)):
             raise ViolationError(
@@ -169,11 +173,12 @@ class QueueModel:
         if known is None or (known.expires and known.used + known.expires <= partition.ticked):
             expires = command.expires_us
             partition.subscribe(command.subscription, reply.start, now=now, expires=expires)
+            self._homes.limits[command.queue, command.partition].configure(now)
 
-    def _unsubscribe(self, _: Meta, command: commands.Unsubscribe, _reply: object) -> None:
-        self.partitions[command.queue, command.partition].subscriptions.pop(
-            command.subscription, None
-        )
+    def _unsubscribe(self, meta: Meta, command: commands.Unsubscribe, _reply: object) -> None:
+        where = (command.queue, command.partition)
+        self.partitions[where].subscriptions.pop(command.subscription, None)
+        self._homes.limits[where].configure(meta.log_time)
 
     # --- Delivering ---------------------------------------------------------------------------
 
@@ -189,6 +194,9 @@ class QueueModel:
                         f"delivery {delivery.delivery} of session {known.session} was given to "
                         f"session {taker.session}"
                     )
+            for delivery in result.deliveries:
+                limits = self._homes.limits[delivery.queue, delivery.partition]
+                limits.received(delivery.subscription, meta.log_time)
 
     def _lease(self, meta: Meta, command: leases.TakeLeases, reply: Any) -> None:
         queue, name = command.queue, command.subscription
@@ -203,6 +211,8 @@ class QueueModel:
                 number, queue, index, name, deadline, (Range(offset, offset + 1, count),)
             )
             self._record_delivery(meta.log_time, taker, one, reply.leases[0].delivery)
+        for lease in reply.leases:
+            self._homes.limits[queue, lease.partition].received(name, meta.log_time)
         for lease in () if command.visibility_us else reply.leases:
             partition = self.partitions[queue, lease.partition]
             self._end_delivery(partition, partition.subscriptions[name], lease.offset)
@@ -258,6 +268,7 @@ class QueueModel:
         )
         partition.deliveries[message.delivery] = DeliveryState(where, commands.NO_SESSION, 0)
         partition.deliveries[message.delivery].held = 1
+        self._homes.limits[where[0]].put_in_flight(command.subscription, [change.offset])
 
     def _record_delivery(
         self, now: int, taker: commands.Taker, delivery: Delivery, first: int = 0
@@ -298,6 +309,7 @@ class QueueModel:
                 if taker.prefetch:
                     message.prefetched.add(number)
         state.held = len(state.offsets)
+        self._homes.limits[where].delivered(name, list(state.offsets), now)
 
     # --- Settling and requeuing ---------------------------------------------------------------
 
@@ -484,6 +496,7 @@ class QueueModel:
             partition = self.partitions[where] = self._homes.opened(command)
             if command.action == move.ACTIVATE:
                 partition.shift(self._shifts[where], meta.log_time)
+                self._homes.limits[where].shift(self._shifts[where])
             self._moved[where] = True
             for due, offset in partition.waiting():
                 self._lateness.add(due, where, offset)
@@ -527,6 +540,7 @@ class QueueModel:
         deadline = machine.next_deadline()
         for where, partition in self.partitions.items():
             partition.note_next_timer(deadline)
+            self._homes.limits[where].after_entry(machine, meta.log_time, next_timer=deadline)
             if partition.config.max_messages:
                 self._check_limits(where, machine.describe(*where), meta.log_time)
         for key, transit in machine.transits.items():

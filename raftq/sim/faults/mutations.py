@@ -12,13 +12,16 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
 from raftq.ids import Index
-from raftq.machine import DuplicateOf
+from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
 from raftq.partition_copy import PartitionCopy
-from raftq.queue.administration import retention
+from raftq.queue.administration import retention, tick
 from raftq.queue.commands.move import UNFENCE, Move, encode_move
 from raftq.queue.moving import loading
+from raftq.queue.ordering.fair import FairQueue
+from raftq.queue.ordering.key_backlog import KeyBacklog
 from raftq.queue.producing.admit import QueueAdmission
+from raftq.queue.state.group import State
 from raftq.raft import Message, Raft, changes, commit, election, follower, replication
 from raftq.raft.membership import Membership
 from raftq.raft.messages import Append, AppendReply, Heartbeat
@@ -175,6 +178,22 @@ async def _finish_without_batches(original: Function, copy: PartitionCopy) -> No
     await original(copy)
 
 
+def _refill_all(original: Function, state: State, meta: Meta, gap: int) -> None:
+    original(state, meta, gap)
+    for partition in state.partitions.values():
+        for subscription in partition.subscriptions.values():
+            if subscription.throttle is not None:
+                state.touch(partition)
+                subscription.throttle.full_at = 0
+
+
+def _one_more_slot(original: Function, queue: FairQueue, backlog: KeyBacklog) -> int:
+    backlog.retrying += 1
+    room: int = original(queue, backlog)
+    backlog.retrying -= 1
+    return room
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -231,6 +250,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(PartitionCopy, "finish", _finish_without_batches),
         Wrap(loading, "_check", _returns(())),
     ],
+    # A new leader starts with full token buckets.
+    "refill_on_election": [Wrap(tick, "leader_changed", _refill_all)],
+    # One of a key's messages in flight does not count against its limit.
+    "slot_not_counted": [Wrap(FairQueue, "_room", _one_more_slot)],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

@@ -11,7 +11,7 @@ from raftq.errors import RaftqError, StaleReceipt
 from raftq.ids import Micros
 from raftq.sim.checks.prefetch import PrefetchLimit
 from raftq.sim.environment.loop import MICROS
-from raftq.sim.workloads.queues import QueuePlan
+from raftq.sim.workloads.queues import THROTTLES, QueuePlan
 from raftq.sim.workloads.worker import Worker
 
 WAIT_SECONDS: Final = 1.0
@@ -165,10 +165,10 @@ class TemporarySubscriber(Receiver):
         if messages:
             self.workload.delivered(messages)
             await self._ack(messages)
-        if loop.now - begun < SHORT_MICROS:
+        if loop.now - begun < SHORT_MICROS and THROTTLES not in plan.features:
             # After a slower attempt, the receive may have recreated the subscription without an
             # expiry. It can even expire early, if log time stalled without a quorum of clocks and
-            # then caught up.
+            # then caught up. One that a limit holds back does not expire.
             self.workload.subscription_deadlines[name] = Micros(
                 loop.now + LEFT_SECONDS_MAX * MICROS
             )

@@ -8,6 +8,7 @@ from typing import Final
 from raftq.sim.workloads.consuming import Prefetcher, Receiver, Redriver, TemporarySubscriber
 from raftq.sim.workloads.holds import HoldReader
 from raftq.sim.workloads.leasing import LeaseConsumer
+from raftq.sim.workloads.limiting import LimitChanger
 from raftq.sim.workloads.partitions import PartitionAdder
 from raftq.sim.workloads.producing import (
     Bulk,
@@ -28,6 +29,9 @@ HOSTS: Final[dict[str, tuple[type[Worker], ...]]] = {
     "c3": (Receiver, Receiver, Mover, CursorReader, LeaseConsumer),
     "c4": (Receiver, Prefetcher, Replayer, TemporarySubscriber, Redriver, QueueChurner),
 }
+
+WITH_LIMITS: Final = HOSTS | {"c1": (*HOSTS["c1"], LimitChanger)}
+"""The hosts of a run with delivery limits."""
 
 CRASHING: Final = ("c2", "c3")
 """Hosts whose client processes are killed now and then."""

@@ -46,6 +46,23 @@ class QueuePlan(NamedTuple):
         """Whether stored messages may be compacted within the run."""
         return self.audit_seconds < LONGEST_RUN_SECONDS or bool(self.options.get("retain_seconds"))
 
+    @property
+    def limit_options(self) -> tuple[str, ...]:
+        """The options of fairness and delivery limits that its other features permit."""
+        is_fifo = SQS in self.features and "keys" in self.features
+        has_own_order = is_fifo or "times" in self.features or "priorities" in self.features
+        return tuple(name for name in _LIMITS if not (has_own_order and name in _BY_KEY))
+
+    def draw_limits(self, choose: random.Random, *, changes: int) -> dict[str, Any]:
+        """Draw values for some of them, as arguments of `create_queue` or `update_queue`."""
+        options: dict[str, Any] = {}
+        for name in choose.choices(self.limit_options, k=changes):
+            options[name] = choose.choice(_LIMITS[name])
+            if "rate" in name:
+                bursts = (None, self.partitions, 10) if options[name] else (None,)
+                options[name.replace("rate", "burst")] = choose.choice(bursts)
+        return options
+
     def delivery_options(self, choose: random.Random, wall_seconds: float) -> dict[str, Any]:
         """Draw the next message's delivery options, as arguments of `send`.
 
@@ -104,6 +121,22 @@ FEATURES_MIN, FEATURES_MAX = 2, 4
 SQS: Final = "sqs"
 """A further feature: `LeaseConsumer` gives the queue SQS semantics while it is in use."""
 SQS_ONE_IN: Final = 4
+THROTTLES: Final = "throttles"
+"""A further feature: fairness, delivery limits and pauses, which `LimitChanger` changes."""
+_LIMITS: Final[dict[str, tuple[object, ...]]] = {
+    "fair": (True, True, True, False),
+    "max_in_flight": (None, None, 3, 10, 40),
+    "max_in_flight_per_key": (None, None, 1, 2, 8),
+    "delivery_rate": (None, None, 5, "700/m", 50, 300),
+    "delivery_rate_per_key": (None, None, "50/m", 4, 20),
+}
+_BY_KEY: Final = ("fair", "max_in_flight_per_key", "delivery_rate_per_key")
+GENEROUS: Final[Mapping[str, int]] = {
+    "max_in_flight": 300,
+    "max_in_flight_per_key": 100,
+    "delivery_rate": 1_000,
+    "delivery_rate_per_key": 300,
+}
 
 
 def draw_queues(
@@ -124,6 +157,20 @@ def draw_queues(
     if features is not None or choose.randrange(SQS_ONE_IN):
         return plans
     return plans[0], *map(_with_sqs, plans[1:])
+
+
+def with_limits(plans: tuple[QueuePlan, ...], choose: random.Random) -> tuple[QueuePlan, ...]:
+    """Add a queue that may have several partitions, and give all but the plain one delivery limits."""
+    features = choose.choice(((), (), ("keys",), ("failures",), ("keys", "failures"), (SQS,)))
+    shared = _draw_queue(choose, "shared", features)._replace(partitions=choose.randint(1, 3))
+    limited = [
+        plan._replace(
+            features=(*plan.features, THROTTLES),
+            options={**plan.options, **plan.draw_limits(choose, changes=choose.randrange(6))},
+        )
+        for plan in (*plans[1:], shared)
+    ]
+    return plans[0], *limited
 
 
 def _with_sqs(plan: QueuePlan) -> QueuePlan:

@@ -44,7 +44,7 @@ from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.clock import EPOCH
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS
-from raftq.sim.workloads.queues import draw_queues
+from raftq.sim.workloads.queues import draw_queues, with_limits
 
 SUBSCRIPTION = "default"
 SEPARATOR = b" "
@@ -78,10 +78,13 @@ class Workload:
         message_bytes: int,
         availability: Availability,
         features: tuple[str, ...] | None = None,
+        limits: bool = False,
     ) -> None:
         self.cluster = cluster
         self.loop = cluster.loop
         self.queues = draw_queues(generator(seed, "queues"), features)
+        if limits:
+            self.queues = with_limits(self.queues, generator(seed, "limits"))
         self.ledger = Ledger(expiring_ids=[plan.name for plan in self.queues if plan.ids_expire])
         self.availability = availability
         self.operations = 0

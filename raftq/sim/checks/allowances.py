@@ -1,0 +1,76 @@
+"""What a queue's options allow in one partition, worked out from their documentation."""
+
+from fractions import Fraction
+from typing import Final, NamedTuple
+
+from raftq.parsing import parse_rate
+from raftq.queue.config import QueueConfig
+from raftq.sim.checks.partition_model import NEVER
+
+_SECOND: Final = 1_000_000
+
+
+class Pace(NamedTuple):
+    """Any window of log time holds at most `burst + per_second * seconds` deliveries."""
+
+    per_second: Fraction
+    burst: int
+
+
+class Allowance(NamedTuple):
+    """The limits of a subscription, or of one of its keys."""
+
+    in_flight: int
+    pace: Pace | None
+
+
+class Allowances(NamedTuple):
+    """Those of a subscription as a whole, of each key, and of the messages without a key."""
+
+    whole: Allowance
+    key: Allowance
+    keyless: Allowance
+
+
+def allowances(config: QueueConfig, partition: int) -> Allowances:
+    def allowance(in_flight: int, rate: int | str, burst: int, parts: int) -> Allowance:
+        def share(limit: int) -> int:
+            return max(len(range(partition % parts, limit, parts)), 1)
+
+        per_second = parse_rate(rate, "rate")
+        pace = Pace(per_second / parts, share(burst or int(per_second))) if rate else None
+        return Allowance(share(in_flight) if in_flight else NEVER, pace)
+
+    whole = config.max_in_flight, config.delivery_rate, config.delivery_burst
+    key = config.max_in_flight_per_key, config.delivery_rate_per_key, config.delivery_burst_per_key
+    parts = config.partitions
+    return Allowances(allowance(*whole, parts), allowance(*key, 1), allowance(*key, parts))
+
+
+class Windows:
+    """Checks all windows of log time at once, by keeping the one that is furthest above the rate."""
+
+    def __init__(self, pace: Pace) -> None:
+        self.pace = pace
+        self.start = 0
+        self.count = 0
+        """The deliveries in that window, which lasts from `start` until now."""
+
+    def _excess(self, now: int) -> Fraction:
+        return self.count - self.pace.per_second * (now - self.start) / _SECOND
+
+    def add(self, now: int, deliveries: int = 1) -> bool:
+        """Returns whether every window is within the limit."""
+        if self._excess(now) <= 0:
+            self.start, self.count = now, 0
+        self.count += deliveries
+        return self._excess(now) <= self.pace.burst
+
+    def has_room(self, now: int) -> bool:
+        return self._excess(now) + 1 <= self.pace.burst
+
+    def describe(self, now: int) -> str:
+        rate, burst = self.pace
+        return (
+            f"{self.count} deliveries in {now - self.start} us, at {rate}/s with a burst of {burst}"
+        )

@@ -1,0 +1,75 @@
+"""Fairness, delivery limits and pauses hold under load, faults and moves."""
+
+import random
+import re
+from fractions import Fraction
+
+import pytest
+
+from raftq.queue.ordering.fair import FairQueue
+from raftq.queue.ordering.key_rates import KeyRates
+from raftq.queue.state.group import State
+from raftq.queue.state.throttle import Throttle
+from raftq.sim.checks.allowances import Pace, Windows
+from raftq.sim.run import simulate
+
+pytestmark = pytest.mark.simulation
+SEEDS_MAX = 20
+
+
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", range(1, 61))
+def test_a_run_with_limits_is_clean(seed):
+    result = simulate(seed, seconds=10, operations=600, faults=2, moves=bool(seed % 2), limits=True)
+    assert result.violations == ()
+    assert result.counters["limit ok"]
+
+
+def wrap(monkeypatch, owner, name, wrapper):
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: wrapper(original, *arguments))
+
+
+def ignoring(**changes):
+    return lambda original, owner, limits: original(owner, limits._replace(**changes))
+
+
+BUGS = {
+    "during a pause": (Throttle, "configure", ignoring(is_paused=False)),
+    "default has .* in flight": (Throttle, "room", lambda original, self, _: original(self, 0)),
+    "whose key has": (FairQueue, "configure", ignoring(is_fair=False)),
+    "no timer will wake it": (State, "watch_limits", lambda *_: None),
+    "key .* deliveries in": (
+        KeyRates,
+        "spend",
+        lambda original, self, key, _: original(self, key, 0),
+    ),
+}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("violation", BUGS)
+def test_each_rule_finds_its_bug(monkeypatch, violation):
+    wrap(monkeypatch, *BUGS[violation])
+    runs = (
+        simulate(seed, seconds=10, operations=1_000, faults=0, limits=True)
+        for seed in range(1, SEEDS_MAX)
+    )
+    assert any(re.search(violation, " ".join(run.violations)) for run in runs)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_one_window_stands_for_all(seed):
+    choose, pace = random.Random(seed), Pace(Fraction(7, 3), 4)
+    windows, times = Windows(pace), [10**15]
+    while windows.add(times[-1]):
+        assert not exceeds(times, pace)
+        times.append(times[-1] + choose.randrange(800_000))
+    assert exceeds(times, pace)
+
+
+def exceeds(times, pace):
+    return any(
+        len(times) - first > pace.burst + pace.per_second * (times[-1] - start) / 1_000_000
+        for first, start in enumerate(times)
+    )
