@@ -82,7 +82,7 @@ def _adopted(partitions: list[Partition]) -> int:
 
 def _keys_in(group: Group, fields: ops.KeysInGroup) -> ops.GroupKeys:
     partitions, name, limit = _partitions(group, fields), fields["subscription"], fields["limit"]
-    rows: list[ops.KeyRow] = []
+    rows: list[ops.KeyCounts] = []
     samples: dict[int, tuple[Partition, int]] = {}
     for partition in partitions:
         for key_hash, ready, in_flight, offset in largest_keys(partition, name, limit):
@@ -94,9 +94,9 @@ def _keys_in(group: Group, fields: ops.KeysInGroup) -> ops.GroupKeys:
     return {"keys": rows, "is_subscribed": any(name in each.subscriptions for each in partitions)}
 
 
-def _largest(rows: Iterable[ops.KeyRow], limit: int) -> list[ops.KeyRow]:
+def _largest(rows: Iterable[ops.KeyCounts], limit: int) -> list[ops.KeyCounts]:
     """Adds up each key's rows, because messages without a key are in every partition."""
-    totals: dict[int, ops.KeyRow] = {}
+    totals: dict[int, ops.KeyCounts] = {}
     for row in rows:
         if (total := totals.setdefault(row["hash"], row)) is not row:
             total["ready"] += row["ready"]

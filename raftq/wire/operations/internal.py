@@ -8,7 +8,7 @@ from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
 from raftq.wire.operations.federation import GetRegistry, Registry
 from raftq.wire.operations.queues import (
-    KeyRow,
+    KeyCounts,
     Letter,
     PartitionStatus,
     QueueSample,
@@ -48,7 +48,7 @@ class KeysInGroup(InGroup):
     limit: int
 
 
-GroupKeys = TypedDict("GroupKeys", {"keys": list[KeyRow], "is_subscribed": bool})
+GroupKeys = TypedDict("GroupKeys", {"keys": list[KeyCounts], "is_subscribed": bool})
 GROUP_KEYS = Operation("group_keys", KeysInGroup, GroupKeys, "node", "group leader")
 """One group's part of `largest_keys`. Needs feature level 3."""
 

@@ -293,8 +293,10 @@ class GetKeys(OfSubscription):
     limit: Annotated[int, Field(low=1, high=MAX_LISTED_KEYS)]
 
 
-KeyRow = TypedDict("KeyRow", {"key": bytes | None, "hash": int, "ready": int, "in_flight": int})
-Keys = TypedDict("Keys", {"keys": list[KeyRow]})
+KeyCounts = TypedDict(
+    "KeyCounts", {"key": bytes | None, "hash": int, "ready": int, "in_flight": int}
+)
+Keys = TypedDict("Keys", {"keys": list[KeyCounts]})
 LARGEST_KEYS = Operation("largest_keys", GetKeys, Keys, "receive", "all group leaders")
 """The keys with the most waiting messages, in a queue that is fair or has a limit per key. `hash` is 0
 for the messages without a key. `key` is null for those, and if the leader cannot read it."""
