@@ -106,20 +106,14 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     ) -> None:
         self._prefetch = _checked_prefetch(prefetch)
         self._is_automatic = prefetch is None
-        self._prefetch_bytes = parse_size(prefetch_bytes, "prefetch_bytes")
-        if self._prefetch_bytes < 1:
-            raise InvalidArgument(f"prefetch_bytes is at least 1, not {shown(prefetch_bytes)}")
+        self._prefetch_bytes = _checked_prefetch_bytes(prefetch_bytes)
         self._clock = outside.clock
         self._settling = settling
         self._open_receiver = open_receiver
         self._proxy = SettlerProxy(self)
         self._seconds = seconds
         self._visibility_us = visibility_us(visibility_timeout)
-        self._handling_us = (
-            0
-            if max_handling_time is None
-            else duration_us(max_handling_time, "max_handling_time", high_us=VISIBILITY_MICROS_MAX)
-        )
+        self._handling_us = _handling_us(max_handling_time)
         self._auto_ack = auto_ack
         self._reconnects = reconnect
         self._reconnect = Reconnect(outside, queue, enabled=reconnect)
@@ -130,7 +124,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._rate = HandlingRate(self._clock)
         self._ahead = 0
         """The size of an automatic prefetch, as last computed."""
-        self._pace: Pace | None = None
+        self.pace: Pace | None = None
+        """Internal: None unless the queue is fair or limited."""
         self._accepted_at = 0
         self._auto_acking = 0
         self._unacked = UnackedMessages()
@@ -170,10 +165,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self.nacks_overdue = True
         """Internal: a worker that enforces `max_handling_time` itself clears it before `open`."""
         self.free_slots: Callable[[], int] | None = None
-        """Internal, for a reader that only passes messages on: how many more could start now.
-
-        Under rule 6 it replaces the number of waiting callers. Call `review` when it changes.
-        """
+        """Internal, for a reader that only passes messages on: how many more could start now. Under
+        rule 6 it replaces the number of waiting callers. Set `prefetch` again when it changes."""
 
     @property
     def prefetch(self) -> int:
@@ -190,8 +183,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._is_automatic = prefetch is None
         self._collect()
         self._requeue_surplus()
-        self._review_credit()
-        self._wake_fetcher()
+        self._review()
 
     # --- Opening and closing -----------------------------------------------------------------
 
@@ -211,7 +203,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._handling_us = (self._handling_us or info.max_handling_us) if self.nacks_overdue else 0
         self._is_by_key = info.is_by_key
         self._info = info
-        self._pace = pace_of(info)
+        self.pace = pace_of(info)
         self._receiver.turns.count_held = self._unacked.by_group
         self._gate.isolation_seconds = self._visibility_us / SECOND_US
         self._keep_alive.begin(self._visibility_us)
@@ -366,17 +358,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._readers_peak = max(self._readers_peak, readers)
             self._is_stalled = False
             self._acks.send_now()
-        self.review()
+        self._review()
 
-    def review(self) -> None:
-        """Internal: the application may want more messages than before, or fewer."""
+    def _review(self) -> None:
+        """The application may want more messages than before, or fewer."""
         self._review_credit()
         self._wake_fetcher()
-
-    @property
-    def pace(self) -> Pace | None:
-        """Internal: None unless the queue is fair or limited."""
-        return self._pace
 
     def has_buffered(self) -> bool:
         """Internal: whether it holds messages that the application has not taken."""
@@ -481,7 +468,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             full_buffer = self._acks.note(message)
             if full_buffer is not None:
                 await self._reconnect.run(full_buffer.settle)
-        if self._pace and self._pace.is_limited:
+        if self.pace and self.pace.is_limited:
             self._acks.send_now()
 
     def ack_nowait(self, message: BaseMessage) -> bool:
@@ -494,7 +481,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         for message in messages:
             self._acks.note(message)
         if messages:
-            if self._pace and self._pace.is_limited:
+            if self.pace and self.pace.is_limited:
                 self._acks.send_now()
             self.settled(messages)
 
@@ -556,7 +543,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             wanted_bytes=self._fetch_bytes,
             wanted_for_us=lambda: (
                 AHEAD_CREDIT_MICROS
-                if (self._is_automatic or self._pace) and self._ahead
+                if (self._is_automatic or self.pace) and self._ahead
                 else CREDIT_US
             ),
             is_idle=self._is_idle,
@@ -572,7 +559,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             await self._take(receiver, existing=True)
 
         try:
-            if self._pace and not self._wanted():  # The first receive may be far off.
+            if self.pace and not self._wanted():  # The first receive may be far off.
                 await receiver.subscribe()
             await self._reconnect.run(partial(self._take, receiver, existing=False))
             while self.is_open:
@@ -601,7 +588,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         )
         if messages:
             self._accept(messages, self._clock.monotonic() - begun)
-            if self._pace:
+            if self.pace:
                 receiver.turns.update()
 
     def _accept(self, messages: list[AnyMessage], took_us: int) -> None:
@@ -618,7 +605,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._buffer.pending += messages
         self._is_none_eligible = False
         self._requeue_surplus()  # The limit may have been lowered meanwhile.
-        if self._pace and len(messages) > self._readers_peak + self._pace.ahead_max:
+        if self.pace and len(messages) > self._readers_peak + self.pace.ahead_max:
             self._keep_only(self._takers() + self._ahead)  # They were asked for before the limit.
         self._wake_reader.set()
 
@@ -630,8 +617,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     def _room_left(self) -> int:
         room = 0 if self._is_stalled else self._prefetch - self._unacked.count
-        if self._pace and not self._pace.ahead_max:
-            return max(min(room, self._wanted_at(self._pace)), 0)
+        if self.pace and not self.pace.ahead_max:
+            return max(min(room, self._wanted_at(self.pace)), 0)
         return room
 
     def _takers(self) -> int:
@@ -658,12 +645,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         buffered = len(self._buffer)
         is_blocked = self._readers and self._is_none_eligible
         is_early = 2 * room < self._prefetch or (self._is_automatic and 2 * buffered > self._ahead)
-        if is_early and buffered > self._readers and not (is_blocked or self._pace):
+        if is_early and buffered > self._readers and not (is_blocked or self.pace):
             return 0
         is_full = self._unacked.bytes + self._fetch_bytes() > self._prefetch_bytes
         if is_full and (buffered or not self._readers):
             return 0
-        if pace := self._pace:
+        if pace := self.pace:
             most = 1 + self._ahead if pace.is_one_by_one else room
             return max(min(self._wanted_at(pace), most, room), 0)
         if not self._is_automatic:
@@ -713,20 +700,20 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 receiver.check_options()
                 if self._readers:
                     continue
-                if self._pace is None and self._is_automatic:
+                if self.pace is None and self._is_automatic:
                     self._keep_only(max(2 * (self._rate.taken - before), 1))
-                elif self._pace and self._accepted_at <= begun:
-                    self._keep_only(0 if self._pace.is_limited else 1)
+                elif self.pace and self._accepted_at <= begun:
+                    self._keep_only(0 if self.pace.is_limited else 1)
 
     def _options_changed(self, info: QueueInfo) -> None:
-        pace, before = pace_of(info), self._pace
-        self._pace = pace
+        pace, before = pace_of(info), self.pace
+        self.pace = pace
         if pace == before or not self.is_open:
             return
         if pace:
             self._ahead = min(self._rate.briefly(self._rate.recent()), pace.ahead_max)
             self._keep_only(0 if info.config.get("paused") else self._readers + self._ahead)
-        self.review()
+        self._review()
 
     # --- Overdue messages and auto_ack -----------------------------------------------------------
 
@@ -799,6 +786,19 @@ def _checked_prefetch(prefetch: int | None) -> int:
             f"prefetch must be 0 to {MAX_RECEIVE_MESSAGES} messages, not {shown(prefetch)}"
         )
     return prefetch
+
+
+def _checked_prefetch_bytes(prefetch_bytes: Size) -> int:
+    size = parse_size(prefetch_bytes, "prefetch_bytes")
+    if size < 1:
+        raise InvalidArgument(f"prefetch_bytes is at least 1, not {shown(prefetch_bytes)}")
+    return size
+
+
+def _handling_us(max_handling_time: Duration | None) -> int:
+    if max_handling_time is None:
+        return 0
+    return duration_us(max_handling_time, "max_handling_time", high_us=VISIBILITY_MICROS_MAX)
 
 
 async def _cancel(tasks: list[asyncio.Task[None]]) -> None:

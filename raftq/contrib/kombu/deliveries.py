@@ -125,9 +125,9 @@ class Deliveries:
         return self._slots.free(subscription, sum([len(each.waiting) for each in others]))
 
     def _review(self) -> None:
-        for consumer, _ in self._consumers.values():
+        for subscription, (consumer, _) in self._consumers.items():
             if consumer.pace:
-                consumer.review()
+                consumer.prefetch = subscription.prefetch  # It counts the free slots again.
 
     def passed_on(self, message: Message, headers: Mapping[str, Any]) -> None:
         """The message's callback has returned."""
