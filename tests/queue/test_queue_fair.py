@@ -216,6 +216,19 @@ def test_a_pause_stops_deliveries_and_keeps_an_expiring_subscription():
     assert (world.get(), world.get(subscription="brief")) == ("ab", "ab")
 
 
+def test_a_subscription_expires_only_once_a_rate_no_longer_holds_it_back():
+    world = Keyed(delivery_rate="1/m", delivery_burst=4)
+    world.operate(commands.encode_subscribe, subscription="brief", expires_us=10 * SECOND)
+    world.send("abcde")
+    world.client.ack(world.client.take(subscription="brief"))
+    for _ in range(5):
+        world.tick(11)
+    assert world.subscription("brief").ready_queue.messages == 1
+    for _ in range(3):
+        world.tick(11)
+    assert [each.name for each in world.partition().subscriptions] == ["default"]
+
+
 @pytest.mark.parametrize("options", [{"fair": True}, {"paused": True}, {"delivery_rate": 1}])
 def test_they_need_feature_level_3(options):
     assert isinstance(World().update(**options), UnsupportedVersion)

@@ -309,7 +309,8 @@ def _refill(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
 def _expire_subscription(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
     partition, subscription = _subscription_of(state, due)
     state.touch(partition)
-    if subscription.in_flight or subscription.limit_reached():
+    is_held = subscription.ready_queue.messages and subscription.refill_at()
+    if subscription.in_flight or partition.config.paused or is_held:
         subscription.used = meta.log_time
     expires = subscription.used + subscription.expires_us
     if expires <= meta.log_time:
