@@ -168,3 +168,11 @@ groups:
           severity: warning
         annotations:
           summary: "{{ or $labels.queue \"A deleted queue\" }} dropped unacknowledged messages ({{ $labels.reason }}). Check its consumers and limits."
+
+      - alert: RaftqStandbyBehind
+        expr: min by (job, queue) (raftq_standby_lag_seconds) > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby of {{ $labels.queue }} is over a minute behind. Check raftq mirror --standby."

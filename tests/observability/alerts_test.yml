@@ -135,3 +135,19 @@ tests:
       - {eval_time: 35m, alertname: RaftqMessagesDiscarded}
       - {eval_time: 50m, alertname: RaftqMessagesDiscarded}
       - {eval_time: 65m, alertname: RaftqMessagesDiscarded, exp_alerts: *expired}
+
+  # The mirror of "jobs" has stopped. For "mails", only one node's metadata is stale.
+  - interval: 1m
+    input_series:
+      - series: 'raftq_standby_lag_seconds{job="raftq",instance="n1",queue="jobs"}'
+        values: 0+60x10
+      - series: 'raftq_standby_lag_seconds{job="raftq",instance="n1",queue="mails"}'
+        values: 0+60x10
+      - series: 'raftq_standby_lag_seconds{job="raftq",instance="n2",queue="mails"}'
+        values: 1x10
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftqStandbyBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq, queue: jobs}
+            exp_annotations: {summary: The standby of jobs is over a minute behind. Check raftq mirror --standby.}
