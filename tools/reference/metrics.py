@@ -9,6 +9,7 @@ from urllib.request import ProxyHandler, build_opener
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftq.backup.cluster import Cluster
 from raftq.embedded import Node
 from raftq.federation.metrics import MirrorCollector
 from raftq.federation.mirror import MirrorStats
@@ -16,6 +17,7 @@ from raftq.gateway.metrics import Metrics
 from raftq.observability.certificates import CertificateCollector
 from raftq.standby.metrics import StandbyCollector
 from raftq.standby.progress import QueueProgress, StandbyProgress
+from raftq.wire import operations as ops
 from reference.page import codes, escaped, table, with_generated
 
 
@@ -27,6 +29,8 @@ async def _of_node() -> str:
             await client.send_many("jobs", [b"acknowledged", b"purged"])
             await client.ack(await client.receive("jobs", max_messages=1, wait=10))
             await client.purge_queue("jobs")
+            origin = {"source": "0" * 32, "source_queue": 1, "run": 1}
+            await Cluster(client).call(ops.CREATE_STANDBY(name="copy", config={}, **origin))
             url = f"http://{node.admin_address}/metrics"
             response = await asyncio.to_thread(build_opener(ProxyHandler({})).open, url)
             with response:
