@@ -68,6 +68,8 @@ class Run:
         """By the primary's ids, the queues that have a problem."""
         self._revisions: dict[Key, tuple[int, int]] = {}
         self._target_clock = self._generation = self._committed_at = 0
+        self._attempts = 0
+        """Lengthens the hold after cuts that were lost or slow."""
         self._is_saved = False
         """Whether the partitions have saved nothing since the last commit."""
         self.has_ended = False
@@ -263,11 +265,15 @@ class Run:
 
         known = {one.key: one.revision for _, one in self._partitions() if one.revision}
         cut, began = Cut(self._source, known), self._now()
-        hold = _HOLD_MICROS + len(self._partitions()) * _HOLD_MICROS_PER_PARTITION
+        self._attempts += 1
+        hold = self._attempts * (
+            _HOLD_MICROS + len(self._partitions()) * _HOLD_MICROS_PER_PARTITION
+        )
         groups = list(partitions_by_group(narrow(before)))
         renewing = asyncio.ensure_future(_keep_renewing(cut))
         try:
             taken, _ = await cut.take(groups, min(hold, ops.BACKUP_HOLD_MICROS_MAX), narrow)
+            self._attempts = (self._now() - began) // _HOLD_MICROS
             if taken["queues"] != [each.source for each in self._followed.values()]:
                 await self._align(queues, catalog)
             if any(one.key not in cut.partitions for _, one in self._partitions()):

@@ -12,6 +12,7 @@ from standby_world import HOUR, Site, Sites, following, numbered, states, sync
 
 from raftq import AsyncClient, batch
 from raftq.backup.create import create
+from raftq.backup.cut import Cut
 from raftq.backup.restore import restore
 from raftq.errors import (
     AccessDenied,
@@ -395,6 +396,22 @@ def test_timers_keep_their_remaining_time_on_a_cluster_with_another_clock(sites)
         assert await west.receive("q", wait=8) == []
         assert len(await west.receive("q", wait=4)) == 1
 
+    sites.run(scenario)
+
+
+def test_a_slow_cut_gets_a_longer_hold(sites, monkeypatch):
+    capture = Cut._capture
+
+    async def slowly(self, *args):
+        await asyncio.sleep(2.5)
+        await capture(self, *args)
+
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await sync(east, west)
+        assert await states(west) == {"q": "standby"}
+
+    monkeypatch.setattr(Cut, "_capture", slowly)
     sites.run(scenario)
 
 
