@@ -14,6 +14,7 @@ from raftq.embedded import Node
 from raftq.federation.metrics import MirrorCollector
 from raftq.federation.mirror import MirrorStats
 from raftq.gateway.metrics import Metrics
+from raftq.ids import QueueId
 from raftq.observability.certificates import CertificateCollector
 from raftq.standby.metrics import StandbyCollector
 from raftq.standby.progress import QueueProgress, StandbyProgress
@@ -29,8 +30,11 @@ async def _of_node() -> str:
             await client.send_many("jobs", [b"acknowledged", b"purged"])
             await client.ack(await client.receive("jobs", max_messages=1, wait=10))
             await client.purge_queue("jobs")
-            origin = {"source": "0" * 32, "source_queue": 1, "run": 1}
-            await Cluster(client).call(ops.CREATE_STANDBY(name="copy", config={}, **origin))
+            await Cluster(client).call(
+                ops.CREATE_STANDBY(
+                    name="copy", config={}, source="0" * 32, source_queue=QueueId(1), run=1
+                )
+            )
             url = f"http://{node.admin_address}/metrics"
             response = await asyncio.to_thread(build_opener(ProxyHandler({})).open, url)
             with response:
