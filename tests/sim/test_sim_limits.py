@@ -6,12 +6,14 @@ from fractions import Fraction
 
 import pytest
 
+from raftq.queue.moving import loading
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.key_rates import KeyRates
 from raftq.queue.state.group import State
 from raftq.queue.state.throttle import Throttle
 from raftq.sim.checks.allowances import Pace, Windows
 from raftq.sim.run import simulate
+from raftq.sim.workloads import queues
 
 pytestmark = pytest.mark.simulation
 SEEDS_MAX = 20
@@ -28,6 +30,14 @@ def test_a_run_with_limits_is_clean(seed):
 def wrap(monkeypatch, owner, name, wrapper):
     original = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *arguments: wrapper(original, *arguments))
+
+
+def is_found(violation, **options):
+    runs = (
+        simulate(seed, seconds=10, operations=1_000, faults=0, limits=True, **options)
+        for seed in range(1, SEEDS_MAX)
+    )
+    return any(re.search(violation, " ".join(run.violations)) for run in runs)
 
 
 def ignoring(**changes):
@@ -48,14 +58,26 @@ BUGS = {
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("violation", BUGS)
 def test_each_rule_finds_its_bug(monkeypatch, violation):
     wrap(monkeypatch, *BUGS[violation])
-    runs = (
-        simulate(seed, seconds=10, operations=1_000, faults=0, limits=True)
-        for seed in range(1, SEEDS_MAX)
-    )
-    assert any(re.search(violation, " ".join(run.violations)) for run in runs)
+    assert is_found(violation)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_a_bucket_that_refills_in_a_move_is_found(monkeypatch):
+    def refill(original, state, transit, now):
+        effects = original(state, transit, now)
+        for subscription in state.partitions[transit.queue, transit.number].subscriptions.values():
+            if subscription.throttle is not None:
+                subscription.throttle.full_at = 0
+        return effects
+
+    wrap(monkeypatch, loading, "install", refill)
+    monkeypatch.setattr(queues, "_LIMITS", {"delivery_rate": (5,)})
+    assert is_found("default had .* deliveries in", moves=True)
 
 
 @pytest.mark.parametrize("seed", range(20))

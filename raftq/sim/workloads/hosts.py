@@ -8,7 +8,7 @@ from typing import Final
 from raftq.sim.workloads.consuming import Prefetcher, Receiver, Redriver, TemporarySubscriber
 from raftq.sim.workloads.holds import HoldReader
 from raftq.sim.workloads.leasing import LeaseConsumer
-from raftq.sim.workloads.limiting import LimitChanger
+from raftq.sim.workloads.limiting import EagerReceiver, LimitChanger
 from raftq.sim.workloads.partitions import PartitionAdder
 from raftq.sim.workloads.producing import (
     Bulk,
@@ -30,7 +30,10 @@ HOSTS: Final[dict[str, tuple[type[Worker], ...]]] = {
     "c4": (Receiver, Prefetcher, Replayer, TemporarySubscriber, Redriver, QueueChurner),
 }
 
-WITH_LIMITS: Final = HOSTS | {"c1": (*HOSTS["c1"], LimitChanger)}
+WITH_LIMITS: Final = HOSTS | {
+    "c1": (*HOSTS["c1"], LimitChanger),
+    "c3": (*HOSTS["c3"], EagerReceiver),
+}
 """The hosts of a run with delivery limits."""
 
 CRASHING: Final = ("c2", "c3")

@@ -1,8 +1,9 @@
-"""The worker that changes the delivery limits of queues in use, and pauses them."""
+"""Workers that change the delivery limits of queues in use, and that use them up."""
 
 import asyncio
 from typing import Any
 
+from raftq.sim.workloads.consuming import WAIT_SECONDS, Receiver
 from raftq.sim.workloads.queues import GENEROUS, THROTTLES, QueuePlan
 from raftq.sim.workloads.worker import Worker
 
@@ -36,3 +37,23 @@ class LimitChanger(Worker):
 
     async def _update(self, plan: QueuePlan, **options: Any) -> None:
         await self.call("limit", self.client.update_queue(plan.name, **options))
+
+
+class EagerReceiver(Receiver):
+    """Receives from one queue without a rest, so that its token buckets are usually empty."""
+
+    name = "glutton"
+    needs = (THROTTLES,)
+
+    async def work(self) -> None:
+        plan = self.queue()
+        for _ in range(self.choose.randint(1, 30)):
+            count = self.choose.choice((1, 3, 50))
+            receiving = self.client.receive(plan.name, max_messages=count, wait=WAIT_SECONDS)
+            if not (messages := await self.call("receive", receiving)):
+                return
+            self.workload.delivered(messages)
+            await self._ack(messages)
+
+    async def rest(self, operations: int) -> None:
+        await super().rest(min(operations, 1))
