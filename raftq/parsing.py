@@ -14,9 +14,6 @@ from typing import Final
 
 from raftq.errors import InvalidArgument
 from raftq.rates import UNIT_SECONDS
-from raftq.rates import Rate as Rate  # noqa: PLC0414
-from raftq.rates import exact_rate as exact_rate  # noqa: PLC0414
-from raftq.rates import parse_rate as parse_rate  # noqa: PLC0414
 
 Duration = float | timedelta | str
 """Seconds, a `timedelta`, or text with units such as "500ms", "30s" or "1h30m"."""

@@ -21,16 +21,8 @@ from raftq.limits import (
     TIMESTAMP_MICROS_MAX,
     VISIBILITY_MICROS_MAX,
 )
-from raftq.parsing import (
-    Duration,
-    Rate,
-    Size,
-    normalize_choice,
-    parse_choice,
-    parse_duration,
-    parse_rate,
-    parse_size,
-)
+from raftq.parsing import Duration, Size, normalize_choice, parse_choice, parse_duration, parse_size
+from raftq.rates import Rate, parse_rate
 from raftq.wire import operations as ops
 from raftq.wire.requests import ACKS_NAMES, ACKS_QUEUE
 

@@ -7,7 +7,7 @@ between, so such a consumer fetches for the callers that wait, and for a quick h
 from typing import Final, NamedTuple
 
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.parsing import parse_rate
+from raftq.rates import parse_rate
 
 _AHEAD_MAX: Final = 500
 

@@ -9,14 +9,8 @@ from typing import Any, Final, Literal, NamedTuple
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.call import RESERVED, Queue
-from raftq.parsing import (
-    exact_duration,
-    exact_rate,
-    exact_size,
-    parse_duration,
-    parse_rate,
-    parse_size,
-)
+from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
+from raftq.rates import exact_rate, parse_rate
 
 Kind = Literal["duration", "size", "count", "rate", "flag", "choice", "queue"]
 Options = dict[str, Any]

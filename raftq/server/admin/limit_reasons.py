@@ -6,9 +6,9 @@ A reason's code is the name of the option.
 from collections.abc import Iterator
 from typing import Any, Final
 
-from raftq.parsing import parse_rate
 from raftq.queue.config import QueueConfig
 from raftq.queue.state.throttle import DELIVERY_RATE, MAX_IN_FLIGHT, PAUSED
+from raftq.rates import parse_rate
 from raftq.wire import operations as ops
 
 _NAMED_MAX: Final = 5

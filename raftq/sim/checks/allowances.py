@@ -3,8 +3,8 @@
 from fractions import Fraction
 from typing import Final, NamedTuple
 
-from raftq.parsing import parse_rate
 from raftq.queue.config import QueueConfig
+from raftq.rates import parse_rate
 from raftq.sim.checks.partition_model import NEVER
 
 _SECOND: Final = 1_000_000
