@@ -135,7 +135,7 @@ class NodeCollector(Collector):
         return GaugeMetricFamily(
             "raftq_backup_age_seconds",
             "Time since the cut of the last complete backup, or +Inf; aggregate with min.",
-            value=max(now - cut_at, 0) / SECOND if cut_at else float("inf"),
+            value=abs(now - cut_at) / SECOND if cut_at else float("inf"),
         )
 
     def _standby_lag(self) -> Metric:

@@ -16,12 +16,12 @@ def _lease(tables: Tables, command: commands.LeaseBackup) -> None:
         check_none_running(tables, command.now)
     if row.run == command.run or command.until:
         row = replace(row, run=command.run, until=command.until)
-    tables.put_backup(replace(row, cut_at=max(row.cut_at, command.cut_at)))
+    tables.put_backup(replace(row, cut_at=command.cut_at or row.cut_at))
 
 
 def check_none_running(tables: Tables, now: int) -> None:
     """Raises: Busy."""
-    if now < tables.backup.until:
+    if tables.backup.is_leased(now):
         raise Busy("a backup is running; retry when it has finished", retry_after=1)
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Struct
 
 from raftq.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.limits import SECOND
 from raftq.placement.federation import Destination
 
 ReplicaState = Literal["pending", "created", "lost"]
@@ -92,6 +93,10 @@ class Backup(Struct, frozen=True, array_like=True):
     """The end of the lease of the backup `run`; 0 once that has ended."""
     cut_at: int = 0
     """The time of the last complete backup; 0 if there is none."""
+
+    def is_leased(self, now: int) -> bool:
+        """A lease that ends more than an hour from now was taken on a wrong clock, and is void."""
+        return now < self.until <= now + 3_600 * SECOND
 
 
 class Standby(Struct, frozen=True, array_like=True):
