@@ -8,5 +8,6 @@ credentials  encrypts the users with a passphrase
 cluster      the requests that a backup and a restore send
 cut          takes one consistent cut of all groups
 saving       stores one partition's batches and state
+unfinished   the restores that have not finished
 create, verify, prune, restore   the commands
 """

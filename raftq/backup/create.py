@@ -11,10 +11,11 @@ from raftq.backup.cluster import Cluster, Progress, no_progress, together
 from raftq.backup.credentials import Protector
 from raftq.backup.cut import Cut, Key, partitions_by_group
 from raftq.backup.locks import Lock
-from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
+from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue, time_in
 from raftq.backup.repository import Repository
 from raftq.backup.saving import PartitionSaver
 from raftq.backup.transfers import Uploads
+from raftq.backup.unfinished import backups_of, restore_notes
 from raftq.client.client import AsyncClient
 from raftq.env.offload import offload
 from raftq.errors import (
@@ -74,6 +75,18 @@ def _earlier_pieces(
 
     Raises: ClusterMismatch.
     """
+    if (manifest := _newest(repository, cluster)) is None:
+        return {}
+    sizes = {name: size for name, size in repository.sizes().items() if name not in damaged}
+    return {
+        (queue.id, number): _intact(partition.pieces, sizes)
+        for queue in manifest.queues
+        for number, partition in enumerate(queue.partitions)
+    }
+
+
+def _newest(repository: Repository, cluster: str) -> Manifest | None:
+    """The newest readable backup. Raises: ClusterMismatch."""
     for name in reversed(repository.backups()):
         try:
             manifest = repository.manifest(name)
@@ -83,13 +96,15 @@ def _earlier_pieces(
             raise ClusterMismatch(
                 f"{repository.store} has the backups of another cluster; give each cluster its own"
             )
-        sizes = {name: size for name, size in repository.sizes().items() if name not in damaged}
-        return {
-            (queue.id, number): _intact(partition.pieces, sizes)
-            for queue in manifest.queues
-            for number, partition in enumerate(queue.partitions)
-        }
-    return {}
+        return manifest
+    return None
+
+
+def _place_last(repository: Repository, manifest: Manifest) -> None:
+    """Make its id follow all others. Raises: ClusterMismatch if another cluster has come first."""
+    if names := repository.backups():
+        _newest(repository, manifest.cluster)
+        manifest.follows = time_in(names[-1])
 
 
 def _intact(pieces: list[Piece], sizes: dict[str, int]) -> list[Piece]:
@@ -135,6 +150,7 @@ class _Run:
         try:
             manifest = await self._save()
             await self._uploads.finish()
+            await offload(_place_last, self._uploads.repository, manifest)
             await offload(lock.renew)
             try:
                 await offload(self._uploads.repository.commit, manifest)
@@ -228,6 +244,7 @@ class _Run:
             queues,
             catalog["incomplete"],
             protection,
+            backups_of(await restore_notes(self._cluster, catalog)),
         )
 
     async def _each(self, phase: str, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:

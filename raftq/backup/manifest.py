@@ -14,6 +14,9 @@ from msgspec import Meta, Struct
 from raftq.errors import Corrupted, UnsupportedVersion
 
 _FORMAT: Final = 1
+_ID_FORMAT: Final = "%Y%m%dT%H%M%S.%fZ"
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
 
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 """The name of an object: the SHA-256 of its bytes."""
@@ -78,12 +81,16 @@ class Manifest(_Versioned):
     incomplete: list[str] = []
     """The queues that were being restored or imported, and whose messages it therefore lacks."""
     credentials: Protection = "plain"
+    restoring_from: list[str] = []
+    """The backups that the restores of those queues need."""
+    follows: int = 0
+    """The time in the id of the backup before it."""
 
     @property
     def name(self) -> str:
-        """The backup's id. Ids sort by time."""
-        time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=self.cut_at)
-        return time.strftime("%Y%m%dT%H%M%S.%fZ")
+        """The backup's id. Ids sort in the order of the backups, also if a clock was wrong."""
+        time = _EPOCH + max(self.cut_at, self.follows + 1) * _MICROSECOND
+        return time.strftime(_ID_FORMAT)
 
     @property
     def size(self) -> int:
@@ -95,6 +102,11 @@ class Manifest(_Versioned):
             for partition in queue.partitions:
                 yield from (piece.digest for piece in partition.pieces)
                 yield from partition.state
+
+
+def time_in(name: str) -> int:
+    """The time in a backup's id."""
+    return (datetime.strptime(name, _ID_FORMAT).replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 
 
 def encode(manifest: Manifest) -> bytes:

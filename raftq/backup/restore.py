@@ -17,6 +17,7 @@ from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.placement import Placement
 from raftq.backup.repository import Repository
 from raftq.backup.source import SavedSource
+from raftq.backup.unfinished import restore_notes
 from raftq.backup.verify import verify_queues
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_queue_options
@@ -82,7 +83,10 @@ async def restore(
     if names is None:
         names = {each.name: each.name for each in manifest.queues if each.name not in SYSTEM_QUEUES}
     if missing := names.keys() - {each.name for each in manifest.queues}:
-        raise QueueNotFound(f"backup {manifest.name} has no queue {min(missing)!r}")
+        raise QueueNotFound(
+            f"backup {manifest.name} has no queue {min(missing)!r}; `raftq backup list --json` "
+            "shows which backups have it, and --backup selects one"
+        )
     if len(set(names.values())) < len(names):
         raise InvalidArgument("two queues cannot be restored under one name")
     catalog, _ = await cluster.catalog()
@@ -158,6 +162,8 @@ class _Run:
                 or dict(queue["config"]).get(f"label:{ops.RESTORE_LABEL}") == note
             ):
                 targets.append(_Target(saved, name, note, queue, move))
+            elif queue["state"] == "restoring":
+                raise await self._unfinished(queue)
             elif skip_existing:
                 self.result.skipped.append(name)
             else:
@@ -166,6 +172,15 @@ class _Run:
                     "another name with --as, or leave it out with --skip-existing"
                 )
         return targets
+
+    async def _unfinished(self, queue: ops.QueueDefinition) -> QueueExists:
+        """The error for a queue that another restore has begun. To skip it would hide that."""
+        name, (catalog, _) = queue["name"], await self._cluster.catalog()
+        backup = ops.restored_backup((await restore_notes(self._cluster, catalog)).get(name, ""))
+        return QueueExists(
+            f"queue {name!r} is being restored by another command; if that was interrupted, repeat "
+            f"it with --backup {backup or 'ID'}, or run `raftq queue delete {name} --force`"
+        )
 
     async def create(self, targets: list[_Target]) -> None:
         """Imports begin as early as they can: nothing can be colocated with a queue in an import."""

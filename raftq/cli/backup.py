@@ -16,6 +16,7 @@ from raftq.backup.credentials import PASSPHRASE_VARIABLE, read_users
 from raftq.backup.manifest import Manifest
 from raftq.backup.repository import Repository
 from raftq.backup.transfers import THREADS
+from raftq.backup.unfinished import interrupted_backup
 from raftq.cli.connect import with_client
 from raftq.cli.declared import App
 from raftq.cli.options import (
@@ -243,6 +244,8 @@ def prune(
         f"{'would delete' if dry_run else 'deleted'} {len(result.deleted)} of "
         f"{len(result.deleted) + len(result.kept)} backups, and {result.objects} unused files"
     )
+    for name in result.kept[:-keep]:
+        print_warning(f"backup {name} is kept, because a restore has not finished", as_json=as_json)
     print_result(as_json, text, **result._asdict(), dry_run=dry_run)
 
 
@@ -286,7 +289,15 @@ def restore(
     manifest = repository.manifest(backup)
 
     async def work(client: AsyncClient) -> restoring.Restored:
+        nonlocal manifest
         set_threads(THREADS)
+        begun = None if backup else await interrupted_backup(client, repository, names)
+        if begun and begun.name != manifest.name:
+            print_warning(
+                f"continuing the unfinished restore from backup {begun.name}, which is not the newest",
+                as_json=as_json,
+            )
+            manifest = begun
         with Progress() as bar:
             return await restoring.restore(
                 client,

@@ -47,8 +47,10 @@ class DirectoryStore:
                 file.flush()
                 os.fsync(descriptor)
             Path(temporary).replace(path)
-        except BaseException:
+        except BaseException as error:
             Path(temporary).unlink(missing_ok=True)
+            if isinstance(error, OSError) and error.errno and not error.filename:
+                error.filename = str(path)  # Or a full disk could be taken for a node's.
             raise
         _sync(path.parent)
 

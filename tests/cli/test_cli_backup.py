@@ -6,8 +6,10 @@ import signal
 
 import pytest
 
-from raftq.backup import create, prune
+from raftq.backup import create, manifest, prune, restore
 from raftq.backup.manifest import Manifest
+from raftq.backup.repository import Repository
+from raftq.env.directory_store import DirectoryStore
 from raftq.launcher.processes import Processes
 
 
@@ -40,6 +42,29 @@ def test_a_queue_is_backed_up_and_restored_beside_itself(tmp_path, run, objects)
     min((store / "objects").iterdir()).write_bytes(b"damaged")
     result = run("backup", "verify", store)
     assert (result.exit_code, "checksum" in result.stderr) == (1, True)
+
+
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_restore_continues_with_its_backup_unless_one_is_chosen(
+    tmp_path, run, monkeypatch, is_chosen
+):
+    repository = Repository(DirectoryStore(tmp_path))
+    begun, newest = (Manifest("c", time, False, {}, "0" * 64, []) for time in (5, 6))
+    for each in begun, newest:
+        repository.store.write(f"backups/{each.name}", manifest.encode(each))
+
+    async def interrupted(*_):
+        return begun
+
+    async def restoring(_client, _repository, chosen, **_):
+        return restore.Restored(chosen.name)
+
+    monkeypatch.setattr("raftq.cli.backup.interrupted_backup", interrupted)
+    monkeypatch.setattr(restore, "restore", restoring)
+    result = run("backup", "restore", tmp_path, *(("--backup", newest.name) if is_chosen else ()))
+    assert result.stdout == f"restored backup {(newest if is_chosen else begun).name}\n"
+    assert ("continuing" in result.stderr) != is_chosen
 
 
 def test_a_directory_without_a_manifest_has_no_backup(tmp_path, run, objects):

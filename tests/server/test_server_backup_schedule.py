@@ -1,0 +1,161 @@
+"""Scheduled backups and prunes that meet an unfinished restore, a wrong clock or another cluster."""
+
+import errno
+import os
+
+import pytest
+from backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, run
+from server_world import World
+
+from raftq.backup import create as creating
+from raftq.backup import restore as restoring
+from raftq.backup.cluster import Cluster
+from raftq.backup.prune import prune
+from raftq.backup.restore import restore
+from raftq.backup.unfinished import interrupted_backup
+from raftq.embedded.metrics import NodeCollector
+from raftq.env.directory_store import DirectoryStore
+from raftq.errors import ClusterMismatch, Corrupted, QueueExists
+from raftq.limits import SECOND
+from raftq.wire import operations as ops
+
+YEAR = 365 * 24 * HOUR
+
+
+@pytest.fixture
+def node():
+    with World("n1") as world:
+        run(world, lambda client: client.create_queue("q"))
+        send(world, b"1")
+        yield world
+
+
+def send(world, body):
+    run(world, lambda client: client.send("q", body))
+
+
+def jump(world, seconds):
+    """A node follows a jump of its clock once that has lasted for 30 s."""
+    world.machines["n1"].clock.jump_wall(seconds * SECOND)
+    world.run(35)
+
+
+def interrupt_restore(world, repository, monkeypatch, step, names):
+    def interrupted(*_):
+        raise InterruptedError
+
+    async def work(client):
+        with pytest.raises(InterruptedError):
+            await restore(client, repository, repository.manifest(), names=names)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring._Run, step, interrupted)
+        run(world, work)
+
+
+@pytest.mark.parametrize("step", ["_begin", "_copied", "_switch"])
+def test_a_restore_from_a_newer_backup_does_not_skip_an_unfinished_queue(node, monkeypatch, step):
+    repository, names = new_repository(), {"q": "r"}
+    first = back_up(node, repository)
+    interrupt_restore(node, repository, monkeypatch, step, names)
+    send(node, b"2")
+    second = back_up(node, repository)
+
+    async def repeat(client):
+        with pytest.raises(QueueExists, match=f"--backup {first.name}"):
+            await restore(client, repository, second, names=names, skip_existing=True)
+        for other in None, {"q": "s"}, {"p": "r"}:
+            assert await interrupted_backup(client, repository, other) is None
+        assert await interrupted_backup(client, new_repository(), names) is None
+        begun = await interrupted_backup(client, repository, names)
+        await restore(client, repository, begun, names=names, skip_existing=True)
+        assert await interrupted_backup(client, repository, names) is None
+        return await drain(client, "r")
+
+    assert run(node, repeat) == [b"1"]
+
+
+@pytest.mark.parametrize("step", ["_begin", "_copied", "_switch"])
+def test_prune_keeps_the_only_copy_of_a_queue_that_is_being_restored(node, monkeypatch, step):
+    repository = new_repository()
+    first = back_up(node, repository)
+    run(node, lambda client: client.delete_queue("q", force=True))
+    interrupt_restore(node, repository, monkeypatch, step, None)
+    second, third = back_up(node, repository), back_up(node, repository)
+    pruned = prune(repository, 1, node.client_environment)
+    assert (pruned.kept, pruned.deleted) == ([first.name, third.name], [second.name])
+
+    async def repeat(client):
+        await restore(client, repository, await interrupted_backup(client, repository, None))
+
+    run(node, repeat)
+    last = back_up(node, repository)
+    assert prune(repository, 1, node.client_environment).kept == [last.name]
+    assert in_new_cluster(repository, lambda client: drain(client, "q")) == [b"1"]
+
+
+def test_a_backup_made_on_a_wrong_clock_does_not_stay_the_newest(node):
+    def age():
+        return NodeCollector(node.nodes["n1"])._backup_age().samples[0].value
+
+    repository = new_repository()
+    jump(node, YEAR)
+    early = back_up(node, repository)
+    jump(node, -YEAR)
+    assert age() > YEAR - HOUR
+    send(node, b"2")
+    later = back_up(node, repository)
+    assert later.cut_at < early.cut_at
+    node.run(5)
+    assert 5 <= age() < 10
+    assert prune(repository, 1, node.client_environment).deleted == [early.name]
+    assert in_new_cluster(repository, lambda client: drain(client, "q")) == [b"1", b"2"]
+
+
+def test_the_lease_of_a_backup_that_died_on_a_wrong_clock_is_void(node):
+    jump(node, YEAR)
+    run(node, lambda c: Cluster(c).call(ops.BACKUP_LEASE(run=1, is_running=True, cut_at=0)))
+    jump(node, -YEAR)
+    assert [each.name for each in back_up(node, new_repository()).queues] == ["q"]
+
+
+def test_of_two_clusters_that_begin_in_an_empty_store_the_later_is_refused(node, monkeypatch):
+    repository, other, save = new_repository(), new_repository(), creating._Run._save
+    with World("n1", seed=7) as world:
+        first = back_up(world, other)
+
+    async def overtaken(self):
+        repository.store.files.update(other.store.files)
+        return await save(self)
+
+    async def work(client):
+        with pytest.raises(ClusterMismatch):
+            await creating.create(client, repository)
+
+    monkeypatch.setattr(creating._Run, "_save", overtaken)
+    run(node, work)
+    assert repository.backups() == [first.name]
+
+
+def test_prune_says_how_to_get_past_an_earlier_damaged_backup(node):
+    repository = new_repository()
+    names = [back_up(node, repository).name for _ in range(3)]
+    repository.store.write(f"backups/{names[1]}", b"damaged")
+    with pytest.raises(Corrupted, match=f"delete backups/{names[1]}"):
+        prune(repository, 2, node.client_environment)
+    repository.store.delete(f"backups/{names[1]}")
+    assert prune(repository, 2, node.client_environment).kept == [names[0], names[2]]
+
+
+def test_a_full_destination_is_named(tmp_path, monkeypatch):
+    def full(_descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    store = DirectoryStore(tmp_path)
+    store.write("objects/a", b"1")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", full)
+        with pytest.raises(OSError, match="No space") as caught:
+            store.write("objects/b", b"2")
+    assert str(tmp_path / "objects" / "b") in str(caught.value)
+    assert store.names("objects") == ["a"]
