@@ -216,7 +216,9 @@ class FairQueue:
 
     def take(self, count: int, taken: list[SpanFields]) -> int:
         offsets: list[int] = []
-        left = count
+        if self._is_only_fair and self._limits.is_fair and not self._unkeyed:
+            offsets = self._take_round(count)
+        left = count - len(offsets)
         while left and (backlog := self._top()) is not None:
             heappop(self._heap)
             some = 1
@@ -240,9 +242,29 @@ class FairQueue:
             if self._is_ordered:
                 self._taking[backlog] = None
             self._offer(backlog)
-        for start, stop in _runs(sorted(offsets)):
-            self.ready.take(start, stop, taken)
+        self.ready.take_all(sorted(offsets), taken)
         return count - left
+
+    def _take_round(self, count: int) -> list[int]:
+        """A faster `take` of one message from each key that has the fewest in flight."""
+        if self._top() is None:
+            return []
+        heap, known, key_of, changed = self._heap, self._keys, self._key_of, self._changed
+        end, clock = ((heap[0] >> 128) + 1) << 128, self._clock
+        offsets: list[int] = []
+        while count and heap and heap[0] < end:
+            entry = heappop(heap)
+            backlog = known.get(key_of(offset := entry & _OFFSET_MASK))
+            if backlog is not None and backlog.entry == entry:
+                offsets.append(offset)
+                backlog.skip(1)
+                backlog.outstanding += 1
+                clock, count = clock + 2, count - 1
+                backlog.turn = clock + 1
+                backlog.entry, changed[backlog] = NOT_OFFERED, None
+        self._clock = clock
+        self._eligible -= len(offsets)
+        return offsets
 
     def _take_unkeyed(self, count: int, taken: list[SpanFields]) -> None:
         self._unkeyed -= count
@@ -531,18 +553,6 @@ class FairQueue:
             for start, stop in parts:
                 self.count_retrying(start, stop, 1)
             yield
-
-
-def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
-    """Ascending offsets as ranges."""
-    start = stop = offsets[0] if offsets else 0
-    for offset in offsets:
-        if offset != stop:
-            yield start, stop
-            start = offset
-        stop = offset + 1
-    if offsets:
-        yield start, stop
 
 
 def _first_of(ranges: Iterable[tuple[int, int]], count: int) -> list[tuple[int, int]]:

@@ -1,7 +1,9 @@
 """A set of ready messages from which any can be taken: ranges of new ones, and spans of the others."""
 
+from collections import deque
 from collections.abc import Iterator
 from heapq import merge
+from itertools import compress, pairwise, repeat
 from typing import Any
 
 from raftq.queue.ordering.waiting import WaitingSpans
@@ -56,6 +58,20 @@ class ReadySpans:
         else:
             self.new.remove(start, stop)
             taken.append((start, stop, 0, 0, ()))
+
+    def take_all(self, offsets: list[int], taken: list[SpanFields]) -> None:
+        """`take` for ascending members."""
+        if not offsets:
+            return
+        begins = [True, *[offset != last + 1 for last, offset in pairwise(offsets)]]
+        starts = list(compress(offsets, begins))
+        stops = [last + 1 for last in compress(offsets, [*begins[1:], True])]
+        if self.waiting:
+            for start, stop in zip(starts, stops, strict=True):
+                self.take(start, stop, taken)
+        else:
+            deque(map(self.new.remove, starts, stops), 0)
+            taken += zip(starts, stops, repeat(0), repeat(0), repeat(()))
 
     def withdraw(self, start: int, stop: int) -> list[Span]:
         """Remove and return the members in [start, stop), ascending."""
