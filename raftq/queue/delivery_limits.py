@@ -32,6 +32,11 @@ class Rate(NamedTuple):
         """The new `full_at`."""
         return max(full_at, now) + tokens * self.interval
 
+    def take_over(self, old: "Rate", full_at: int, now: int) -> int:
+        """The `full_at` of a bucket that lacks as many tokens as it did under the `old` rate."""
+        lacking = max(full_at - now, 0) * self.interval // old.interval
+        return now + min(lacking, self.burst * self.interval)
+
     def next_token(self, full_at: int) -> int:
         """When an empty bucket has a token again."""
         return full_at - (self.burst - 1) * self.interval

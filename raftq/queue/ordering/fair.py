@@ -97,14 +97,16 @@ class FairQueue:
     # --- Limits -------------------------------------------------------------------------------
 
     def configure(self, limits: DeliveryLimits) -> None:
-        """A new rate per key starts with full buckets."""
+        """A new rate per key keeps the number of spent tokens."""
         old, self._limits = self._limits, limits
         self._is_only_fair = not self._is_ordered and limits.key == KeyLimits()
         keyless, key = limits.keyless.rate, limits.key.rate
         if keyless is None or key is None:
             self.rates = None
-        elif self.rates is None or self.rates.rates != (keyless, key):
+        elif self.rates is None:
             self.rates = KeyRates(keyless, key)
+        elif self.rates.rates != (keyless, key):
+            self.rates.change(keyless, key)
         if (old.is_fair, old.key, old.keyless) != (limits.is_fair, limits.key, limits.keyless):
             self._changed = dict.fromkeys(self._keys.values())
 

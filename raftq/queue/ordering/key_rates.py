@@ -26,6 +26,14 @@ class KeyRates:
     def __len__(self) -> int:
         return len(self._full_at)
 
+    def change(self, keyless: Rate, key: Rate) -> None:
+        """Each bucket keeps its number of spent tokens."""
+        old, buckets, now = self.rates, self._full_at, self._now
+        self.rates, self._full_at, self._empty = (keyless, key), OrderedDict(), []
+        for each, full_at in buckets.items():
+            if full_at > now:
+                self._store(each, self.rates[each != 0].take_over(old[each != 0], full_at, now))
+
     def tokens(self, key: int) -> int:
         return self.rates[key != 0].tokens(self._full_at.get(key, 0), self._now)
 

@@ -28,8 +28,7 @@ class Throttle:
         if new is None:
             self.full_at = self.now = 0
         elif old is not None and old != new:
-            spent = old.burst - old.tokens(self.full_at, self.now)
-            self.full_at = new.spend(0, self.now, min(spent, new.burst))
+            self.full_at = new.take_over(old, self.full_at, self.now)
 
     def advance(self, log_time: int) -> None:
         if self.limits.rate is not None:

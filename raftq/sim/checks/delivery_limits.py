@@ -37,6 +37,8 @@ class _Usage:
         self.indebted: Windows | None = None
         """The same, if the burst was used up under an earlier rate."""
         self.keys: dict[int, Windows] = {}
+        self.indebted_keys: dict[int, Windows] = {}
+        """Like `indebted`, for the keys that were served under an earlier rate."""
         self.unacked: dict[int, None] = {}
         """Includes all offsets in flight."""
         self.unsettled: dict[int, None] = {}
@@ -86,7 +88,7 @@ class LimitModel:
             self._usages[name] = usage
             usage.pace(new.whole.pace, max(now, self._latest))
             if (old.key.pace, old.keyless.pace) != (new.key.pace, new.keyless.pace):
-                usage.keys = {}
+                self._restart_keys(usage, max(now, self._latest))
         if _is_by_key(config):
             self._keyed_from = min(self._keyed_from, self._partition.next_offset)
         elif config.ordering != BY_KEY and not config.is_sqs and self._keyed_from < NEVER:
@@ -94,6 +96,13 @@ class LimitModel:
         if self._is_unsure and self._keyed_from == NEVER and not config.is_sqs:
             unsettled = sum(len(self._unsettled(each)) for each in self._usages.values())
             self._is_unsure = unsettled > CONVERTED_BACK
+
+    def _restart_keys(self, usage: _Usage, now: int) -> None:
+        served, usage.keys, usage.indebted_keys = usage.keys | usage.indebted_keys, {}, {}
+        for key in served:
+            if pace := self._allowance(key).pace:
+                usage.indebted_keys[key] = Windows(pace)
+                usage.indebted_keys[key].add(now, pace.burst)
 
     def published(self, base: int) -> None:
         """A standard SQS queue is fair from the first batch with a key."""
@@ -113,7 +122,8 @@ class LimitModel:
         self._latest += micros
         self._is_listed = False
         for usage in self._usages.values():
-            for windows in filter(None, (usage.whole, usage.indebted, *usage.keys.values())):
+            of_keys = (*usage.keys.values(), *usage.indebted_keys.values())
+            for windows in filter(None, (usage.whole, usage.indebted, *of_keys)):
                 windows.start += micros
 
     # --- Counting messages --------------------------------------------------------------------
@@ -169,7 +179,7 @@ class LimitModel:
                 continue
             checked.add(key)
             most, (limit, pace) = in_flight[key] + in_flight[None], self._allowance(key)
-            windows = usage.keys.get(key)
+            windows = usage.indebted_keys.get(key) or usage.keys.get(key)
             has_token = windows is None or windows.has_room(tokens_at)
             if most < limit and has_token and not (pace and self._is_unsure):
                 yield offset, most
@@ -189,6 +199,8 @@ class LimitModel:
             if key is None:
                 continue
             usage.served[key] = None
+            if key in usage.indebted_keys:
+                usage.indebted_keys[key].add(now)
             if pace := self._allowance(key).pace:
                 windows = usage.keys.setdefault(key, Windows(pace))
                 if not windows.add(now):
