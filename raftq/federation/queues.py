@@ -25,6 +25,7 @@ from raftq.errors import (
     QueueExists,
     QueueNotEmpty,
     QueueNotFound,
+    RaftqError,
 )
 from raftq.federation.copying import options_of
 from raftq.federation.health import least_utilized
@@ -291,12 +292,44 @@ class QueueAdministration:
         return _summary(await self._registry.lookup(name), parts[0])
 
     async def pause_queue(self, name: str) -> FederatedQueue:
-        """Stop the deliveries of every part. Sends go on."""
-        return await self.update_queue(name, paused=True)
+        """Stop the deliveries of every part. Sends go on.
+
+        Raises: ConnectionFailed if a part is unavailable. The others are paused, without waiting for it.
+        """
+        return await self._set_paused(name, is_paused=True)
 
     async def resume_queue(self, name: str) -> FederatedQueue:
-        """Let every part deliver again."""
-        return await self.update_queue(name, paused=False)
+        """Let every part deliver again.
+
+        Raises: ConnectionFailed if a part is unavailable. The others are resumed, without waiting for it.
+        """
+        return await self._set_paused(name, is_paused=False)
+
+    async def _set_paused(self, name: str, *, is_paused: bool) -> FederatedQueue:
+        queue = await self._registry.fetch(name)
+        if queue.layout.move:
+            raise moving_error(name, queue.layout)
+        done: dict[str, QueueSummary] = {}
+
+        async def change(member: Member) -> RaftqError | None:
+            try:
+                await member.reach()
+                done[member.name] = await member.update_queue(name, paused=is_paused)
+            except RaftqError as error:
+                return error
+            return None
+
+        clusters = queue.layout.involved
+        errors = await gather(change(self._registry.member(each)) for each in clusters)
+        error = next(filter(None, errors), None)
+        if error is None:
+            return _summary(queue, done[clusters[0]])
+        if not done:
+            raise error
+        verb, where = "paused" if is_paused else "resumed", ", ".join(sorted(done))
+        partly = type(error)(f"queue {name!r} was {verb} only on {where}; repeat the call: {error}")
+        partly.outcome = "unknown"
+        raise partly from error
 
     async def update_labels(
         self,

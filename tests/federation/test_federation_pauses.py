@@ -67,3 +67,20 @@ def test_below_level_3_every_option_is_refused():
             assert await a.largest_keys("q") == []
 
     simulate(scenario, members="", max_feature_level=2)
+
+
+@pytest.mark.parametrize("is_paused", [True, False])
+def test_a_pause_and_a_resume_reach_the_other_parts_while_a_cluster_is_down(is_paused):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b", "c"], paused=not is_paused)
+        world.power_loss("a")
+        change = client.pause_queue if is_paused else client.resume_queue
+        with pytest.raises(raftq.ConnectionFailed, match=r"only on b, c; .*'a' is unavailable"):
+            await change("q")
+        for name in "bc":
+            async with world.direct(name) as direct:
+                assert (await direct.get_queue("q")).options.get("paused", False) == is_paused
+        world.start("a")
+        assert (await change("q")).options.get("paused", False) == is_paused
+
+    simulate(scenario)
