@@ -59,5 +59,8 @@ GENERATION_OFFSETS = 10**12
 """Abandoning a group starts its next generation. Clients still hold numbers from the lost log, so
 terms, producer epochs and offsets start at the generation times these."""
 
+KEPT_RUN = 1 << 62
+"""The run of a standby that has messages which its primary has lost. No mirror can take it over."""
+
 MAX_GENERATION = 2_000
 """Keeps epochs within 31 bits, and offsets exact as JSON numbers."""

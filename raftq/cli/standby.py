@@ -17,6 +17,7 @@ from raftq.limits import SECOND
 if TYPE_CHECKING:
     from raftq.standby.mirror import StandbyMirror
     from raftq.standby.progress import StandbyProgress
+    from raftq.wire.operations import StandbyStatus
 
 _SHUTDOWN_SECONDS: Final = 10.0
 _REPORT_SECONDS: Final = 1.0
@@ -49,6 +50,8 @@ def promote(
     rows = with_client(servers, lambda client: client.cluster.promote(names or "*", force=force))
     rows.sort(key=lambda row: row["name"])
     times = [iso(row["cut_at"] / SECOND) if row["generation"] else None for row in rows]
+    if note := _moments_note(rows):
+        print_note(note)
     if as_json:
         for row, time in zip(rows, times, strict=True):
             print_json(
@@ -62,6 +65,20 @@ def promote(
             for row, time in zip(rows, times, strict=True)
         ],
     )
+
+
+def _moments_note(rows: "list[StandbyStatus]") -> str | None:
+    """Names the copies that are older than another of the same primary."""
+    copies = [row for row in rows if row["generation"]]
+    newest: dict[str, int] = {}
+    for row in copies:
+        newest[row["source"]] = max(row["cut_at"], newest.get(row["source"], 0))
+    if older := [row["name"] for row in copies if row["cut_at"] < newest[row["source"]]]:
+        return (
+            f"warning: the copies of {', '.join(older)} are older than the others; messages that "
+            "passed to them from the others in the meantime are missing"
+        )
+    return None
 
 
 def state_text(lag_seconds: float | None) -> str:

@@ -8,7 +8,7 @@ partitions with the table (`server/controller/placement_repair.py`).
 from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument
-from raftq.ids import METADATA_GROUP, GroupId, QueueId
+from raftq.ids import KEPT_RUN, METADATA_GROUP, GroupId, QueueId
 from raftq.metadata import partition_moves
 from raftq.metadata.commands import EndMove, EndRepair, RepairPartition
 from raftq.metadata.records import OUTSIDE, PartitionMove, Repair
@@ -32,7 +32,8 @@ def _end_runs(tables: Tables, group: GroupId, *, is_lost: bool) -> None:
     """The group may lack states that were sent to it, so the mirrors of its standbys must start again."""
     for queue, row in sorted(tables.standbys.items()):
         if not row.move and (group == METADATA_GROUP or group in tables.queues[queue].groups):
-            tables.put_standby(replace(row, run=0, generation=0 if is_lost else row.generation))
+            run = KEPT_RUN if row.run == KEPT_RUN else 0
+            tables.put_standby(replace(row, run=run, generation=0 if is_lost else row.generation))
 
 
 def abandoned(tables: Tables, group: GroupId) -> None:

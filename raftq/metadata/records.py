@@ -106,7 +106,7 @@ class Standby(Struct, frozen=True, array_like=True):
     source: str
     source_queue: QueueId
     run: int
-    """That of the mirror which may change it; 0 is none."""
+    """That of the mirror which may change it; 0 is none yet, and `KEPT_RUN` none ever."""
     generation: int = 0
     """The last one that all its partitions have saved; 0 is none."""
     cut_at: int = 0

@@ -96,7 +96,7 @@ class StandbyMirror:
         progress = self.progress
         if (problems := progress.problems) and (once or not progress.followed):
             lines = [f"queue {name!r} is not followed: {text}" for name, text in problems.items()]
-            raise QueueExists("\n".join(lines))
+            raise QueueExists(".\n".join(lines))
         for pattern in self._shared.selection.patterns.split(",") if once else ():
             if not any(ops.matches(pattern, name) for name in progress.queues):
                 raise QueueNotFound(f"no queue of the primary matches {pattern!r}")

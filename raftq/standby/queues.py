@@ -7,11 +7,18 @@ from raftq.backup.cluster import Cluster
 from raftq.backup.manifest import SavedQueue
 from raftq.backup.placement import Placement
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
+from raftq.ids import KEPT_RUN
 from raftq.standby.selection import Selection
 from raftq.wire import operations as ops
 
 _COLOCATION: Final = "colocate_with"
 _FORWARDING: Final = "dead_letter_queue"
+WAITING: Final = ("copying", "standby")
+"""The states of a standby that is not promoted."""
+_KEPT: Final = (
+    "the primary has lost messages that the standby has, or was restored from a backup; promote "
+    "the standby to keep them, or delete it to copy the queue again"
+)
 
 
 class CannotFollow(Exception):
@@ -38,6 +45,9 @@ class StandbyQueues:
             raise CannotFollow("it was promoted")
         if row is not None and row["source"] != catalog["cluster"]:
             raise CannotFollow("its standby follows another cluster; promote or delete that")
+        if row is not None and (row["run"] == KEPT_RUN or self._is_restored(catalog, row)):
+            await self.keep(row)
+            raise CannotFollow(_KEPT)
         if row is not None and row["source_queue"] != queue["id"]:
             if not _was_deleted(catalog, row) or row["source_queue"] > queue["id"]:
                 raise CannotFollow("its standby copies another queue; promote or delete that")
@@ -120,11 +130,38 @@ class StandbyQueues:
 
     async def delete_removed(self, catalog: ops.Catalog) -> None:
         """Call it once the other queues have what was taken out of these."""
-        for row in list(self.rows.values()):
-            is_ours = row["run"] == self._run or self._selection.names_target(row["name"])
-            if is_ours and row["state"] in {"copying", "standby"} and _was_deleted(catalog, row):
+        for row in self._ours(catalog):
+            if self._is_restored(catalog, row):
+                await self.keep(row)
+            elif _was_deleted(catalog, row):
                 with suppress(ProducerFenced):  # It was promoted meanwhile.
                     await self._delete(row)
+
+    def unknown_to(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
+        """The standbys of queues that the primary has lost, or created after this catalog."""
+        return [row for row in self._ours(catalog) if row["source_queue"] >= catalog["next_queue"]]
+
+    async def keep(self, row: ops.StandbyStatus) -> None:
+        """From now on no mirror changes or deletes it, whatever becomes of the primary's queue."""
+        if row["run"] != KEPT_RUN and row["state"] in WAITING:
+            with suppress(QueueNotFound, ProducerFenced):  # It was deleted or promoted meanwhile.
+                await self._target.call(ops.CLAIM_STANDBY(id=row["queue"]["id"], run=KEPT_RUN))
+            row["run"] = KEPT_RUN
+
+    def _ours(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
+        """Those that this mirror may change."""
+        return [
+            row
+            for row in self.rows.values()
+            if row["source"] == catalog["cluster"] and row["state"] in WAITING
+            if row["run"] == self._run or self._selection.names_target(row["name"])
+            if row["run"] != KEPT_RUN
+        ]
+
+    def _is_restored(self, catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
+        """Whether its queue was replaced by a copy, which may be older than the standby."""
+        names = map(self._selection.target_name, catalog["incomplete"] + catalog["imported"])
+        return _was_deleted(catalog, row) and row["name"] in names
 
     async def _delete(self, row: ops.StandbyStatus) -> None:
         with suppress(QueueNotFound):
@@ -137,7 +174,8 @@ def _was_deleted(catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
     """False for a queue that a recovery of the primary has lost, as its id is unused again."""
     number = row["source_queue"]
     is_known = row["source"] == catalog["cluster"] and number < catalog["next_queue"]
-    return is_known and all(each["id"] != number for each in catalog["queues"])
+    is_gone = all(each["id"] != number for each in catalog["queues"])
+    return is_known and is_gone and number not in catalog["deleting"]
 
 
 def _config(queue: ops.CatalogQueue, links: dict[str, Any]) -> ops.StoredConfig:

@@ -9,11 +9,11 @@ from typing import Final
 from raftq.backup.cluster import Cluster, together
 from raftq.backup.cut import Cut, Key, partitions_by_group
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, RaftqError
-from raftq.ids import GroupId
+from raftq.ids import KEPT_RUN, GroupId
 from raftq.limits import MIB, SECOND
 from raftq.standby.partition import Diverged, FollowedPartition
 from raftq.standby.progress import QueueProgress, StandbyProgress
-from raftq.standby.queues import CannotFollow, StandbyQueues
+from raftq.standby.queues import WAITING, CannotFollow, StandbyQueues
 from raftq.standby.selection import Selection
 from raftq.wire import operations as ops
 
@@ -79,6 +79,10 @@ class Run:
         began = self._now()
         catalog, _ = await self._source.catalog()
         queues = await self._list(catalog)
+        if queues.unknown_to(catalog):
+            catalog, _ = await self._source.catalog()  # It is now newer than the standby's list.
+            for row in queues.unknown_to(catalog):
+                await queues.keep(row)
         await self._align(queues, catalog)
         if self._followed and (always_cuts or not self._is_unchanged()):
             await self._copy_ahead()
@@ -89,6 +93,7 @@ class Run:
             pause = 0
             if self._followed and self._committed_at + _IDLE_COMMIT_MICROS <= began:
                 await self._commit(began)
+        await self._keep_diverged()
         await queues.delete_removed(catalog)
         # The primary's retention is paused during a cut, so it gets at least half of the time.
         return max(PAUSE_MICROS, pause, self._now() - began)
@@ -107,17 +112,21 @@ class Run:
         if page["cluster"] == catalog["cluster"]:
             raise InvalidArgument("the standby and the primary are the same cluster")
         self._target_clock = page["now"] - self._now()
+        changeable = [row for row in rows if row["run"] != KEPT_RUN]
+        ours = [
+            r for r in changeable if r["source"] == catalog["cluster"] and r["state"] in WAITING
+        ]
+        shared.selection.add_dead_letter_queues(ours)
         names = {shared.selection.target_name(q["name"]) for q in shared.selection.of(catalog)}
-        for row in rows if shared.run else ():
-            is_ours = row["source"] == catalog["cluster"] and row["name"] in names
-            if is_ours and row["run"] > shared.run and row["state"] in {"copying", "standby"}:
+        for row in ours if shared.run else ():
+            if row["name"] in names and row["run"] > shared.run:
                 shared.is_taken_over = True
                 raise ProducerFenced(
                     f"another mirror has taken over queue {row['name']!r}; run one mirror for "
                     "all the queues that belong together, with their patterns separated by commas"
                 )
         if self._queues is None:
-            highest = max([page["now"], shared.run, *(row["run"] for row in rows)])
+            highest = max([page["now"], shared.run, *(row["run"] for row in changeable)])
             shared.run = highest + 1 + self._target.outside.entropy.bits(16)
             self._queues = StandbyQueues(self._target, shared.selection, shared.run)
         self._queues.rows = {row["name"]: row for row in rows}
@@ -180,6 +189,14 @@ class Run:
             self._progress.queues[queue["name"]].problem = str(error)
             if followed and isinstance(error, Diverged):
                 self._shared.diverged[followed.row["queue"]["id"]] = str(error)
+                await self._keep_diverged()
+
+    async def _keep_diverged(self) -> None:
+        """Record it on the standby, for the mirrors after this one."""
+        assert self._queues is not None, "the standby's queues have been listed"
+        for row in list(self._queues.rows.values()):
+            if row["queue"]["id"] in self._shared.diverged:
+                await self._queues.keep(row)
 
     def _measure(
         self, catalog: ops.Catalog, queue: ops.CatalogQueue, row: ops.StandbyStatus | None
@@ -192,9 +209,9 @@ class Run:
         is_standby = is_copy and row and row["state"] == "standby"
         progress.cut_at = row["cut_at"] - self._target_clock if row and is_standby else None
         if is_copy and row and row["state"] == "promoted":
+            count = "1 message" if progress.messages == 1 else f"{progress.messages:,} messages"
             progress.problem = (
-                f"it was promoted; the primary has received {progress.messages:,} messages that "
-                "the standby has not"
+                f"it was promoted; the primary has received {count} that the standby has not"
             )
 
     async def _read_revisions(self, catalog: ops.Catalog) -> dict[GroupId, int]:

@@ -1,10 +1,13 @@
 """Chooses the queues that a standby follows."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
 from raftq.errors import InvalidArgument
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.wire import operations as ops
+
+_FORWARDING: Final = "dead_letter_queue"
 
 
 @dataclass(frozen=True)
@@ -13,6 +16,7 @@ class Selection:
 
     patterns: str
     target_queue: str | None = None
+    _dead_letter_queues: set[str] = field(default_factory=set, init=False)
 
     def __post_init__(self) -> None:
         if self.target_queue and ops.plain_names(self.patterns) != [self.patterns]:
@@ -23,15 +27,30 @@ class Selection:
 
     def names_target(self, name: str) -> bool:
         """Whether a queue of the standby has a name that the patterns stand for."""
+        if name in self._dead_letter_queues:
+            return True
         return name == self.target_queue if self.target_queue else ops.matches(self.patterns, name)
+
+    def add_dead_letter_queues(self, rows: list[ops.StandbyStatus]) -> None:
+        """Go on following those of these standbys, even if the primary no longer forwards to them.
+
+        They have the last messages of a queue that was deleted, or that forwards elsewhere now.
+        """
+        targets = {row["name"]: dict(row["queue"]["config"]).get(_FORWARDING) for row in rows}
+        pending = list(filter(self.names_target, targets))
+        while pending:
+            if (name := targets.pop(pending.pop(), None)) and name != self.target_queue:
+                self._dead_letter_queues.add(str(name))
+                pending.append(str(name))
 
     def of(self, catalog: ops.Catalog) -> list[ops.CatalogQueue]:
         """With their dead-letter queues. By id, so that a queue follows the one it is colocated with."""
         left_out = {*SYSTEM_QUEUES, *catalog["incomplete"]}
         rest = {each["name"]: each for each in catalog["queues"] if each["name"] not in left_out}
         chosen, pending = [], [name for name in rest if ops.matches(self.patterns, name)]
+        pending += self._dead_letter_queues
         while pending:
             if queue := rest.pop(pending.pop(), None):
                 chosen.append(queue)
-                pending.append(queue["config"].get("dead_letter_queue", ""))
+                pending.append(queue["config"].get(_FORWARDING, ""))
         return sorted(chosen, key=lambda each: each["id"])

@@ -109,6 +109,21 @@ def test_the_runbook(tmp_path, run, objects):
 
 
 @pytest.mark.parametrize(
+    ("source", "cut_at", "warns"), [("east", 1, True), ("east", 2, False), ("north", 1, False)]
+)
+def test_promote_warns_of_copies_of_different_moments(run, monkeypatch, source, cut_at, warns):
+    rows = [
+        {"name": "a", "source": "east", "generation": 9, "cut_at": 2, "ends": [0]},
+        {"name": "b", "source": source, "generation": 5, "cut_at": cut_at, "ends": [0]},
+        {"name": "empty", "source": "east", "generation": 0, "cut_at": 0, "ends": []},
+    ]
+    monkeypatch.setattr("raftq.cli.standby.with_client", lambda *_: rows)
+    result = run("queue", "promote", "--all", "--url", "raftq://127.0.0.1:1")
+    assert result.exit_code == 0
+    assert ("the copies of b are older" in result.stderr, bool(result.stderr)) == (warns, warns)
+
+
+@pytest.mark.parametrize(
     "arguments",
     [
         ("queue", "promote"),

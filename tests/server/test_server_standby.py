@@ -468,7 +468,7 @@ def test_the_way_back_loses_and_repeats_nothing(sites):
 
         with pytest.raises(QueueExists, match="overwrites nothing"):
             await sync(west, east)
-        with pytest.raises(QueueExists, match="has received 1 messages"):
+        with pytest.raises(QueueExists, match="has received 1 message that"):
             await sync(east, west)
         repository = new_repository()
         await restore(west, repository, await create(east, repository), names={"q": "saved"})

@@ -168,6 +168,11 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
             )
             if each.adding:
                 obstacle = f"queue {each.name!r} is growing"
+    imported = {
+        row.parts[0].queue
+        for row in metadata.partition_moves()
+        if row.phase == "switched" and row.parts[0].source == OUTSIDE
+    }
     defaults = asdict(Settings())
     return {
         "cluster": f"{cluster:032x}",
@@ -175,6 +180,8 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
         "obstacle": obstacle,
         "queues": queues,
         "incomplete": incomplete,
+        "imported": [each["name"] for each in queues if each["id"] in imported],
+        "deleting": [each.queue for each in metadata.queues() if each.state == "deleting"],
         "next_queue": metadata.next_queue,
         "settings": {k: v for k, v in asdict(metadata.settings).items() if v != defaults[k]},
     }

@@ -53,6 +53,8 @@ class Catalog(TypedDict):
     """`obstacle` says why no cut can be taken now. `settings` has those that differ from their defaults.
 
     `incomplete` names the queues whose messages have yet to arrive from a backup or another cluster.
+    `imported` names those that have arrived, as far as the list of moves goes back.
+    The queues in `deleting` may still have messages for their dead-letter queues.
     """
 
     cluster: str
@@ -60,6 +62,8 @@ class Catalog(TypedDict):
     obstacle: str
     queues: list[CatalogQueue]
     incomplete: list[str]
+    imported: list[str]
+    deleting: list[QueueId]
     next_queue: int
     settings: dict[str, Any]
 

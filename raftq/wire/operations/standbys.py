@@ -83,7 +83,7 @@ CREATE_STANDBY = Operation("create_standby", CreateStandby, OneStandby, "admin",
 
 OfRun = TypedDict("OfRun", {"id": QueueNumber, "run": MoveNumber})
 CLAIM_STANDBY = Operation("claim_standby", OfRun, OneStandby, "admin", "metadata leader")
-"""Takes a standby queue over from all lower runs."""
+"""Takes a standby queue over from all lower runs. Run 2^62 keeps it as it is, until it is promoted or deleted."""
 
 
 class UpdateStandby(OfRun):
