@@ -122,5 +122,6 @@ class Cut:
         """A group that cannot be reached ends its part by itself."""
         self.is_taken = False
         ends = [ops.BACKUP_END(group=group, cut=number) for group, number in self.numbers.items()]
-        calls = [self._cluster.call(each, _END_SECONDS) for each in ends]
+        loop = asyncio.get_running_loop()  # Raises if the caller is being closed after its loop.
+        calls = [loop.create_task(self._cluster.call(each, _END_SECONDS)) for each in ends]
         await asyncio.gather(*calls, return_exceptions=True)

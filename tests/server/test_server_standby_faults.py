@@ -11,6 +11,7 @@ from recovery_world import Disaster
 from standby_world import HOUR, Site, Sites, following, numbered, sync
 
 from raftq import AsyncClient
+from raftq.backup.cluster import Cluster
 from raftq.errors import InvalidArgument, QueueExists, RaftqError
 from raftq.host.tuning import Tuning
 from raftq.limits import SECOND
@@ -266,3 +267,21 @@ def test_an_abandoned_group_is_reported_and_destroys_no_copy(loser):
             world.call(sync(primary, standby, "p"))
         world.call(standby.cluster.promote("p"))
         assert sorted(world.call(drain(standby, "p"))) == numbered(9)
+
+
+def test_a_mirror_that_dies_in_a_cut_starts_no_request_after_its_loop_has_closed(monkeypatch):
+    """Those would create a real event loop, whose warnings fail a later test."""
+    saving, late = [], []
+
+    async def stuck(self, *_):
+        saving.append(self)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(FollowedPartition, "save", stuck)
+    with Sites(groups=(1, 1)) as sites:
+        sites.run(lambda east: east.create_queue("q"), sites.east)
+        sites.start_mirror()
+        sites.east.until(lambda: saving)
+        sites.machine.kill()
+        monkeypatch.setattr(Cluster, "call", lambda _, request, *__: late.append(request))
+    assert late == []
