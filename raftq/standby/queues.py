@@ -137,9 +137,18 @@ class StandbyQueues:
                 with suppress(ProducerFenced):  # It was promoted meanwhile.
                     await self._delete(row)
 
-    def unknown_to(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
-        """The standbys of queues that the primary has lost, or created after this catalog."""
-        return [row for row in self._ours(catalog) if row["source_queue"] >= catalog["next_queue"]]
+    def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
+        """The standbys with partitions that the primary has lost, or created after this catalog."""
+        counts = {  # The configuration has the new count while a queue grows.
+            each["id"]: max(len(each["groups"]), each["config"].get("partitions", 1))
+            for each in catalog["queues"]
+        }
+        return [
+            row
+            for row in self._ours(catalog)
+            if (number := row["source_queue"]) >= catalog["next_queue"]
+            or (number in counts and counts[number] < len(row["queue"]["partitions"]))
+        ]
 
     async def keep(self, row: ops.StandbyStatus) -> None:
         """From now on no mirror changes or deletes it, whatever becomes of the primary's queue."""

@@ -79,9 +79,9 @@ class Run:
         began = self._now()
         catalog, _ = await self._source.catalog()
         queues = await self._list(catalog)
-        if queues.unknown_to(catalog):
+        if queues.ahead_of(catalog):
             catalog, _ = await self._source.catalog()  # It is now newer than the standby's list.
-            for row in queues.unknown_to(catalog):
+            for row in queues.ahead_of(catalog):
                 await queues.keep(row)
         await self._align(queues, catalog)
         if self._followed and (always_cuts or not self._is_unchanged()):

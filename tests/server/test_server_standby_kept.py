@@ -195,3 +195,25 @@ def test_a_standby_stays_until_a_forced_delete_has_forwarded_everything(sites):
         assert await drain(west, "dead") == [b"m"]
 
     sites.run(scenario)
+
+
+def test_the_standby_of_a_queue_that_lost_its_new_partitions_is_kept(sites):
+    async def fill(east, _):
+        await east.create_queue("q")
+
+    async def grow(east, west):
+        await east.update_queue("q", partitions=4)
+        await east.send_many("q", numbered(8), keys=numbered(8))
+        await sync(east, west)
+
+    async def start_afresh(east, west):
+        with pytest.raises(QueueExists):
+            await sync(east, west)
+        await east.delete_queue("q", force=True)
+        await east.create_queue("other")
+        await sync(east, west)
+        await west.cluster.promote("q")
+        assert sorted(await drain(west, "q")) == numbered(8)
+
+    roll_back(sites, fill, grow)
+    sites.run(start_afresh)
