@@ -292,14 +292,14 @@ class QueueAdministration:
         return _summary(await self._registry.lookup(name), parts[0])
 
     async def pause_queue(self, name: str) -> FederatedQueue:
-        """Stop the deliveries of every part. Sends go on.
+        """Stop the deliveries of every part of the queue `name`. Sends go on.
 
         Raises: ConnectionFailed if a part is unavailable. The others are paused, without waiting for it.
         """
         return await self._set_paused(name, is_paused=True)
 
     async def resume_queue(self, name: str) -> FederatedQueue:
-        """Let every part deliver again.
+        """Let every part of the queue `name` deliver again.
 
         Raises: ConnectionFailed if a part is unavailable. The others are resumed, without waiting for it.
         """

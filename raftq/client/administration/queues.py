@@ -111,7 +111,7 @@ class Administration:
         return _summary(reply["queue"])
 
     async def pause_queue(self, name: str) -> QueueSummary:
-        """Stop the deliveries of every subscription. Once it returns, no partition delivers.
+        """Stop the deliveries of the queue `name`. Once it returns, no partition delivers.
 
         Sends go on, and delivered messages can still be settled. Pausing a paused queue changes nothing.
 
@@ -122,7 +122,7 @@ class Administration:
         return await self.update_queue(name, paused=True)
 
     async def resume_queue(self, name: str) -> QueueSummary:
-        """Let a paused queue deliver again. Resuming a running queue changes nothing.
+        """Let the paused queue `name` deliver again. Resuming a running queue changes nothing.
 
         Raises: QueueNotFound.
         """
