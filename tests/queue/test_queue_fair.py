@@ -203,6 +203,16 @@ def test_a_higher_rate_applies_at_once():
     assert world.work() == "b"
 
 
+@pytest.mark.parametrize("option", ["delivery_rate", "delivery_rate_per_key"])
+def test_a_lower_rate_keeps_what_the_old_one_has_earned(option):
+    world = Keyed(**{option: 10})
+    world.send("aa")
+    assert world.work(1) == "a"
+    world.tick(5)
+    world.update(**{option: "1/h"})
+    assert world.work() == "a"
+
+
 def test_a_pause_stops_deliveries_and_keeps_an_expiring_subscription():
     world = Keyed()
     world.operate(commands.encode_subscribe, subscription="brief", expires_us=10 * SECOND)

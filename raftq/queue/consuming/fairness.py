@@ -25,6 +25,8 @@ def apply_limits(
     state: State, partition: Partition, now: int, *, was_paused: bool
 ) -> tuple[Effect, ...]:
     """Call it after a change of configuration."""
+    for subscription in partition.subscriptions.values():
+        subscription.refill(now)  # At the old rates.
     adapt(partition)
     for subscription in partition.subscriptions.values():
         if was_paused:
