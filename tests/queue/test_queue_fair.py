@@ -1,6 +1,7 @@
 """Fair queues and delivery limits in the state machine."""
 
 from collections import Counter
+from random import Random
 
 import pytest
 from queue_world import QUEUE, SECOND, Client, World, copy_of, offsets
@@ -88,6 +89,20 @@ def test_new_keys_do_not_starve_an_old_one():
         world.send(key)
         served += world.work(1)
     assert served.count("a") >= 3
+
+
+def test_many_keys_take_turns_and_a_receive_stays_within_few_batches():
+    world, keys = Keyed(fair=True), [chr(0x100 + at) for at in range(4_000)]
+    shuffled = Random(1).sample(keys * 5, 20_000)
+    world.send(shuffled)
+    served, batches = "", 0
+    while found := world.work(200):
+        served += found
+        batches += len({offset // 100 for offset in offsets(*world.held[0].ranges)})
+    assert batches < 20_000 / 5
+    for rounds in range(1, 6):  # No key is a whole round ahead of or behind its turn.
+        counts = Counter(served[: rounds * 4_000])
+        assert {counts[key] for key in keys} <= {rounds - 1, rounds, rounds + 1}
 
 
 def test_the_partitions_of_a_group_share_a_receive():

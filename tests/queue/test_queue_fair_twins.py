@@ -143,6 +143,7 @@ def run(seed, steps, monkeypatch):
         monkeypatch.setattr(fairness, "CONVERTED_BACK", 20)
         for module, name in (fair, "_BACKLOG"), (fair, "_STALE_MIN"), (key_backlog, "_SLACK_MIN"):
             monkeypatch.setattr(module, name, 3)
+        monkeypatch.setattr(fair, "_MANY_KEYS", 4)
         monkeypatch.setattr(fair, "_INDEXED_PER_WORK", 1)
     twins = LimitedTwins(seed)
     for step in range(steps):

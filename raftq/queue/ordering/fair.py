@@ -11,6 +11,8 @@ Rules:
 3. A key that was served gets the highest turn. A new key goes just before the last one served, so it
    passes that key's backlog, and yet a stream of new keys starves nobody. A key that collects
    `_BACKLOG` messages before it is served counts as served then.
+   Among thousands of keys, those served at about the same time share a turn, and so go by offset next.
+   Otherwise each message of a receive would come from another stored batch.
 4. Messages without a key, and those from before the key column began, belong to key 0. The latter are
    in no list, because they are the lowest of the ready messages.
 5. A backlog that arrives at once is listed in steps (`index_some`), and delivered only as far as it is.
@@ -41,6 +43,7 @@ MAX_IN_FLIGHT_PER_KEY: Final = "max_in_flight_per_key"
 DELIVERY_RATE_PER_KEY: Final = "delivery_rate_per_key"
 
 _BACKLOG: Final = 64
+_MANY_KEYS: Final = 1_024
 _OFFSET_MASK: Final = OFFSETS_END - 1
 _INDEXED_PER_WORK: Final = 8
 """Listing this many messages costs as much as requeuing one span."""
@@ -238,7 +241,8 @@ class FairQueue:
             left -= some
             backlog.outstanding += some
             self._clock += 2 * some
-            backlog.turn = self._clock + 1
+            shared = self._clock & self._turn_mask() | 1
+            backlog.turn = shared if some == 1 and backlog.turn < shared else self._clock + 1
             if self.rates is not None:
                 self.rates.spend(backlog.key, some)
             if self._is_ordered:
@@ -247,12 +251,17 @@ class FairQueue:
         self.ready.take_all(sorted(offsets), taken)
         return count - left
 
+    def _turn_mask(self) -> int:
+        """Rounds the clock down, so that up to half of the keys share a turn. No key gets that turn twice."""
+        keys = len(self._keys)
+        return -1 if keys < _MANY_KEYS else -1 << keys.bit_length() - 1
+
     def _take_round(self, count: int) -> list[int]:
         """A faster `take` of one message from each key that has the fewest in flight."""
         if self._top() is None:
             return []
         heap, known, key_of, changed = self._heap, self._keys, self._key_of, self._changed
-        end, clock = ((heap[0] >> 128) + 1) << 128, self._clock
+        end, clock, mask = ((heap[0] >> 128) + 1) << 128, self._clock, self._turn_mask()
         offsets: list[int] = []
         while count and heap and heap[0] < end:
             entry = heappop(heap)
@@ -262,7 +271,8 @@ class FairQueue:
                 backlog.skip(1)
                 backlog.outstanding += 1
                 clock, count = clock + 2, count - 1
-                backlog.turn = clock + 1
+                shared = clock & mask | 1
+                backlog.turn = shared if backlog.turn < shared else clock + 1
                 backlog.entry, changed[backlog] = NOT_OFFERED, None
         self._clock = clock
         self._eligible -= len(offsets)

@@ -330,7 +330,7 @@ def _moving(total: _Totals) -> Reason:
     text = (
         f"the queue is moving: per second, {rates['delivered']:g} messages are delivered, "
         f"{rates['settled']:g} settled and {rates['published']:g} published; {total.ready} "
-        "are ready"
+        f"{'is' if total.ready == 1 else 'are'} ready"
     )
     if total.is_failing:
         text += (
