@@ -61,7 +61,7 @@ class StandbyMirror:
 
         Raises:
             QueueExists: No queue can be followed; with `once`, some queue cannot.
-            QueueNotFound: With `once`, a pattern matches no queue.
+            QueueNotFound: With `once`, a pattern matches no queue, or an incomplete one.
             ProducerFenced: Another mirror has taken over.
             UnsupportedVersion: A cluster is below feature level 3.
             RaftqError: Access is denied; with `once`, also a cluster that stays unavailable.
@@ -97,6 +97,11 @@ class StandbyMirror:
         if (problems := progress.problems) and (once or not progress.followed):
             lines = [f"queue {name!r} is not followed: {text}" for name, text in problems.items()]
             raise QueueExists(".\n".join(lines))
+        if once and progress.incomplete:
+            raise QueueNotFound(
+                f"queue {progress.incomplete[0]!r} was left out: it is a standby itself, or is still "
+                "being restored; finish that, or choose a pattern without it"
+            )
         for pattern in self._shared.selection.patterns.split(",") if once else ():
             if not any(ops.matches(pattern, name) for name in progress.queues):
                 raise QueueNotFound(f"no queue of the primary matches {pattern!r}")

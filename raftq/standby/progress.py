@@ -25,6 +25,8 @@ class StandbyProgress:
 
     now: Callable[[], int]
     queues: dict[str, QueueProgress] = field(default_factory=dict)
+    incomplete: list[str] = field(default_factory=list)
+    """Matching queues that are still being restored or copied into the primary."""
     generations: int = 0
     copied_bytes: int = 0
     error: str | None = None

@@ -140,6 +140,8 @@ class Run:
         """Follow the catalog's queues, as far as they can be followed."""
         chosen, known = self._shared.selection.of(catalog), self._progress.queues
         self._progress.queues = {q["name"]: known.get(q["name"], QueueProgress()) for q in chosen}
+        patterns = self._shared.selection.patterns
+        self._progress.incomplete = [n for n in catalog["incomplete"] if ops.matches(patterns, n)]
         numbers = {each["id"] for each in chosen}
         self._followed = {key: each for key, each in self._followed.items() if key in numbers}
         self._retry_at = {key: at for key, at in self._retry_at.items() if key in numbers}

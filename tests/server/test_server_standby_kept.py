@@ -11,7 +11,8 @@ from standby_world import Site, Sites, following, numbered, states, sync
 from raftq import AsyncClient
 from raftq.backup.create import create
 from raftq.backup.restore import restore
-from raftq.errors import QueueExists
+from raftq.errors import QueueExists, QueueNotFound
+from raftq.wire.operations import RESTORE_LABEL
 
 pytestmark = pytest.mark.sampled
 
@@ -84,6 +85,17 @@ def test_the_standby_of_a_lost_queue_outlasts_the_next_user_of_its_id(sites):
 
     roll_back(sites, fill, go_on)
     sites.run(reuse)
+
+
+def test_a_single_run_fails_if_it_leaves_out_an_unfinished_restore(sites):
+    async def scenario(east, west):
+        await east.create_queue("q1")
+        await east.create_queue("q2", labels={RESTORE_LABEL: "backup"})
+        with pytest.raises(QueueNotFound, match="'q2' was left out"):
+            await sync(east, west, "q*")
+        await sync(east, west, "q1")
+
+    sites.run(scenario)
 
 
 def test_a_restored_queue_does_not_replace_a_newer_standby(sites):

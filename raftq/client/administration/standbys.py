@@ -55,6 +55,7 @@ async def promote(
     if left := [each["name"] for each in rows if each["state"] != "promoted"]:
         raise InvalidArgument(
             f"promoted {len(rows) - len(left)} of {len(rows)} queues; there is no complete copy of "
-            f"{', '.join(left)}: let the mirror finish, or promote them empty with force"
+            f"{', '.join(left)}: let the mirror finish, or promote them empty with force. "
+            "Promote the others again by name to see their times and offsets"
         )
     return rows
