@@ -40,6 +40,7 @@ def test_seeds_are_run_in_turn(simulated, objects):
         "operations": 2000,
         "faults": 2,
         "kinds": ("kill",),
+        "limits": False,
         "moves": False,
         "table": False,
     }

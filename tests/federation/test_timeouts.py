@@ -89,7 +89,7 @@ class Subject:
         """A value for each required parameter. A new parameter name needs an entry here."""
         is_cluster = name.endswith("_cluster")
         values = {
-            **dict.fromkeys(("queue", "name"), "a" if is_cluster else self.queue),
+            **dict.fromkeys(("queue", "queues", "name"), "a" if is_cluster else self.queue),
             **dict.fromkeys(("user", "subscription", "cursor", "region", "names"), "x"),
             **dict.fromkeys(("kind", "error", "trace")),
             "body": b"", "bodies": [b""], "messages": self.message, "seconds": 5, "changes": {},

@@ -11,7 +11,7 @@ def status(world):
 
 
 def test_an_empty_queue_waits_for_nothing():
-    assert status(World()) == (None, None, None, (), None)
+    assert status(World()) == (None, None, None, (), None, "")
 
 
 def test_the_lowest_ready_message_is_named():

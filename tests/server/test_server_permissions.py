@@ -19,6 +19,7 @@ FOR_EVERY_USER = {
     "list_queues",
     "open_session",
     "revoke_token",
+    "standby_queues",
     "status",
     "whoami",
 }
@@ -86,11 +87,22 @@ def test_every_operation_is_denied_without_a_grant(world, name):
             "start": "earliest",
             "bytes": b"x",
         }
+        if field.low == field.high == 32:
+            return "0" * 32  # A cluster's id.
         return verifier() if key == "verifier" else shapes.get(field.shape, "secret")
 
     fields = {key: sample(key, field) for key, field in ops.OPERATIONS[name].fields.items()}
     with pytest.raises(AccessDenied):
         world.login("nobody").try_control(do=name, **fields)
+
+
+def test_a_user_sees_only_the_standby_queues_that_it_has_a_grant_on(world):
+    origin = {"source": "0" * 32, "source_queue": 1, "run": 1}
+    world.login().control(do="create_standby", name="shop-copy", config={}, **origin)
+    for user, expected in ("alice", ["shop-copy"]), ("nobody", []):
+        page = world.login(user).control(do="standby_queues", after=-1, fresh=True)
+        assert [each["name"] for each in page["queues"]] == expected
+    world.login().control(do="delete_queue", name="shop-copy", force=True)
 
 
 def test_not_even_an_administrator_reaches_node_operations(world):

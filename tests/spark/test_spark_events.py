@@ -227,7 +227,7 @@ def violations(root):
 def test_a_state_machine_that_delivers_twice_is_found(tmp_path, monkeypatch):
     write_replica(tmp_path, with_deliveries()[0].entries)
     assert violations(tmp_path) == []
-    monkeypatch.setattr(deliver, "take_ready", lambda *_, **__: ([Span(0, 2, 1, 0, ())], 0, 0))
+    monkeypatch.setattr(deliver, "take_messages", lambda *_, **__: ([Span(0, 2, 1, 0, ())], 0, 0))
     ((audit, offset, detail),) = violations(tmp_path)
     assert (audit, offset) == ("deliveries", 0)
     assert detail.startswith("entry 6: 2 messages were delivered while an overlapping delivery")
