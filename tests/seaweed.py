@@ -6,6 +6,7 @@ import os
 import shutil
 import socket
 import subprocess
+import tempfile
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -97,9 +98,9 @@ def seaweedfs(directory):
             stdout=stack.enter_context(log.open("w")),
             stderr=subprocess.STDOUT,
         )
-        for each in _SERVICES:  # It creates these whatever TMPDIR says.
-            left = Path(f"/tmp/seaweedfs-{each}-grpc-{ports[f'{each}.port.grpc']}.sock")
-            stack.callback(left.unlink, missing_ok=True)
+        for each in _SERVICES:  # It creates these in the system's directory, not in its TMPDIR.
+            name = f"seaweedfs-{each}-grpc-{ports[f'{each}.port.grpc']}.sock"
+            stack.callback(Path(tempfile.gettempdir(), name).unlink, missing_ok=True)
         stack.callback(server.wait)
         stack.callback(server.kill)
         for step in (

@@ -195,33 +195,38 @@ class QueueOperations:
             begin()
 
     def _check_backlog(self, request: Request, queue: Queue, then: Callable[[], None]) -> None:
+        refusal = (
+            f"queue {queue.name!r} holds over {MAX_RECONFIGURED_MESSAGES} messages that have "
+            "their own timer or are ordered by key, too many to change its semantics or "
+            "its FIFO delay; consume or purge its oldest messages and dead letters first"
+        )
+        parts = [ops.GROUP_BACKLOG(**part) for part in by_group(queue)]
+        self._check_count(request, parts, MAX_RECONFIGURED_MESSAGES, refusal, then)
+
+    def _check_adopted(self, request: Request, queue: Queue, then: Callable[[], None]) -> None:
+        refusal = (
+            f"queue {queue.name!r} has over {MAX_ADOPTED_MESSAGES} messages that are in flight "
+            "or to be retried, too many to switch on fair or a limit per key; settle or "
+            "purge them first"
+        )
+        parts = [ops.GROUP_ADOPTED(**part) for part in by_group(queue)]
+        self._check_count(request, parts, MAX_ADOPTED_MESSAGES, refusal, then)
+
+    def _check_count(
+        self,
+        request: Request,
+        parts: list[ops.Call[ops.Count]],
+        most: int,
+        refusal: str,
+        then: Callable[[], None],
+    ) -> None:
         """Refuse a change that would keep the groups busy for too long."""
 
         def counted(replies: list[ops.Count]) -> None:
-            if sum([reply["count"] for reply in replies]) > MAX_RECONFIGURED_MESSAGES:
-                raise InvalidArgument(
-                    f"queue {queue.name!r} holds over {MAX_RECONFIGURED_MESSAGES} messages that have "
-                    "their own timer or are ordered by key, too many to change its semantics or "
-                    "its FIFO delay; consume or purge its oldest messages and dead letters first"
-                )
+            if sum([reply["count"] for reply in replies]) > most:
+                raise InvalidArgument(refusal)
             then()
 
-        parts = [ops.GROUP_BACKLOG(**part) for part in by_group(queue)]
-        FanOut(self._router).gather(request, parts, counted)
-
-    def _check_adopted(self, request: Request, queue: Queue, then: Callable[[], None]) -> None:
-        """Like `_check_backlog`, for a queue that is ordered by key and becomes fair."""
-
-        def counted(replies: list[ops.Count]) -> None:
-            if sum([reply["count"] for reply in replies]) > MAX_ADOPTED_MESSAGES:
-                raise InvalidArgument(
-                    f"queue {queue.name!r} has over {MAX_ADOPTED_MESSAGES} messages that are in flight "
-                    "or to be retried, too many to switch on fair or a limit per key; settle or "
-                    "purge them first"
-                )
-            then()
-
-        parts = [ops.GROUP_ADOPTED(**part) for part in by_group(queue)]
         FanOut(self._router).gather(request, parts, counted)
 
     def _update_labels(self, request: Request[ops.Labelled], fields: ops.UpdateLabels) -> None:
