@@ -1,0 +1,41 @@
+"""Released clients match parts of these errors, so those parts are never reworded."""
+
+import pytest
+
+from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
+from raftq.metadata import MetadataMachine
+from raftq.metadata.departures import moved_error
+from raftq.metadata.records import QueueDeparture
+from raftq.placement.federation import Destination
+from raftq.queue.config import QueueConfig
+from raftq.queue.state.transit import GONE, Transit
+from raftq.server.metadata_view import MetadataView
+from raftq.wire.operations import check_request
+
+
+def test_an_unknown_operation():
+    with pytest.raises(ProtocolError, match=r"^no operation is called"):
+        check_request({"do": "newer"})
+
+
+def test_an_unknown_field():
+    with pytest.raises(InvalidArgument, match="has no field 'newer'"):
+        check_request({"do": "purge_queue", "name": "jobs", "newer": 1})
+
+
+@pytest.mark.parametrize("parse", [QueueConfig.from_map, QueueConfig.from_user])
+def test_an_unknown_queue_option(parse):
+    with pytest.raises(InvalidArgument, match=r"^a queue has no option 'newer'"):
+        parse({"newer": 1})
+
+
+def test_a_queue_that_is_in_another_cluster():
+    west = Destination("west", "1" * 32, "raftq://west.invalid:7400")
+    machine, view = MetadataMachine(bytes(16), [("n1", 1)]), MetadataView()
+    machine.departures[7] = QueueDeparture(7, "jobs", west, has_left=True)
+    view.attach(machine)
+    transit = Transit(7, 0, move=1, phase=GONE, arrival=0)
+    transit.destination = str(west)
+    for error in moved_error(machine.departures[7]), view.closed_error(7), transit.error():
+        assert isinstance(error, QueueNotFound)
+        assert " has moved to " in str(error)
