@@ -12,6 +12,7 @@ import typer
 from raftq.cli.options import DURATION, JsonOption, canonical
 from raftq.cli.output import print_error, print_json, print_note, print_table, print_text
 from raftq.cli.parent import exit_with_pool
+from raftq.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from raftq.sim.run import Result
@@ -45,6 +46,14 @@ def simulate(
     limits: Annotated[
         bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
     ] = False,
+    progress: Annotated[
+        bool,
+        typer.Option("--progress", help="Make hardware slow, and demand that calls end in time."),
+    ] = False,
+    conditions: Annotated[
+        str | None,
+        typer.Option(help='--progress with only these conditions, e.g. "sync=500ms mbit=10".'),
+    ] = None,
     bug: Annotated[
         str | None,
         typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -66,6 +75,7 @@ def simulate(
     raftq simulate --for 1h --jobs 8
     raftq simulate --seed 4711 --table
     raftq simulate --seeds 300 --kind mistakes
+    raftq simulate --seeds 300 --progress
     raftq simulate --seeds 8 --bug ack-before-fsync
     ```
     """
@@ -88,7 +98,9 @@ def simulate(
         "limits": limits,
         "table": table,
     }
-    if bug is not None:
+    if progress or conditions is not None:
+        options = _progress_options(conditions, options, bug)
+    elif bug is not None:
         options = {"bug": bug}
     if lasting is not None:
         _soak(lasting, first, jobs, options, as_json=as_json)
@@ -120,18 +132,37 @@ def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...],
     return kinds, bug
 
 
+def _progress_options(text: str | None, options: dict[str, Any], bug: str | None) -> dict[str, Any]:
+    from raftq.sim.progress.conditions import Conditions  # noqa: PLC0415
+
+    if flags := _flags(options) + ["--bug"] * (bug is not None):
+        raise typer.BadParameter(f"--progress takes --conditions, but not {flags[0]}")
+    try:
+        conditions = None if text is None else Conditions.parse(text)
+    except InvalidArgument as error:
+        raise typer.BadParameter(f"--conditions: {error}") from error
+    return {"conditions": conditions, "table": options["table"]}
+
+
 def _reproduction(seed: int, options: dict[str, Any]) -> str:
     """The command that repeats one run."""
-    from raftq.sim.run import FAULTS, OPERATIONS, SECONDS  # noqa: PLC0415
-
     command = f"raftq simulate --seed {seed}"
     if "bug" in options:
         return f"{command} --bug {options['bug']}"
+    if "conditions" in options:
+        fixed = f' --conditions "{options["conditions"]}"' if options["conditions"] else ""
+        return f"{command} --progress{fixed} --table"
+    return " ".join([command, *_flags(options), "--table"])
+
+
+def _flags(options: dict[str, Any]) -> list[str]:
+    """The flags that set these options of a run with faults."""
+    from raftq.sim.run import FAULTS, OPERATIONS, SECONDS  # noqa: PLC0415
+
     defaults = {"nodes": None, "seconds": SECONDS, "operations": OPERATIONS, "faults": FAULTS}
     flags = [f"--{name} {options[name]}" for name in defaults if options[name] != defaults[name]]
     flags += [f"--kind {kind}" for kind in options["kinds"]]
-    flags += [f"--{name}" for name in ("moves", "limits") if options[name]]
-    return " ".join([command, *flags, "--table"])
+    return flags + [f"--{name}" for name in ("moves", "limits") if options[name]]
 
 
 def _judge(failed: Collection[int], seeds: int, options: dict[str, Any], *, as_json: bool) -> None:
@@ -195,11 +226,14 @@ def _soak(seconds: float, first: int, jobs: int, options: dict[str, Any], *, as_
 
 def _run(work: tuple[int, dict[str, Any]]) -> "Result":
     from raftq.sim.bugs import run_bug  # noqa: PLC0415
+    from raftq.sim.progress.run import run_progress  # noqa: PLC0415
     from raftq.sim.run import simulate as run  # noqa: PLC0415
 
     seed, options = work
     if "bug" in options:
         return run_bug(options["bug"], seed)
+    if "conditions" in options:
+        return run_progress(seed, **options)
     return run(seed, **options)
 
 

@@ -8,6 +8,7 @@ The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
     summary.py    totals over many runs
+    progress/     the progress mode: slow hardware, on which every call must end in time
     run.py        one run: cluster, workload, faults and result
     final.py      the checks after all faults are healed and the queues are drained
     scenario.py   the driver for scripted fault scenarios

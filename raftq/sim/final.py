@@ -3,7 +3,7 @@
 These checks inspect the nodes directly. The ledger checks what clients saw.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from raftq.batch import Batch
 from raftq.errors import Corrupted
@@ -11,11 +11,12 @@ from raftq.host import Group
 from raftq.ids import GroupId, Offset, Partition, QueueId
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.transit import GONE
+from raftq.sim.checks.ledger import Ledger
 from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.workloads.workload import SUBSCRIPTION, Workload, payload_of
+from raftq.sim.workloads.workload import SUBSCRIPTION, payload_of
 
 READ_BYTES = 1 << 20
 
@@ -86,14 +87,14 @@ def _is_settled(cluster: SimCluster, group: GroupId) -> bool:
     return len(states) == 1 and sum(replica.leading for replica in replicas.values()) == 1
 
 
-def compare(cluster: SimCluster, workload: Workload) -> None:
+def compare(cluster: SimCluster, ledger: Ledger, queues: Iterable[str]) -> None:
     """Compare the replicas with each other and with the ledger. Raises: ViolationError."""
     with cluster.monitor.recording():
         for group in _groups(cluster):
             for node, replica in cluster.replicas(group).items():
                 _check_replica(cluster, node, replica)
-        for plan in workload.queues:
-            queue = next(iter(cluster.servers.values())).metadata.queue(plan.name)
+        for name in queues:
+            queue = next(iter(cluster.servers.values())).metadata.queue(name)
             for number, group in enumerate(queue.groups):
                 # Equal chain hashes mean equal logs, so read one replica, a different one per
                 # partition.
@@ -101,7 +102,7 @@ def compare(cluster: SimCluster, workload: Workload) -> None:
                 node, replica = replicas[number % len(replicas)]
                 model = cluster.monitor.models[group]
                 where = (queue.queue, Partition(number))
-                _compare_messages(workload, plan.name, where, node, replica, model)
+                _compare_messages(ledger, name, where, node, replica, model)
 
             def is_settled(
                 partition: Partition, offset: Offset, queue: QueueId = queue.queue
@@ -111,7 +112,7 @@ def compare(cluster: SimCluster, workload: Workload) -> None:
                     (queue, partition), SUBSCRIPTION, offset
                 )
 
-            workload.ledger.drained(SUBSCRIPTION, plan.name, is_settled)
+            ledger.drained(SUBSCRIPTION, name, is_settled)
 
 
 def _check_replica(cluster: SimCluster, node: str, replica: Group) -> None:
@@ -124,7 +125,7 @@ def _check_replica(cluster: SimCluster, node: str, replica: Group) -> None:
 
 
 def _compare_messages(
-    workload: Workload, name: str, where: PartitionKey, node: str, replica: Group, model: QueueModel
+    ledger: Ledger, name: str, where: PartitionKey, node: str, replica: Group, model: QueueModel
 ) -> None:
     """Check one replica's copy of a partition against the queue model and the ledger."""
     machine = replica.machine
@@ -133,7 +134,7 @@ def _compare_messages(
     assert stats is not None, "the group hosts the partition"
     model.finish(stats)
     end = Offset(stats.next_offset)
-    workload.ledger.log(
+    ledger.log(
         node,
         name,
         where[1],

@@ -132,7 +132,7 @@ def simulate(
 def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
     trace = Trace(keeps_events=table)
     violations: list[str] = []
-    with _loop(seed, trace) as loop, _logs_into(loop):
+    with simulation(seed, trace) as loop:
         run: _Run | MistakeRun
         if is_mistake_run(plan.kinds):
             run = MistakeRun(loop, seed, nodes=plan.nodes, count=plan.faults, kinds=plan.kinds)
@@ -142,7 +142,7 @@ def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
             run.execute()
         except (SimulationError, ViolationError) as error:
             recorded = run.cluster.monitor.violations if isinstance(run, _Run) else []
-            violations += recorded or [_describe(error)]
+            violations += recorded or [describe(error)]
         counters = run.counters()
         trace.event(loop.now, "", "; ".join(violations) or "clean")
     return Result(
@@ -234,7 +234,7 @@ class _Run:
         self._wait("the newest feature level", CONVERGE_SECONDS_MAX, lambda: cluster.is_upgraded)
         self._wait("equal replicas", CONVERGE_SECONDS_MAX, lambda: has_converged(cluster))
         self.scaler.check()
-        compare(cluster, workload)
+        compare(cluster, workload.ledger, [plan.name for plan in workload.queues])
 
     def _inject_faults(self) -> None:
         plan, choose = self.plan, generator(self.seed, "plan")
@@ -356,7 +356,7 @@ def _terms_of(fault: Fault) -> int:
     return TERMS_PER_COMBINATION if fault.kind in COMBINED else TERMS_PER_FAULT
 
 
-def _describe(error: BaseException) -> str:
+def describe(error: BaseException) -> str:
     """Return the violation's text, or an unhandled exception with its source location."""
     cause = error.__cause__ or error
     if isinstance(cause, ViolationError) or cause is error:
@@ -400,6 +400,10 @@ def _logs_into(loop: SimLoop) -> Iterator[None]:
         log.propagate = propagate
 
 
-def _loop(seed: int, trace: Trace) -> SimLoop:
+@contextlib.contextmanager
+def simulation(seed: int, trace: Trace) -> Iterator[SimLoop]:
+    """The loop of one run, with raftq's log in its trace."""
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.
-    return SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
+    loop = SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
+    with loop, _logs_into(loop):
+        yield loop

@@ -20,7 +20,7 @@ from raftq.machine import Meta
 from raftq.queue.machine import QueueMachine
 from raftq.raft import Entry, Message, Ready, Role, Write
 from raftq.raft.entry import COMMANDS, MEMBERSHIP, commands
-from raftq.raft.messages import AppendReply, SnapshotReply, VoteReply, VoteRequest
+from raftq.raft.messages import AppendReply, SnapshotReply, TimeoutNow, VoteReply, VoteRequest
 from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.log_time import LogTimeRules
 from raftq.sim.checks.prefetch import PrefetchLimit
@@ -59,6 +59,8 @@ class Monitor:
         self.violations: list[str] = []
         self.entries_applied = 0
         self.highest_term: dict[GroupId, Term] = {}
+        self.handed_over: dict[tuple[GroupId, Term], bool] = {}
+        """The terms whose leaders told a successor to campaign."""
         self._loop = loop
         self._digest_every = digest_every
         self._recorder = _ViolationRecorder(self)
@@ -198,6 +200,8 @@ class Monitor:
                 elif isinstance(message, SnapshotReply):
                     if message.installed:
                         durability.acknowledged(node, number, message.index, after=after)
+                elif isinstance(message, TimeoutNow):
+                    self.handed_over[number, message.term] = True
                 elif _is_vote(message):
                     durability.voted(node, number, message.term, after=after)
         counted = group.raft.matches.get(group.replica)

@@ -110,6 +110,7 @@ class SimFile:
         assert not self._syncing, "of two concurrent syncs, only one may report the error"
         self._disk.cut("sync_now", self._path)
         self._disk.syncs += 1
+        self._disk.block()
         error = self._disk.sync_error(self._path)
         finish_sync(self._inode, list(self._inode.writes), error)
         if error is not None:
@@ -175,6 +176,8 @@ class SimDisk:
         self._changes: list[tuple[str, str, str, Inode]] = []
         self._directories = {""}
         self._stalls: list[_Stall] = []
+        self._slow_micros = 0
+        self._block: Callable[[int], None] | None = None
         self._failing_syncs: dict[str, int] = {}
         self._locked = False
 
@@ -229,7 +232,7 @@ class SimDisk:
             inode.size = inode.durable_size = size
             done(None)
 
-        self.call_later(self.prepare_delay, complete)
+        self.call_later(Micros(self.prepare_delay + self._slow_micros), complete)
 
     def names(self, directory: str) -> list[str]:
         prefix = f"{directory}/" if directory else ""
@@ -284,6 +287,7 @@ class SimDisk:
 
     def sync_directory(self, path: str) -> None:
         self.cut("sync_directory", path)
+        self.block()
         left = []
         for change in self._changes:
             if change[1].rpartition("/")[0] == path:
@@ -369,6 +373,14 @@ class SimDisk:
         """The next `times` syncs of matching paths take `delay` longer."""
         self._stalls.append(_Stall(path_contains, times, delay))
 
+    def slow_down(self, delay: Micros, block: Callable[[int], None]) -> None:
+        """Every sync takes `delay` longer. One that the event loop waits for calls `block(delay)`."""
+        self._slow_micros, self._block = delay, block
+
+    def block(self) -> None:
+        if self._block is not None and self._slow_micros:
+            self._block(self._slow_micros)
+
     def end_stalls(self) -> None:
         """Syncs that begin from now on take their usual time."""
         self._stalls.clear()
@@ -386,8 +398,8 @@ class SimDisk:
                 stall.times -= 1
                 if not stall.times:
                     self._stalls.remove(stall)
-                return Micros(self.sync_delay + stall.delay)
-        return self.sync_delay
+                return Micros(self.sync_delay + self._slow_micros + stall.delay)
+        return Micros(self.sync_delay + self._slow_micros)
 
     # --- Corruption, both on disk and in the page cache ---------------------------------------
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from raftq.env import Buffer, Listener, ProtocolFactory
 from raftq.ids import Micros
 from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.process import Process
 from raftq.sim.environment.stream import SimTransport
@@ -47,6 +48,8 @@ class Fabric:
     def __init__(self, loop: SimLoop, *, seed: int, latency: Latency | None = None) -> None:
         self.loop = loop
         self.random: random.Random = generator(seed, "network")
+        self.lines: dict[tuple[str, str], Line] = {}
+        """The slow links, by source and target. A line may be replaced, but not removed."""
         self._latency = latency or Latency()
         self._draw = self.random.random
         self._serials = 0
@@ -168,6 +171,11 @@ class Fabric:
 
     # --- Used by SimNetwork --------------------------------------------------------------------
 
+    def one_way_seconds(self, source: str, target: str) -> float:
+        """Draw the delay of a packet that sets up a connection."""
+        line = self.lines.get((source, target))
+        return (self.latency() + (line.delay_micros if line else 0)) / MICROS
+
     def add_listener(self, listener: "SimListener") -> None:
         if listener.address in self._listeners:
             raise OSError(errno.EADDRINUSE, "Address already in use", str(listener.address))
@@ -255,18 +263,18 @@ class SimNetwork:
         if not fabric.knows(target):
             raise OSError(errno.EHOSTUNREACH, "No route to host", host)
         for wait in CONNECT_WAITS_SECONDS:
-            await asyncio.sleep(wait + fabric.latency() / MICROS)
+            await asyncio.sleep(wait + fabric.one_way_seconds(self._host, target))
             if fabric.is_open_both_ways(self._host, target):
                 break
         else:
             raise TimeoutError(errno.ETIMEDOUT, "Connection timed out", f"{host}:{port}")
         listener = fabric.listener(target, port)
         if listener is None:
-            await asyncio.sleep(fabric.latency() / MICROS)
+            await asyncio.sleep(fabric.one_way_seconds(target, self._host))
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused", f"{host}:{port}")
         end = fabric.join(self._process, (self._host, fabric.next_port(self._host)), listener)
         try:
-            await asyncio.sleep(fabric.latency() / MICROS)
+            await asyncio.sleep(fabric.one_way_seconds(target, self._host))
         except asyncio.CancelledError:
             end.abort()
             raise

@@ -9,6 +9,9 @@ arrival time, and stays in order; a blocked link stalls the wire but loses nothi
 waits in `received` while reading is paused. The window reopens when the peer's protocol has
 consumed the bytes and the reverse link is open.
 
+On a slow link (`line.py`) the window is the socket's send buffer. Data waits there, `unsent`, for
+its turn on the line, and the window reopens only when the acknowledgement has travelled back.
+
 Rules
 
 1. A protocol is called only from its own process's callbacks, so never while that is paused or
@@ -21,6 +24,7 @@ Rules
 
 import asyncio
 import collections
+import contextvars
 import errno
 from collections.abc import Sequence
 from random import Random
@@ -28,6 +32,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.ids import Micros
 from raftq.sim.environment.handle import SimHandle
+from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.process import Process
 
@@ -66,6 +71,7 @@ class Medium(Protocol):
 
     loop: SimLoop
     random: Random
+    lines: dict[tuple[str, str], Line]
 
     def is_open(self, source: str, target: str) -> bool: ...
     def is_open_both_ways(self, one: str, other: str) -> bool: ...
@@ -95,10 +101,13 @@ class SimTransport(asyncio.Transport):
         self._sim_loop = fabric.loop
         self._protocol: asyncio.BufferedProtocol | None = None
         self._is_closing = False
-        self._pending: collections.deque[bytes] = collections.deque()
+        self._pending: collections.deque[memoryview] = collections.deque()
         self._pending_bytes = 0
         self._in_window = 0
         self._unacknowledged = 0
+        self._hosts = (local[0], remote[0])
+        self._unsent: collections.deque[memoryview | End] = collections.deque()
+        self._is_transmitting = False
         self._wire: collections.deque[tuple[int, bytes | End]] = collections.deque()
         self._wire_timer: SimHandle | None = None
         self._wire_free_at = 0
@@ -122,7 +131,7 @@ class SimTransport(asyncio.Transport):
         data = b"".join(list_of_data)
         if not data:
             return
-        self._pending.append(data)
+        self._pending.append(memoryview(data))
         self._pending_bytes += len(data)
         self._pump()
         if self._pending_bytes > self._high_bytes and not self._writing_paused:
@@ -208,6 +217,7 @@ class SimTransport(asyncio.Transport):
 
     def power_lost(self) -> None:
         """The machine lost power, so even data that its kernel had accepted is not sent."""
+        self._unsent.clear()
         self._wire.clear()
         if self._wire_timer is not None:
             self._wire_timer.cancel()
@@ -260,11 +270,12 @@ class SimTransport(asyncio.Transport):
     # --- Sending -------------------------------------------------------------------------------
 
     def _pump(self) -> None:
-        pending = self._pending
-        while pending and (room := WINDOW_BYTES - self._in_window) > 0:
+        pending, line = self._pending, self._fabric.lines.get(self._hosts)
+        window = WINDOW_BYTES if line is None else line.buffer_bytes
+        while pending and (room := window - self._in_window) > 0:
             data = pending.popleft()
             length = len(data)
-            limit = min(CHUNK_BYTES_MAX, room)
+            limit = min(CHUNK_BYTES_MAX, room) if line is None else room
             if length > 1 and self._fabric.one_in(SPLIT_ONE_IN):
                 limit = min(limit, 1 + self._fabric.random.randrange(length - 1))
             if length > limit:
@@ -281,8 +292,32 @@ class SimTransport(asyncio.Transport):
         if self._is_closing and not pending and not self.is_lost:
             self._finish(ORDERLY)
 
-    def _send(self, chunk: bytes | End, length: int = 0) -> None:
+    def _send(self, chunk: memoryview | End, length: int = 0) -> None:
+        if self._hosts in self._fabric.lines:
+            self._unsent.append(chunk)
+            if not self._is_transmitting:
+                self._transmit()
+            return
         arrival, self._wire_free_at = self._fabric.schedule(length, self._wire_free_at)
+        self._put_on_wire(chunk if isinstance(chunk, End) else bytes(chunk), arrival)
+
+    def _transmit(self) -> None:
+        """Put the next segment on the line. The kernel does so even if the process has ended."""
+        unsent, line, loop = self._unsent, self._fabric.lines[self._hosts], self._sim_loop
+        if self.is_lost and self.peer.is_lost:
+            unsent.clear()
+        if unsent and self._wire_free_at <= loop.now:
+            segment = _next_segment(unsent, line.segment_bytes)
+            length = 0 if isinstance(segment, End) else len(segment)
+            self._wire_free_at = line.reserve(length, loop.now)
+            arrival = self._wire_free_at + line.delay_micros + self._fabric.latency()
+            self._put_on_wire(segment, arrival)
+        self._is_transmitting = bool(unsent)
+        if unsent:
+            when = Micros(self._wire_free_at)
+            loop.call_at_micros(when, self._transmit, context=contextvars.Context())
+
+    def _put_on_wire(self, chunk: bytes | End, arrival: int) -> None:
         wire = self._wire
         if wire and wire[-1][0] > arrival:
             arrival = wire[-1][0]
@@ -359,7 +394,15 @@ class SimTransport(asyncio.Transport):
                 self.close()
 
     def _taken(self, count: int) -> None:
-        """The peer consumed `count` bytes. Reopen the window once the reverse link is open."""
+        """The peer consumed `count` bytes, and its kernel acknowledges them."""
+        line = self._fabric.lines.get(self._hosts)
+        if line is None or not (line.delay_micros or self.process.state):
+            self._acknowledged(count)
+        else:
+            self._later(line.delay_micros, lambda: self._acknowledged(count))
+
+    def _acknowledged(self, count: int) -> None:
+        """Reopen the window once the reverse link is open."""
         if self.is_lost:
             return
         if self._fabric.is_open(self.remote[0], self.local[0]):
@@ -368,3 +411,19 @@ class SimTransport(asyncio.Transport):
                 self._pump()
         else:
             self._unacknowledged += count
+
+
+def _next_segment(unsent: collections.deque[memoryview | End], limit: int) -> bytes | End:
+    """Remove and return up to `limit` bytes, or the end of the stream."""
+    parts = []
+    while unsent and limit and not isinstance(part := unsent[0], End):
+        unsent.popleft()
+        if len(part) > limit:
+            unsent.appendleft(part[limit:])
+        parts.append(part[:limit])
+        limit -= len(parts[-1])
+    if parts:
+        return b"".join(parts)
+    end = unsent.popleft()
+    assert isinstance(end, End), "no chunk is empty"
+    return end
