@@ -178,9 +178,11 @@ MAX_CBOR_DEPTH = 16
 MAX_STREAMS = 4_096
 """Requests in flight on one connection."""
 HANDSHAKE_MICROS = 5 * SECOND
-"""Microseconds to complete a handshake."""
+"""Microseconds to complete a handshake, or one step of a client's login."""
 FRAME_MICROS = 30 * SECOND
-"""Microseconds to finish sending a frame, so that a slow sender cannot hold memory forever."""
+"""Microseconds in which a client must finish a frame, or keep up the minimum rate."""
+CLIENT_BYTES_PER_SECOND_MIN = 4 * KIB
+"""The minimum rate of a client's transfer, so that one that trickles cannot hold memory forever."""
 CONNECTION_WRITE_BUFFER_MAX = 32 * MIB
 """Bytes of unread responses at which a node closes a client's connection."""
 MAX_CONNECTIONS = 10_000

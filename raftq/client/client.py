@@ -34,7 +34,6 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.transaction import Transaction
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import Sessions
 from raftq.client.transport.tls import Trust, network_for
@@ -128,10 +127,10 @@ class BaseClient(
             AuthenticationFailed: The credentials are missing or wrong.
             UnsupportedVersion: The client and the node share no protocol version.
         """
-        deadline = RetryDeadline(self._outside, self.timeout)
+        deadline = self._router.deadline(self.timeout)
         while True:
             try:
-                await self._router.to_any(deadline.attempt())
+                await self._router.to_any(deadline.left())
             except RaftqError as error:
                 await deadline.after(error)
             else:

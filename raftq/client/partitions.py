@@ -89,8 +89,8 @@ class PartitionClient(AsyncClient):
         """Run a repeatable CONTROL operation on one node, retrying for `seconds`."""
 
         async def attempt(deadline: RetryDeadline) -> ops.Reply:
-            connection = await self._router.to_address(address, deadline.attempt())
-            return await connection.control(request, deadline.attempt())
+            connection = await self._router.to_address(address, deadline.left())
+            return await connection.control(request, deadline.left())
 
         return await self._router.with_retries(attempt, seconds)
 
@@ -153,7 +153,7 @@ class PartitionClient(AsyncClient):
         identity = Identity(self._router, queue, Partition(partition), name, min_sequence)
         if name is not None:
             await self._router.with_retries(
-                lambda deadline: identity.take_over(deadline.attempt()),
+                lambda deadline: identity.take_over(deadline.left()),
                 self.timeout,
                 group=queue.groups[partition],
             )

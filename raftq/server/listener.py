@@ -3,9 +3,12 @@
 Each socket has one `ClientConnection`. The responses of one event loop iteration share one write,
 but its first delivery is written at once, ahead of other connections' responses.
 
-A client's cost is bounded. Its handshake must be small and finish within 5 s, a started frame must
-finish within 30 s, and its unread responses are limited. At the connection limit, new connections
-evict those that have not logged in.
+A client's cost is bounded. Its handshake must be small and take at most 5 s for each step, a started
+frame must arrive at a minimum rate, and its unread responses are limited. At the connection limit, new
+connections evict those that have not logged in.
+
+A client's ping queues behind its upload, so the node sends PONGs unasked while that arrives. For
+clients that accept it, they say how much has arrived and what is slow (`raftq.wire.progress`).
 """
 
 import asyncio
@@ -19,12 +22,14 @@ from raftq.env.streams import write_vectors
 from raftq.errors import Busy, ProtocolError, RaftqError
 from raftq.ids import QueueId
 from raftq.limits import (
+    CLIENT_BYTES_PER_SECOND_MIN,
     CONNECTION_WRITE_BUFFER_MAX,
     FRAME_MICROS,
     HANDSHAKE_MICROS,
     MAX_ANSWER_BYTES,
     MAX_CONNECTIONS,
     RELEASE_DELAY_MICROS,
+    SECOND,
 )
 from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
@@ -44,6 +49,7 @@ from raftq.wire import cbor, errors, handshake
 from raftq.wire import operations as ops
 from raftq.wire.connection import CANCELLABLE, OPEN, PING, PONG, ServerConnection
 from raftq.wire.frames import FORWARDED_REPLY, Frame, FrameKind, encode_frame
+from raftq.wire.progress import Progress, progress_frame
 from raftq.wire.requests import Receive
 
 _log = logger("raftq.server")
@@ -53,6 +59,13 @@ _ALERTS_PER_STEP: Final = 200
 _ALERT_STEP_SECONDS: Final = 0.01
 _HELD_BYTES_MAX: Final = 16 * 1024 * 1024
 _CLOSE_GRACE_MICROS: Final = 5_000_000
+_FRAME_BYTES_MIN: Final = CLIENT_BYTES_PER_SECOND_MIN * FRAME_MICROS // SECOND
+_CHALLENGES_MAX: Final = 3
+"""The steps of a login that each restart the handshake's deadline."""
+_REPORT_MICROS: Final = 50_000
+"""The least time between two unasked PONGs; well below a client's shortest tick."""
+_UPLOAD_BYTES: Final = 16 * 1024
+"""A read of this size is likely to have more behind it, even if it ends with a frame."""
 _OLD_QUEUES_MAX: Final = 1_000
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
 _SESSION_OPERATION_BYTES_MAX = 512
@@ -87,6 +100,10 @@ class ConnectionRegistry:
         return connection_limit(
             open_files, groups=len(host.groups), members=len(host.identity.members)
         )
+
+    def slowness(self) -> tuple[str, ...]:
+        """What is slow in the cluster, as far as this node knows."""
+        return ()
 
     def register(self, connection: "ClientConnection") -> int:
         number = self._next
@@ -261,7 +278,11 @@ class ClientConnection(BufferedProtocol):
         self.receiver: Receiver | None = None
         self._timer: TimerHandle | None = None
         self._started_at: int | None = None
-        """When the unfinished handshake or frame began (monotonic microseconds)."""
+        """When the handshake's step began, or the unfinished frame last met the minimum rate."""
+        self._received_bytes = self._received_at_start = 0
+        self._challenges = 0
+        self._takes_reports = False
+        self._next_report_at = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("Transport", transport)
@@ -286,6 +307,9 @@ class ClientConnection(BufferedProtocol):
     def tls_started(self) -> None:
         self._registry.pending.advance(self, Stage.TLS)
 
+    def tls_progressed(self) -> None:
+        self._report(is_upload=True)
+
     def evict(self) -> None:
         self._refuse(Busy("too many connections are logging in to this node", retry_after=0.1))
 
@@ -302,6 +326,11 @@ class ClientConnection(BufferedProtocol):
         left = self._started_at + allowed - self._context.now()
         if left > 0:
             self._arm_deadline(left)
+        elif (
+            self._wire.state == OPEN
+            and self._received_bytes >= self._received_at_start + _FRAME_BYTES_MIN
+        ):
+            self._start_frame_deadline()
         elif self._guard.is_logging_in:
             self._refuse(
                 Busy("the login was not finished in time"), "timeout"
@@ -310,6 +339,10 @@ class ClientConnection(BufferedProtocol):
             self._refuse(
                 ProtocolError("the handshake or a frame was not finished in time"), "timeout"
             )
+
+    def _start_frame_deadline(self) -> None:
+        self._started_at, self._received_at_start = self._context.now(), self._received_bytes
+        self._arm_deadline(FRAME_MICROS)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -322,6 +355,7 @@ class ClientConnection(BufferedProtocol):
         return self._wire.reader.get_buffer(sizehint)
 
     def buffer_updated(self, nbytes: int) -> None:
+        self._received_bytes += nbytes
         try:
             frames = self._wire.received(nbytes)
             for frame in frames:
@@ -336,9 +370,22 @@ class ClientConnection(BufferedProtocol):
             return
         if not self._wire.reader.mid_frame:
             self._started_at = None
+            if nbytes < _UPLOAD_BYTES:
+                return
         elif frames or self._started_at is None:
-            self._started_at = self._context.now()
-            self._arm_deadline(FRAME_MICROS)
+            self._start_frame_deadline()
+        self._report(is_upload=True)
+
+    def _report(self, *, is_upload: bool) -> None:
+        """Tell a client that has logged in that its upload is arriving, or what is slow."""
+        now = self._context.now()
+        if now < self._next_report_at or self._wire.state != OPEN:
+            return
+        slow = self._registry.slowness() if self._takes_reports else ()
+        if is_upload or slow:
+            self._next_report_at = now + _REPORT_MICROS
+            report = Progress(self._received_bytes, slow)
+            self._send([progress_frame(report) if self._takes_reports else PONG])
 
     def _dispatch(self, frame: Frame) -> None:
         kind, stream = frame.kind, frame.stream
@@ -348,6 +395,8 @@ class ClientConnection(BufferedProtocol):
             self._handle_hello(frame)
         elif kind == FrameKind.PING:
             self._send([PONG])
+            if self._wire.streams:
+                self._report(is_upload=False)
         elif kind == FrameKind.GOODBYE:
             self._goodbye = True
             assert self._transport is not None
@@ -458,15 +507,24 @@ class ClientConnection(BufferedProtocol):
             self._refuse(error, "login")
             return
         if not is_complete:
+            self._challenges += 1
+            if self._challenges <= _CHALLENGES_MAX:
+                self._started_at = self._context.now()
             challenge = handshake.encode_challenge(scram)
             self._send(self._wire.reply(FrameKind.CHALLENGE, frame.stream, challenge))
             return
         self._started_at = None
         self._marks_forwarded = handshake.FORWARDED_REPLIES in hello.features
         self._takes_alerts = handshake.ALERTS in hello.features
+        self._takes_reports = handshake.PROGRESS in hello.features
         welcome = handshake.Welcome(
             version=version,
-            features=(handshake.FORWARDED_REPLIES, handshake.PREFETCH, handshake.CREDIT),
+            features=(
+                handshake.FORWARDED_REPLIES,
+                handshake.PREFETCH,
+                handshake.CREDIT,
+                handshake.PROGRESS,
+            ),
             cluster=self._context.host.identity.cluster,
             node=self._context.config.name,
             limits=handshake.LIMITS,
@@ -517,6 +575,7 @@ class ClientConnection(BufferedProtocol):
                 parts = homes.hide_moves(kind, parts)
             if kind == FrameKind.ERROR:
                 self._registry.refused_requests.note(errors.decode_error(b"".join(parts)))
+                self._report(is_upload=False)
             if self._guard.user_id:
                 self._guard.responded(stream, kind, parts)
             if self.receiver is not None:

@@ -119,13 +119,14 @@ class ServerConnection:
 class ClientConnection:
     """The client's end. `streams` maps each open stream to the kind of its request."""
 
-    __slots__ = ("_last", "reader", "state", "streams")
+    __slots__ = ("_last", "_takes_reports", "reader", "state", "streams")
 
     def __init__(self) -> None:
         self.reader = FrameReader(flags=FORWARDED_REPLY)
         self.state = GREETING
         self.streams: dict[int, int] = {}
         self._last = 0
+        self._takes_reports = False
 
     @property
     def is_full(self) -> bool:
@@ -167,7 +168,7 @@ class ClientConnection:
                 if self.state == CLOSED:
                     raise _unexpected(kind, self.state)
                 if kind in _BOTH:
-                    if len(body):
+                    if len(body) and not (kind == _K.PONG and self._takes_reports):
                         raise ProtocolError(f"a {KIND_NAMES[kind]} frame has a body")
                 elif stream or kind != _K.ERROR:
                     # An ERROR on stream 0 answers no request; the server closes after it.
@@ -179,9 +180,13 @@ class ClientConnection:
             raise
         return frames
 
-    def welcomed(self) -> None:
-        """Record that the WELCOME was accepted, which allows requests."""
+    def welcomed(self, *, takes_reports: bool = False) -> None:
+        """Record that the WELCOME was accepted, which allows requests.
+
+        With `takes_reports`, a PONG may have a body (`progress.py`).
+        """
         assert self.state == GREETING
+        self._takes_reports = takes_reports
         self.state = OPEN
         self.reader.authenticated()
 

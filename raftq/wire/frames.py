@@ -153,6 +153,14 @@ class FrameReader:
         """Whether a frame has begun and not ended."""
         return self._start != self._end
 
+    @property
+    def missing_bytes(self) -> int:
+        """The bytes that the unfinished frame lacks; 0 until its length is known."""
+        have = self._end - self._start
+        if have < _LENGTH_BYTES:
+            return 0
+        return _LENGTH_BYTES + int(_LENGTH.unpack_from(self._view, self._start)[0]) - have
+
     def get_buffer(self, size_hint: int = -1) -> memoryview:
         """Free space for the next read; never empty. asyncio's `size_hint` is ignored."""
         del size_hint

@@ -49,6 +49,9 @@ PREFETCH: Final = "prefetch"
 CREDIT: Final = "credit"
 """The feature of nodes that serve waiting receives before watches, and pass notifications on."""
 
+PROGRESS: Final = "progress"
+"""The feature of nodes that send progress reports (`progress.py`), and of clients that accept them."""
+
 LOGIN: Final = "scram-sha-256"
 """The feature of clients that have credentials."""
 

@@ -32,8 +32,9 @@ from raftq.client.results import (
     Redriven,
     SubscriptionCounts,
 )
+from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.client.transport.paging import fetch_pages, fetch_status
-from raftq.client.transport.retry import ATTEMPT_SECONDS, RetryDeadline
+from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import REFRESH_SECONDS, Router
 from raftq.errors import (
     AccessDenied,
@@ -180,10 +181,10 @@ class Administration:
         async def attempt(deadline: RetryDeadline) -> None:
             nonlocal tries
             tries += 1
-            connection = await self._router.to_any(deadline.attempt())
+            connection = await self._router.to_any(deadline.left())
             request = ops.DELETE_QUEUE(name=name, force=force, id=queue)
             try:
-                await connection.control(request, deadline.attempt())
+                await connection.control(request, deadline.left())
             except QueueNotFound:
                 if tries == 1:
                     raise
@@ -550,10 +551,10 @@ class Administration:
         async def attempt(deadline: RetryDeadline) -> list[int]:
             nonlocal tries
             tries += 1
-            connection = await self._router.to_any(deadline.attempt())
+            connection = await self._router.to_any(deadline.left())
             request = ops.REPLACE_NODE(name=name)
             try:
-                return list((await connection.control(request, deadline.attempt()))["groups"])
+                return list((await connection.control(request, deadline.left()))["groups"])
             except InvalidArgument:
                 if tries == 1 or await self._incarnation(name) == before:
                     raise
@@ -591,7 +592,7 @@ class Administration:
         has_started = False
         refusals = (QueueFull, QueueNotFound, InvalidArgument)
         # Finding that there is no room may itself take several requests, so the wait for room has its own deadline.
-        room = RetryDeadline(self._router.outside, self._seconds)
+        room = self._router.deadline(self._seconds)
         while True:
             try:
                 reply = await self._router.call(identified, self._seconds, no_retry=refusals)

@@ -310,8 +310,8 @@ class UserAdministration:
         """`request` takes `missing_ok`, which is set once an earlier attempt may have succeeded."""
 
         async def attempt(retries: RetryDeadline) -> None:
-            connection = await self._router.to_any(retries.attempt())
-            await connection.control(request(retries.unknown), retries.attempt())
+            connection = await self._router.to_any(retries.left())
+            await connection.control(request(retries.unknown), retries.left())
 
         await self._router.with_retries(attempt, self._seconds)
 

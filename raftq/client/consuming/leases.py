@@ -96,9 +96,9 @@ class _LeaseReceiver(Receiver[BaseMessage]):
                 self._router.suspect_move(info.name, QUEUE_CACHE_US)
             if self._router.latest(info) is not info:
                 return Moved()
-            connection = await self._router.to_leader(group, own.attempt())
+            connection = await self._router.to_leader(group, own.left())
             try:
-                return await connection.control(fields, own.attempt())
+                return await connection.control(fields, own.left())
             except Moved as error:
                 self._router.note_failure(group, error)
                 return error  # The receiver must look the groups up again.

@@ -254,9 +254,9 @@ async def fetch(
     group = router.latest(info).groups[partition]
 
     async def attempt(deadline: RetryDeadline) -> Batches:
-        connection = await router.to_leader(group, deadline.attempt())
+        connection = await router.to_leader(group, deadline.left())
         parts = reading.encode_read(Read(info.id, partition, offset, READ_BYTES, wait_us))
-        frame = await connection.request(FrameKind.READ, parts, deadline.attempt())
+        frame = await connection.request(FrameKind.READ, parts, deadline.left())
         if frame.was_forwarded:
             router.find_leader_later(group)
             router.suspect_move(info.name, QUEUE_CACHE_US)

@@ -194,7 +194,7 @@ class Receiver(Generic[AnyMessage]):
                 await self._follow_queue(min(seconds / 2, GROUP_RETRY_SECONDS))
             if self._info is not info:
                 return None
-            deadline = RetryDeadline(self._router.outside, seconds)
+            deadline = self._router.deadline(seconds)
             try:
                 return await self._take_from(
                     group,
@@ -332,7 +332,7 @@ class Receiver(Generic[AnyMessage]):
         Raises: RaftqError.
         """
         clock = self._router.outside.clock
-        deadline = RetryDeadline(self._router.outside, seconds)
+        deadline = self._router.deadline(seconds)
         await self._follow_queue(min(seconds / 2, GROUP_RETRY_SECONDS))
         found: list[AnyMessage] = []
         has_response = False
@@ -520,7 +520,7 @@ class Receiver(Generic[AnyMessage]):
 
     async def _opener(self, sealed: list[AnyMessage], deadline: RetryDeadline) -> Open:
         def call(request: ops.Call[ops.Sources]) -> Awaitable[ops.Sources]:
-            return self._router.call(request, deadline.attempt())
+            return self._router.call(request, deadline.left())
 
         bodies = (message.body for message in sealed)
         try:
@@ -594,7 +594,7 @@ class Receiver(Generic[AnyMessage]):
             await watches.connect(groups, seconds or GROUP_RETRY_SECONDS)
             for group in groups:
                 watches.send(group, int(seconds * SECOND_US))
-            async with asyncio.timeout(seconds + WATCH_GRACE_SECONDS):
+            async with asyncio.timeout(seconds + self._router.allow(WATCH_GRACE_SECONDS)):
                 ready, problem = await future
         except RaftqError as error:
             ready, problem = None, error

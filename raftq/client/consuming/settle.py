@@ -173,6 +173,7 @@ class Settling:
         self.clock = outside.clock
         self._lazy_requests = 0
         self._sessions = sessions
+        self.allow = sessions.allow
         self._outside = outside
         self._seconds = seconds
         self.reattached = sessions.reattached
@@ -261,7 +262,7 @@ class Settling:
 
         Raises: StaleReceipt with `failed`, RaftqError.
         """
-        deadline = RetryDeadline(self._outside, self._seconds if seconds is None else seconds)
+        deadline = self._sessions.deadline(self._seconds if seconds is None else seconds)
         how = Action(action, time_us, count, reason, reject)
         calls = [self.send(deadline, target, items, how) for target, items in runs.items()]
         # Without a task of its own, a consumer's ack is written together with its next receive.

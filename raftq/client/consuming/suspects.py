@@ -16,7 +16,7 @@ from typing import Final, Generic
 from raftq.client.consuming.acks import Acks
 from raftq.client.consuming.settle import Settling, runs_of
 from raftq.client.message import AnyMessage, BaseMessage
-from raftq.client.transport.retry import ATTEMPT_SECONDS
+from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.errors import RaftqError
 from raftq.ids import GroupId
 from raftq.wire.requests import ISOLATE, START
@@ -96,14 +96,15 @@ class SuspectGate(Generic[AnyMessage]):
         return self._task is None
 
     async def _prepare(self, message: AnyMessage) -> None:
+        seconds = self._settling.allow(_REQUEST_SECONDS)
         try:
             if self._unflushed is not None:
                 with suppress(RaftqError, TimeoutError):
-                    async with asyncio.timeout(_REQUEST_SECONDS):
+                    async with asyncio.timeout(seconds):
                         await self._acks.settle_group(self._unflushed)
                 self._unflushed = None
             if message.source.suspicion:
-                await self._settling.settle(runs_of([message]), START, seconds=_REQUEST_SECONDS)
+                await self._settling.settle(runs_of([message]), START, seconds=seconds)
                 self.started = message
         except RaftqError:
             self._refused(message)

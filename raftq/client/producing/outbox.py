@@ -16,6 +16,8 @@ Before switching to a direct connection to the leader, the outbox waits for all 
 so that none is reordered. It follows a partition that has moved in the same way: until then, the
 old group's node forwards its batches.
 
+A slow response causes no resend while the batches are with the group's leader, which responds to each.
+
 A *generation* is one transmission of the outstanding batches over one connection. Errors from an
 older generation cause no retry, because the batch has been resent since.
 
@@ -43,8 +45,8 @@ from raftq.batch import read_header
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import Identity
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.transport.connection import Connection
-from raftq.client.transport.retry import ATTEMPT_SECONDS, final_error, pause_before
+from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection
+from raftq.client.transport.retry import final_error, pause_before
 from raftq.client.transport.routing import Router
 from raftq.errors import (
     ConnectionFailed,
@@ -62,7 +64,6 @@ from raftq.wire import requests
 from raftq.wire.errors import Moved, NotLeader, WireError
 from raftq.wire.frames import Frame, FrameKind
 
-ATTEMPT_US: Final = int(ATTEMPT_SECONDS * SECOND_US)
 RETRY_US_MAX: Final = 24 * 3_600 * SECOND_US
 """Shorter than the time for which the server remembers an idle producer."""
 
@@ -123,6 +124,7 @@ class Outbox:
         self._generation = partition << 40
         """Distinct from those of other partitions, because a batch may move between outboxes."""
         self._tries = 0
+        self._acknowledged_at = 0
         self._error: WireError | None = None
         self._reason: WireError | None = None
         """The last error to report to the caller. Sequence gaps are handled here and never reported."""
@@ -231,7 +233,7 @@ class Outbox:
 
     def _send(self, batch: OutgoingBatch, connection: Connection) -> bool:
         now = self._clock.monotonic()
-        left_ms = max(min(batch.until - now, ATTEMPT_US) // 1_000, 1)
+        left_ms = max(min(batch.until - now, RETRY_US_MAX) // 1_000, 1)
         parts = requests.encode_publish(requests.Publish(batch.shared.acks, left_ms, batch.data))
         callback = partial(self._on_response, batch, self._generation)
         try:
@@ -263,6 +265,7 @@ class Outbox:
                 self._give_up(batch, error)
             else:
                 self._tries = 0
+                self._acknowledged_at = self._clock.monotonic()
                 self._identity.stored_in(published.group)
                 if not self._to_resend:
                     self._reason = None
@@ -406,8 +409,7 @@ class Outbox:
         return max(first - self._clock.monotonic(), 0)
 
     def _left_seconds(self) -> float:
-        """Seconds that one attempt may take."""
-        return min(self._left_us() / SECOND_US, ATTEMPT_SECONDS)
+        return self._left_us() / SECOND_US
 
     async def _reach(self) -> None:
         if self._renew:
@@ -470,7 +472,9 @@ class Outbox:
 
     def _final(self, batch: OutgoingBatch) -> RaftqError:
         # A batch that awaits its response may have been applied too.
-        return final_error(self._reason, self._seconds, unknown=batch.may_be_applied)
+        return final_error(
+            self._reason, self._seconds, unknown=batch.may_be_applied, slow=self._router.explain()
+        )
 
     # --- Timeouts ----------------------------------------------------------------------------
 
@@ -490,15 +494,27 @@ class Outbox:
         if self._outstanding:
             first = self._outstanding[0]
             is_sent = not (self._to_resend and first in self._to_resend)
-            if is_sent and first.sent_us + ATTEMPT_US <= self._clock.monotonic():
+            if is_sent and self._is_stalled(first):
                 first.is_unknown = True
-                error = Timeout(f"no response within {ATTEMPT_SECONDS:g} s")
+                error = Timeout("no response in time")
                 self._router.note_failure(self._group, ConnectionFailed())
                 self._recover(error)
                 return
         if self._queued or self._to_resend:
             self._pump()
         self._watch()
+
+    def _is_stalled(self, first: OutgoingBatch) -> bool:
+        """Whether to send the batches again: they are not with the leader, and nothing advances."""
+        connection = self._connection
+        if connection is None or connection is self._router.open_to(self._group):
+            return False
+        now = asyncio.get_running_loop().time()
+        waited = (self._clock.monotonic() - max(first.sent_us, self._acknowledged_at)) / SECOND_US
+        if min(waited, now - connection.watchdog.excused_at) < self._router.allow(ATTEMPT_SECONDS):
+            return False
+        self._router.patience.waited(now, waited)
+        return True
 
 
 def _forgotten(partition: Partition) -> SessionExpired:

@@ -168,7 +168,7 @@ class Producer:
         identity = Identity(self._router, info, partition, self.name)
         if self.name is not None:
             await self._router.with_retries(
-                lambda deadline: identity.take_over(deadline.attempt()), self._seconds, group=group
+                lambda deadline: identity.take_over(deadline.left()), self._seconds, group=group
             )
         return self._outbox(info, partition, identity)
 

@@ -78,8 +78,8 @@ class _CommitDeadline(RetryDeadline):
 
     __slots__ = ("can_move",)
 
-    def __init__(self, outside: Outside, seconds: float) -> None:
-        super().__init__(outside, seconds)
+    def __init__(self, outside: Outside, seconds: float, explain: Callable[[], str]) -> None:
+        super().__init__(outside, seconds, explain)
         self.can_move: Callable[[], bool] = lambda: False
 
     def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
@@ -321,7 +321,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
     async def _commit(self) -> None:
         left = [message for message in self._received if message not in self._acked]
         if self._acked or self._buffer:
-            deadline = _CommitDeadline(self._router.outside, self._seconds)
+            deadline = _CommitDeadline(self._router.outside, self._seconds, self._router.explain)
             try:
                 await self._commit_somewhere(deadline)
             except RaftqError as error:

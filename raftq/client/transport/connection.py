@@ -4,7 +4,7 @@ Rules:
 
 1. A written request may have been applied. When the connection breaks, every request without a
    response fails with ConnectionFailed and outcome "unknown". An unsent one is "not_applied".
-2. A node that sends nothing for `SILENT_TICKS_MAX` ticks is disconnected. It is pinged before that,
+2. A node that stays silent for too long (`watchdog.py`) is disconnected. It is pinged before that,
    even when idle, so that a broken connection is found before it is needed. One that has carried
    only control requests, or whose last request was redirected, is a *spare*, and is pinged rarely.
    A node pings when one of its peers has gone silent; the client then probes the connections on
@@ -12,13 +12,16 @@ Rules:
 3. A response calls its callback in the loop iteration in which it arrives, with no task or queue.
 4. A cancelled request keeps its stream, and its callback still gets the response, so that a late
    delivery can be requeued.
+5. A request is given up for a retry only if nothing explains the wait (`Attempt`).
 """
 
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from raftq.client.transport.patience import Patience
 from raftq.client.transport.url import Address
+from raftq.client.transport.watchdog import Watchdog
 from raftq.env import Buffer, Network, Transport
 from raftq.env.offload import offload
 from raftq.env.process import never_finalize, release_inherited
@@ -32,11 +35,17 @@ from raftq.wire import operations as ops
 from raftq.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientConnection
 from raftq.wire.errors import NotLeader, WireError, decode_error
 from raftq.wire.frames import Frame, FrameKind
+from raftq.wire.progress import decode_progress
 
 Callback = Callable[[Frame | WireError], None]
 """Called once with the response frame, or with the error of an ERROR frame or a broken connection."""
 
 HANDSHAKE_SECONDS: Final = 5.0
+"""The limit for each step of a handshake: connecting, and every HELLO."""
+
+ATTEMPT_SECONDS: Final = 5.0
+"""The shortest wait for a response after which a request is retried."""
+
 TICK_SECONDS: Final = 1.0
 SPARE_TICK_SECONDS: Final = 10.0
 SLOT_SECONDS: Final = 0.025
@@ -46,11 +55,10 @@ but a longer slot collects so many that messages wait behind them.
 
 WAITING_TICK_SECONDS: Final = 0.12
 """The tick while a prompt response is due. A paused or partitioned node does not close the
-connection; `SILENT_TICKS_MAX` of these take about as long as the other nodes need to elect a
+connection; the watchdog's fewest silent ticks take about as long as the other nodes need to elect a
 leader.
 """
 
-SILENT_TICKS_MAX: Final = 4
 _JOIN_BELOW_BYTES: Final = 16 * 1024
 """Short frames are joined: one copy is cheaper than three vectors."""
 
@@ -68,6 +76,7 @@ async def open_connection(
     closed: Callable[[], None],
     verify: Callable[[ClusterId], None] = lambda _: None,
     secret: str | None = None,
+    patience: Patience | None = None,
 ) -> "Connection":
     """Connect and complete the handshake. `closed` is called when the connection breaks later.
 
@@ -76,12 +85,12 @@ async def open_connection(
 
     Raises: ConnectionFailed (not_applied), or the node's handshake error.
     """
-    connection = Connection(address, closed)
+    connection = Connection(address, closed, patience or Patience())
     try:
         async with asyncio.timeout(HANDSHAKE_SECONDS):
             await network.connect(address.host, address.port, lambda: connection)
-            await connection.greet(hello, secret)
-            verify(connection.cluster)
+        await connection.greet(hello, secret)
+        verify(connection.cluster)
     except TimeoutError as error:
         connection.abort()
         raise ConnectionFailed(
@@ -101,8 +110,12 @@ async def open_connection(
 class Connection(asyncio.BufferedProtocol):
     """One connection. Make it with `open_connection`."""
 
-    def __init__(self, address: Address, closed: Callable[[], None]) -> None:
+    def __init__(self, address: Address, closed: Callable[[], None], patience: Patience) -> None:
         self.address = address
+        self.patience = patience
+        self.watchdog: Watchdog
+        """Set by the handshake."""
+        self._loop = asyncio.get_running_loop()
         self.features: tuple[str, ...] = ()
         self.node = ""
         self.cluster = ClusterId(0)
@@ -122,7 +135,9 @@ class Connection(asyncio.BufferedProtocol):
         self._is_probing = False
         self._reason: RaftqError | None = None
         self._has_received = False
-        self._silent_ticks = 0
+        self._sent_bytes = self._received_bytes = 0
+        self._hello_seconds = 0.0
+        self._tick_seconds = self._tick_due = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.close_when_idle = False
         self._is_spare = True
@@ -177,9 +192,10 @@ class Connection(asyncio.BufferedProtocol):
         """If requests wait here, ping the node now, and give up on it quickly if it stays silent."""
         if self.is_open and self._callbacks and not self._is_ticking_fast:
             if self._has_received:
-                self._has_received, self._silent_ticks = False, 0
+                self._has_received = False
+                self.watchdog.heard(self._loop.time())
             self._is_probing = True
-            self._write([PING])
+            self._ping()
             self._arm(is_waiting=True)
 
     def hurry(self) -> None:
@@ -190,7 +206,7 @@ class Connection(asyncio.BufferedProtocol):
     async def request(
         self, kind: int, parts: list[Buffer] | tuple[Buffer, ...], seconds: float
     ) -> Frame:
-        """Send one request and wait for its reply.
+        """Send one request and wait for its reply, for at most `seconds` (rule 5).
 
         Raises: Timeout (unknown), ConnectionFailed, NotLeader, Moved, or the error that came back.
         """
@@ -206,14 +222,11 @@ class Connection(asyncio.BufferedProtocol):
 
         stream = self.send(kind, parts, callback)
         try:
-            async with asyncio.timeout(seconds):
-                return await future
+            return await Attempt(self, future, seconds).response(is_timed=kind != FrameKind.READ)
         except TimeoutError as error:
             if isinstance(error, RaftqError):
                 raise  # The node's own Timeout, which is a TimeoutError as well.
-            raise Timeout(
-                f"{self.node} at {self.address} did not respond within {seconds:.1f} s"
-            ) from error
+            raise Timeout(f"{self.node} at {self.address} did not respond in time") from error
         finally:
             if stream in self._callbacks:
                 self.cancel(stream)
@@ -241,8 +254,13 @@ class Connection(asyncio.BufferedProtocol):
         self.node = welcome.node
         self.cluster = welcome.cluster
         self.features = welcome.features
-        self._wire.welcomed()
+        reports_progress = handshake.PROGRESS in welcome.features
+        self.watchdog = Watchdog(self.patience, self.node, reports_progress=reports_progress)
+        self.patience.round_trip(self._loop.time(), self.node, self._hello_seconds)
+        self._wire.welcomed(takes_reports=reports_progress)
         self.is_open = True
+        if self._hello_seconds > WAITING_TICK_SECONDS:
+            self._ping()  # The node may only have been paused, or busy with the login.
         self._tick()
 
     async def _hello(self, hello: handshake.Hello) -> Frame:
@@ -263,7 +281,11 @@ class Connection(asyncio.BufferedProtocol):
         stream, vectors = self._wire.request(FrameKind.HELLO, handshake.encode_hello(hello))
         self._callbacks[stream] = callback
         self._write(vectors)
-        return await future
+        began = self._loop.time()
+        async with asyncio.timeout(self.patience.for_network(began, HANDSHAKE_SECONDS)):
+            reply = await future
+        self._hello_seconds = self._loop.time() - began
+        return reply
 
     def close(self, *, goodbye: bool = True) -> None:
         """Close. After a goodbye, the client's messages are requeued at once without counting a failure."""
@@ -300,6 +322,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._has_received = True
+        self._received_bytes += nbytes
         try:
             frames = self._wire.received(nbytes)
             for frame in frames:
@@ -307,6 +330,9 @@ class Connection(asyncio.BufferedProtocol):
         except ProtocolError as error:
             self._reason = error
             self.abort()
+
+    def tls_progressed(self) -> None:
+        self._has_received = True
 
     def eof_received(self) -> bool:
         return False
@@ -347,6 +373,14 @@ class Connection(asyncio.BufferedProtocol):
                 self._reason = error
         elif kind != FrameKind.PONG:
             self._callbacks.pop(stream)(frame)
+        elif len(frame.body):
+            self.watchdog.reported(self._loop.time(), decode_progress(frame.body))
+        elif self.is_open:
+            self.watchdog.ponged(self._loop.time())
+
+    def _ping(self) -> None:
+        self.watchdog.pinged(self._loop.time())
+        self._write([PING])
 
     def _uncork(self) -> None:
         if self._corked and self.is_open:
@@ -357,7 +391,9 @@ class Connection(asyncio.BufferedProtocol):
             vectors, self._corked = self._corked + vectors, []
         if self._transport is None:
             return
-        if sum(map(len, vectors)) < _JOIN_BELOW_BYTES:
+        size = sum(map(len, vectors))
+        self._sent_bytes += size
+        if size < _JOIN_BELOW_BYTES:
             write(self._transport, b"".join(vectors))
         else:
             write_vectors(self._transport, vectors)
@@ -368,21 +404,30 @@ class Connection(asyncio.BufferedProtocol):
             self.close()
         if not self.is_open:
             return
-        self._silent_ticks = 0 if self._has_received else self._silent_ticks + 1
+        now, watchdog, has_received = self._loop.time(), self.watchdog, self._has_received
+        if self._is_ticking_fast:
+            self.patience.ticked(now, self._tick_seconds, late=max(now - self._tick_due, 0))
         self.is_responsive = self._has_received and self._is_ticking_fast
         self._is_probing &= not self._has_received
         self._has_received = False
-        if self._silent_ticks >= SILENT_TICKS_MAX:
+        if has_received:
+            watchdog.heard(now)
+        elif watchdog.is_dead_after(now, self._tick_seconds):
             self.has_timed_out = True
             self._reason = ConnectionFailed(f"{self.address} stopped responding")
             self.abort()
             return
-        if self._silent_ticks:
-            self._write([PING])
+        missing = self._wire.reader.missing_bytes
+        watchdog.follow_transfers(
+            now, sent=self._sent_bytes, received=self._received_bytes, missing=missing
+        )
         streams = self._wire.streams
         self._due.intersection_update(streams)
         is_due = self._is_probing or bool(self._due)
-        self._arm(is_waiting=is_due or not CANCELLABLE.issuperset(streams.values()))
+        is_waiting = is_due or not CANCELLABLE.issuperset(streams.values())
+        if not has_received or ((is_waiting or missing) and watchdog.is_ping_due(now)):
+            self._ping()
+        self._arm(is_waiting=is_waiting)
 
     def _arm(self, *, is_waiting: bool) -> None:
         """Schedule the next tick, replacing a pending one so that a request does not wait for a
@@ -391,12 +436,69 @@ class Connection(asyncio.BufferedProtocol):
         self._stop_timer()
         self._is_ticking_fast = is_waiting
         if is_waiting:
-            self._timer = asyncio.get_running_loop().call_later(WAITING_TICK_SECONDS, self._tick)
+            self._tick_seconds = WAITING_TICK_SECONDS
+            self._tick_due = self._loop.time() + WAITING_TICK_SECONDS
+            self._timer = self._loop.call_later(WAITING_TICK_SECONDS, self._tick)
         else:
-            is_spare = self._is_spare and not (self._silent_ticks or self.close_when_idle)
-            self._timer = call_in_slot(SPARE_TICK_SECONDS if is_spare else TICK_SECONDS, self._tick)
+            is_spare = self._is_spare and not (self.watchdog.silent_ticks or self.close_when_idle)
+            self._tick_seconds = SPARE_TICK_SECONDS if is_spare else TICK_SECONDS
+            self._timer = call_in_slot(self._tick_seconds, self._tick)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+class Attempt:
+    """The wait for one response. It ends after `seconds`, or earlier if a retry could do better.
+
+    That is when `ATTEMPT_SECONDS`, or more if responses have been slow, pass without an excuse: a
+    transfer that advances, or the node's report that something is slow. The clock starts after
+    `wait` seconds, for which the node may hold the request on purpose.
+    """
+
+    __slots__ = ("_allowed", "_began", "_connection", "_future", "_loop", "_seconds", "_timer")
+
+    def __init__(
+        self, connection: Connection, future: asyncio.Future[Frame], seconds: float, wait: float = 0
+    ) -> None:
+        self._connection = connection
+        self._future = future
+        self._loop = future.get_loop()
+        self._seconds = seconds
+        now = self._loop.time()
+        self._allowed = connection.patience.for_response(now, ATTEMPT_SECONDS)
+        self._start(now + wait)
+
+    def stop_waiting(self) -> None:
+        """The node was asked to respond now."""
+        if not self._future.done():
+            self._timer.cancel()
+            self._start(self._loop.time())
+
+    def _start(self, began: float) -> None:
+        self._began = began
+        due = began + min(self._seconds, self._allowed)
+        self._timer = self._loop.call_at(due, self._check, due)
+
+    def _check(self, now: float) -> None:
+        excused_at = max(self._began, self._connection.watchdog.excused_at)
+        due = min(self._began + self._seconds, excused_at + self._allowed)
+        if due > now:
+            self._timer = self._loop.call_at(due, self._check, due)
+        elif not self._future.done():
+            self._future.set_exception(TimeoutError())
+
+    async def response(self, *, is_timed: bool = True) -> Frame:
+        """`is_timed` says that the wait shows how slow the cluster is.
+
+        Raises: TimeoutError, or the error that the future got.
+        """
+        try:
+            return await self._future
+        finally:
+            self._timer.cancel()
+            if is_timed and self._connection.is_open:
+                now = self._loop.time()
+                self._connection.patience.waited(now, now - self._began)

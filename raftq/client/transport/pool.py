@@ -21,6 +21,8 @@ from raftq.client.transport.agreement import GRACE_SECONDS, check_agreement
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import Logins
 from raftq.client.transport.misuse import closed_error, forked_error, wrong_loop_error
+from raftq.client.transport.patience import Patience
+from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.tls import is_certificate_date_error, network_for
 from raftq.client.transport.url import Address, Servers
 from raftq.env import Network
@@ -32,10 +34,21 @@ from raftq.errors import (
     TlsError,
 )
 from raftq.ids import ClusterId
-from raftq.wire.handshake import ALERTS, FORWARDED_REPLIES, GROWTH, PLACEMENT, VERSIONS, Hello
+from raftq.wire.handshake import (
+    ALERTS,
+    FORWARDED_REPLIES,
+    GROWTH,
+    PLACEMENT,
+    PROGRESS,
+    VERSIONS,
+    Hello,
+)
 
 SLOW_SECONDS: Final = 0.5
 """A node that has not finished the handshake by then may be paused, so another one is dialed too."""
+
+DIAL_SECONDS: Final = 5.0
+"""How long a caller waits for dials before it tries all addresses again. The dials go on meanwhile."""
 
 AVOID_US: Final = 1_000_000
 LEADERLESS_US: Final = 500_000
@@ -58,6 +71,7 @@ class ConnectionPool(ABC):
         self.outside = outside
         self._network = network or network_for(outside.network, servers)
         self.ledger = ledger
+        self.patience = Patience()
         self.is_closed = False
         self.closed_error = closed_error
         """Makes the error for a call after the router was closed."""
@@ -76,7 +90,7 @@ class ConnectionPool(ABC):
         self._servers = servers = servers.with_login()
         self._hello = Hello(
             VERSIONS,
-            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT),
+            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT, PROGRESS),
             name,
             servers.user,
             servers.act_as,
@@ -112,6 +126,24 @@ class ConnectionPool(ABC):
     def server(self) -> Address | None:
         """The first node of the URL, which names the cluster in traces."""
         return next(iter(self._servers.addresses), None)
+
+    def deadline(self, seconds: float) -> RetryDeadline:
+        """The deadline of a call that begins now."""
+        return RetryDeadline(self.outside, seconds, self.explain)
+
+    def explain(self) -> str:
+        """What has been slow in the last seconds; empty if nothing has."""
+        return self.patience.explain(self._loop.time()) if self._loop else ""
+
+    def allow(self, seconds: float) -> float:
+        """The limit for a request that takes at most `seconds` while everything is fast."""
+        if self._loop is None:
+            return seconds
+        now = self._loop.time()
+        return self.patience.for_response(now, self.patience.for_network(now, seconds))
+
+    def _slow_dial_seconds(self) -> float:
+        return self.patience.for_network(asyncio.get_running_loop().time(), SLOW_SECONDS)
 
     def use_addresses(self, addresses: tuple[Address, ...]) -> None:
         """Replace the URL's addresses. Connections to dropped ones stay open for their sessions."""
@@ -191,7 +223,7 @@ class ConnectionPool(ABC):
         is_connected = any(connection.is_open for connection in self._connections.values())
         if is_connected:
             # A node that just failed a request is still better than none.
-            seconds = min(seconds, SLOW_SECONDS)
+            seconds = min(seconds, self._slow_dial_seconds())
         found, failures = await self._dial_first(self._shuffled(candidates), seconds)
         if found is None:
             found = next((each for each in self._connections.values() if each.is_open), None)
@@ -218,7 +250,7 @@ class ConnectionPool(ABC):
         """
         waiting = list(dict.fromkeys(self._servers.addresses))
         while waiting and not self.cluster:
-            found, _ = await self._dial_first(waiting, min(seconds, SLOW_SECONDS))
+            found, _ = await self._dial_first(waiting, min(seconds, self._slow_dial_seconds()))
             if found is None:
                 break
             waiting.remove(found.address)
@@ -243,7 +275,7 @@ class ConnectionPool(ABC):
         Addresses are dialed in order, the next one as soon as one fails or takes `SLOW_SECONDS`.
         """
         clock = self.outside.clock
-        until = clock.monotonic() + int(seconds * SECOND_US)
+        until = clock.monotonic() + int(min(seconds, DIAL_SECONDS) * SECOND_US)
         waiting, dials = list(addresses), dict[Address, asyncio.Task[Connection]]()
         failures: list[RaftqError] = []
         finished = asyncio.Event()
@@ -312,6 +344,7 @@ class ConnectionPool(ABC):
                 lambda: self._lost(address),
                 lambda cluster: self._pin(address, cluster, is_new=is_new),
                 secret,
+                self.patience,
             )
 
         try:

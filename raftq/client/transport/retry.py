@@ -9,6 +9,7 @@ Rules:
 3. Backoff is exponential with jitter, so that clients do not retry in step.
 4. At the deadline the last error is raised if it names the cause (no quorum, no connection, busy),
    and otherwise Timeout. Its outcome is "unknown" if any attempt may have been applied.
+   Timeout and NoQuorum also say what was slow, if anything was.
 """
 
 import asyncio
@@ -33,13 +34,11 @@ from raftq.errors import (
 )
 from raftq.wire.errors import Moved, NotLeader, WireError
 
-ATTEMPT_SECONDS: Final = 5.0
-"""How long one attempt waits for its response."""
-
 _PAUSE_FIRST_US: Final = 10_000
 _PAUSE_MAX_US: Final = 500_000
 _REDIRECT_PAUSE_MAX_US: Final = 80_000
 _DOUBLINGS_MAX: Final = 8
+_SLOW_ADVICE: Final = "raise `timeout`, or check `raftq cluster status`"
 _REFUSALS: Final = (AccessDenied, AuthenticationFailed, ClusterMismatch, ProtocolError, TlsError)
 
 
@@ -47,12 +46,13 @@ class RetryDeadline:
     """The deadline and backoff of one call. Await `after` whenever an attempt fails."""
 
     __slots__ = (
-        "_call_until", "_expired_certificate", "_outside", "_seconds", "_tries", "before_retry",
-        "full", "unknown", "until",
+        "_call_until", "_expired_certificate", "_explain", "_outside", "_seconds", "_tries",
+        "before_retry", "full", "unknown", "until",
     )  # fmt: skip
 
-    def __init__(self, outside: Outside, seconds: float) -> None:
+    def __init__(self, outside: Outside, seconds: float, explain: Callable[[], str] = str) -> None:
         self._outside = outside
+        self._explain = explain
         self._seconds = seconds
         self._tries = 0
         self._expired_certificate: CertificateExpired | None = None
@@ -73,7 +73,7 @@ class RetryDeadline:
         It allows retries for at most `seconds`. Its error names the whole call's timeout, which is
         the one that the user set.
         """
-        part = RetryDeadline(self._outside, self._seconds)
+        part = RetryDeadline(self._outside, self._seconds, self._explain)
         part.until = min(self._outside.clock.monotonic() + int(seconds * SECOND_US), self.until)
         part._call_until = self._call_until
         return part
@@ -86,10 +86,6 @@ class RetryDeadline:
     def left(self) -> float:
         """Seconds until the call must end; never negative."""
         return max(self._call_until - self._outside.clock.monotonic(), 0) / SECOND_US
-
-    def attempt(self) -> float:
-        """Seconds that the next attempt may take."""
-        return min(self.left(), ATTEMPT_SECONDS)
 
     async def after(self, error: WireError, *, repeatable: bool = True) -> None:
         """Back off before the next attempt, or raise the call's final error."""
@@ -127,7 +123,7 @@ class RetryDeadline:
 
     def final(self, error: WireError | None) -> RaftqError:
         """The error for a call that ran out of time, and whose last attempt failed with `error`."""
-        return final_error(error, self._seconds, unknown=self.unknown)
+        return final_error(error, self._seconds, unknown=self.unknown, slow=self._explain())
 
 
 def pause_before(outside: Outside, tries: int, error: WireError | None) -> int:
@@ -141,22 +137,30 @@ def pause_before(outside: Outside, tries: int, error: WireError | None) -> int:
     return max(pause, asked)
 
 
-def final_error(error: WireError | None, seconds: float, *, unknown: bool) -> RaftqError:
-    """The error to raise after retrying for `seconds`; `error` is that of the last attempt."""
+def final_error(
+    error: WireError | None, seconds: float, *, unknown: bool, slow: str = ""
+) -> RaftqError:
+    """The error to raise after retrying for `seconds`; `error` is that of the last attempt.
+
+    `slow` says what was slow meanwhile.
+    """
+    cause = f": {slow}" if slow else ""
     outcome: Outcome = "unknown" if unknown else "not_applied"
     if isinstance(error, NotLeader | Moved):
+        advice = _SLOW_ADVICE if slow else "bring nodes back, then retry"
         found: RaftqError = NoQuorum(
-            f"no leader could be reached within {seconds:g} s; bring nodes back, then retry",
+            f"no leader could be reached within {seconds:g} s{cause}; {advice}",
             outcome=outcome,
         )
     elif error is None or (isinstance(error, Timeout) and not isinstance(error, ConnectionFailed)):
-        found = Timeout(
-            f"no response within {seconds:g} s; check `raftq cluster status`", outcome=outcome
-        )
+        advice = _SLOW_ADVICE if slow else "check `raftq cluster status`"
+        found = Timeout(f"no response within {seconds:g} s{cause}; {advice}", outcome=outcome)
     else:
         exceeds_timeout = isinstance(error, Throttled) and error.retry_after > seconds
+        if isinstance(error, QueueFull | Throttled):
+            cause = ""
         found = type(error)(
-            str(error) if exceeds_timeout else f"{error} (tried for {seconds:g} s)",
+            str(error) if exceeds_timeout else f"{error} (tried for {seconds:g} s{cause})",
             outcome=outcome,
             retry_after=error.retry_after,
             failed=error.failed,

@@ -18,7 +18,7 @@ from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.connection import Connection, call_in_slot
 from raftq.client.transport.leaders import Leaders
-from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
+from raftq.client.transport.pool import ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, queue_info
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.url import Address, Servers
@@ -127,10 +127,10 @@ class Router(ConnectionPool):
             return connection
         until = self.outside.clock.monotonic() + int(seconds * SECOND_US)
         if group not in self._leaders:
-            await self._refresh(min(seconds, REFRESH_SECONDS))
+            await self._refresh(min(seconds, self._lookup_limit()))
         address = self._addresses.get(self._leaders.of(group))
         if address is not None and not self._is_avoided(address):
-            found, _ = await self._dial_first([address], min(seconds, SLOW_SECONDS))
+            found, _ = await self._dial_first([address], min(seconds, self._slow_dial_seconds()))
             if found is not None:
                 return found
             if address in self._opening:
@@ -234,14 +234,14 @@ class Router(ConnectionPool):
         """Learn the queue's current placement from the metadata leader, if that responds in time."""
         with suppress(RaftqError):
             request = ops.METADATA(queue=name, fresh=True)
-            self._learn(await self.call(request, min(seconds, REFRESH_SECONDS)))
+            self._learn(await self.call(request, min(seconds, self.allow(REFRESH_SECONDS))))
 
     def refresh_soon(self, queue: str) -> None:
         """Refresh a cached queue in the background."""
         known = self._queues.get(queue)
         self._queues_checked[queue] = self.outside.clock.monotonic()
 
-        self._in_background(self._refresh_queue(queue, known, REFRESH_SECONDS))
+        self._in_background(self._refresh_queue(queue, known, self.allow(REFRESH_SECONDS)))
 
     async def _refresh_queue(self, name: str, known: QueueInfo | None, seconds: float) -> None:
         # On failure, keep the cached entry; a request that uses it reports the error.
@@ -269,7 +269,7 @@ class Router(ConnectionPool):
         if self.is_closed:
             raise self.closed_error()
         if refresh and name in self._queues:
-            await self._refresh_queue(name, self._queues[name], min(seconds, REFRESH_SECONDS))
+            await self._refresh_queue(name, self._queues[name], min(seconds, self._lookup_limit()))
         known = self._queues.get(name)
         if known is not None:
             if self.outside.clock.monotonic() - self._queues_checked.get(name, 0) > QUEUE_CACHE_US:
@@ -295,11 +295,11 @@ class Router(ConnectionPool):
         assert ops.OPERATIONS[request["do"]].repeatable, "the caller must handle its retries"
 
         async def attempt(deadline: RetryDeadline) -> ops.Reply:
-            seconds = deadline.attempt()
+            seconds = deadline.left()
             connection = await (
                 self.to_any(seconds) if group is None else self.to_leader(group, seconds)
             )
-            return await self._control(connection, request, deadline.attempt())
+            return await self._control(connection, request, deadline.left())
 
         return await self.with_retries(attempt, seconds, group=group, no_retry=no_retry)
 
@@ -312,7 +312,7 @@ class Router(ConnectionPool):
         no_retry: tuple[type[RaftqError], ...] = (),
     ) -> Result:
         """Retry an idempotent attempt until it succeeds or `seconds` have passed."""
-        deadline = RetryDeadline(self.outside, seconds)
+        deadline = self.deadline(seconds)
         while True:
             try:
                 return await attempt(deadline)
@@ -326,6 +326,10 @@ class Router(ConnectionPool):
                 elif not isinstance(error, RaftqError) or error.retriable:
                     self._mark_leaderless(self._last_used)
                 await deadline.after(error)
+
+    def _lookup_limit(self) -> float:
+        """How long a caller waits for metadata that it can do without."""
+        return self.patience.for_network(asyncio.get_running_loop().time(), REFRESH_SECONDS)
 
     async def _refresh(self, seconds: float) -> None:
         """Refresh the cached leaders, at most once per `REFRESH_PAUSE_US`."""
@@ -344,8 +348,8 @@ class Router(ConnectionPool):
     async def _fetch_metadata(self, connection: Connection | None) -> None:
         """Fetch metadata over this connection, or from any node."""
         try:
-            asked = connection or await self.to_any(REFRESH_SECONDS)
-            self._learn(await self._control(asked, ops.METADATA(), REFRESH_SECONDS))
+            asked = connection or await self.to_any(self._lookup_limit())
+            self._learn(await self._control(asked, ops.METADATA(), self.allow(REFRESH_SECONDS)))
         except (RaftqError, NotLeader, Moved):
             self._mark_leaderless(self._last_used if connection is None else connection.address)
 

@@ -31,7 +31,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from raftq.client.ports import SECOND_US
-from raftq.client.transport.connection import Connection
+from raftq.client.transport.connection import Attempt, Connection
 from raftq.client.transport.credit import Credit, Credits
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -139,6 +139,10 @@ class GroupSession:
             request = wanted(header)
             if self._connection is None or PREFETCH not in self._connection.features:
                 request = request._replace(prefetch=False)
+            now = asyncio.get_running_loop().time()
+            max_bytes = self._router.patience.download_bytes(now, request.max_bytes)
+            if max_bytes < request.max_bytes:
+                request = request._replace(max_bytes=max_bytes)
             if credit is not None:
                 request = request._replace(wait_us=credit.wait_us)
             return FrameKind.RECEIVE, requests.encode_receive(request)
@@ -290,21 +294,18 @@ class GroupSession:
                 future.set_exception(reply)
 
         stream = connection.send(kind, parts, callback)
-        seconds = deadline.attempt()
+        seconds = deadline.left()
         try:
             if credit is not None and credit.wait_us:
                 return await self._stand(future, connection, stream, deadline, credit)
             if kind == FrameKind.RECEIVE:
                 connection.expect_promptly(stream)
-            async with asyncio.timeout(seconds):
-                return await future
+            return await Attempt(connection, future, seconds).response()
         except TimeoutError as error:
             if isinstance(error, RaftqError):
                 raise
-            if _has_result(future):
-                return future.result()  # The event loop was blocked.
             self._abandon(number, late)
-            raise Timeout(f"no response within {seconds:g} s") from error
+            raise Timeout(f"{connection.node} did not respond in time") from error
         except asyncio.CancelledError:
             self._abandon(number, late)
             connection.cancel(stream)
@@ -323,18 +324,17 @@ class GroupSession:
     ) -> Frame:
         """Await the response to a waiting receive. The deadline runs again once it stops waiting."""
         clock = self._router.outside.clock
-        sent_at, seconds = clock.monotonic(), deadline.attempt()
+        sent_at = clock.monotonic()
+        attempt = Attempt(connection, response, deadline.left(), credit.wait_us / SECOND_US)
 
         def revoked() -> None:
             deadline.postpone(clock.monotonic() - sent_at)
             connection.cancel(stream)
-            if not limit.expired():
-                limit.reschedule(response.get_loop().time() + seconds)
+            attempt.stop_waiting()
 
         try:
-            async with asyncio.timeout(credit.wait_us / SECOND_US + seconds) as limit:
-                credit.on_revoke = revoked
-                return await response
+            credit.on_revoke = revoked
+            return await attempt.response(is_timed=False)
         except (TimeoutError, RaftqError) as error:
             if getattr(error, "outcome", "unknown") == "unknown" and connection is self._connection:
                 self._connection = None
@@ -353,7 +353,7 @@ class GroupSession:
             return mine
         await self._lock_attaching(deadline)
         try:
-            connection = await self._router.to_leader(self.group, deadline.attempt())
+            connection = await self._router.to_leader(self.group, deadline.left())
             if connection is not self._connection:
                 await self._attach(connection, deadline)
             return connection
@@ -369,7 +369,9 @@ class GroupSession:
 
         async def attach() -> None:
             with suppress(RaftqError):  # The messages are requeued, and their acks will be stale.
-                await self._router.with_retries(attempt, REQUEUE_SECONDS, group=self.group)
+                await self._router.with_retries(
+                    attempt, self._router.allow(REQUEUE_SECONDS), group=self.group
+                )
 
         is_attached = self._connection is not None and self._connection.is_open
         if self._highest and not (is_attached or self._router.is_closed):
@@ -385,7 +387,7 @@ class GroupSession:
             raise ConnectionFailed(f"the leader of group {self.group} did not respond") from None
 
     async def _attach(self, connection: Connection, deadline: RetryDeadline) -> None:
-        seconds = deadline.attempt()
+        seconds = deadline.left()
         self.credits.revoke_sent()
         self._connection = None  # Even an attach that fails may have been applied.
         if not self.id:
@@ -504,7 +506,9 @@ class GroupSession:
                 await self._attached(deadline)
 
         with suppress(RaftqError):  # The visibility timeout requeues them.
-            await self._router.with_retries(attempt, REQUEUE_SECONDS, group=self.group)
+            await self._router.with_retries(
+                attempt, self._router.allow(REQUEUE_SECONDS), group=self.group
+            )
 
     def _adopt(self, held: list[ops.HeldDelivery]) -> None:
         """Record as orphans the deliveries that an attach lists and no response has brought."""
@@ -534,7 +538,7 @@ class GroupSession:
         async def nack() -> None:
             try:
                 await self.settle(
-                    RetryDeadline(self._router.outside, REQUEUE_SECONDS),
+                    self._router.deadline(self._router.allow(REQUEUE_SECONDS)),
                     session=session,
                     queue=queue,
                     subscription=name,
@@ -564,6 +568,7 @@ class Sessions:
         self.by_group: dict[GroupId, GroupSession] = {}
         self.reattached: dict[Callable[[], None], None] = {}
         """Called after a reconnect, in which a session may have lost deliveries."""
+        self.deadline, self.allow = router.deadline, router.allow
         router.on_connection_lost = self._recover
 
     def of(self, group: GroupId) -> GroupSession:

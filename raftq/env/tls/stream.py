@@ -4,7 +4,8 @@ asyncio's TLS transport cannot accept TLS and plain text on one port, which a ro
 clear error for plain clients both need. Here the inner protocol starts with the TCP connection, so its
 connection limit and handshake deadline cover the TLS handshake too. What it writes is held back until
 the handshake has succeeded, and a failure reaches it through `connection_lost`. If it has a method
-`tls_started`, that is called when a caller's first TLS bytes arrive.
+`tls_started`, that is called when a caller's first TLS bytes arrive. `tls_progressed` is called for
+later bytes that complete no record, which on a slow link may be all that arrives for a while.
 """
 
 import asyncio
@@ -229,6 +230,8 @@ class _Stream(asyncio.BufferedProtocol):
             del target  # The inner protocol reuses a buffer only if nothing refers to it.
             if filled:
                 self._inner.buffer_updated(filled)
+            elif count and hasattr(self._inner, "tls_progressed"):
+                self._inner.tls_progressed()
             if not count:
                 self.close()  # The other side sent close_notify.
 

@@ -67,8 +67,8 @@ class PipelineClient(PartitionClient):
         ).without_nulls()
 
         async def attempt(deadline: RetryDeadline) -> ops.ProducerState:
-            connection = await self._router.to_leader(group, deadline.attempt())
-            return await connection.control(request, deadline.attempt())
+            connection = await self._router.to_leader(group, deadline.left())
+            return await connection.control(request, deadline.left())
 
         return await self._router.with_retries(attempt, self.timeout, group=group)
 

@@ -1,0 +1,190 @@
+"""How long a client waits, given how slow things have been lately. Times are in seconds.
+
+Rules:
+
+1. Every limit has a minimum, which applies while everything is fast.
+2. Above that, it is `FACTOR` times the longest recent wait of its kind. A wait that was given up
+   counts too, so a limit grows after an attempt that did not help.
+3. A measurement is forgotten after `MEMORY_SECONDS`.
+"""
+
+from collections import deque
+from typing import Final
+
+FACTOR: Final = 3
+MEMORY_SECONDS: Final = 25.0
+
+SILENCE_SECONDS_MAX: Final = 30.0
+"""The longest that a node may leave a ping unanswered."""
+
+QUEUEING_SECONDS_MAX: Final = 2.0
+"""The most that a round trip or a transfer counts for. A longer one waited behind other data."""
+
+_RESPONSE_SECONDS_MAX: Final = 120.0
+_SLOW_RESPONSE_SECONDS: Final = 0.25
+_SLOW_ROUND_TRIP_SECONDS: Final = 0.25
+
+_NEWS_SECONDS: Final = 5.0
+"""How long an observation may explain a timeout."""
+
+_DOWNLOAD_SECONDS: Final = 4.0
+"""How long one response should occupy a slow link. The responses to acks queue behind it."""
+
+_STARVED_SHARE: Final = 0.25
+_LATENESS_DECAY: Final = 0.95
+
+NEVER: Final = float("-inf")
+
+
+class Peak:
+    """The highest value of the last `MEMORY_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._values: deque[tuple[float, float]] = deque()
+        """Times and values; the values descend."""
+
+    def add(self, now: float, value: float) -> None:
+        while self._values and self._values[-1][1] <= value:
+            self._values.pop()
+        self._values.append((now, value))
+
+    def get(self, now: float) -> float:
+        while self._values and self._values[0][0] <= now - MEMORY_SECONDS:
+            self._values.popleft()
+        return self._values[0][1] if self._values else 0.0
+
+
+class Silences:
+    """How long a node has left pings unanswered. It outlives the connections to the node."""
+
+    def __init__(self) -> None:
+        self.longest = Peak()
+        self._gave_up_at = NEVER
+
+    def gave_up(self, now: float, waited: float) -> None:
+        """The first time, the node is taken to have failed; from the second on, to be slow."""
+        if now - waited - self._gave_up_at < MEMORY_SECONDS:
+            self.longest.add(now, waited)
+        self._gave_up_at = now
+
+
+class Patience:
+    """What one client has measured on all its connections."""
+
+    def __init__(self) -> None:
+        self._silences: dict[str, Silences] = {}
+        self._round_trips: dict[str, tuple[float, float]] = {}
+        """When the last round trip to each node ended, and how long it took."""
+        self._responses = Peak()
+        self._download = (NEVER, 0.0)
+        """When a slow download was last seen, and its bytes per second."""
+        self._news: dict[str, tuple[float, str]] = {}
+        self._late = self._ticked = 0.0
+
+    # --- Measurements ------------------------------------------------------------------------
+
+    def silences(self, node: str, *, reports_progress: bool) -> Silences:
+        """Nodes that report no progress share one record: an upload silences any of them."""
+        return self._silences.setdefault(node if reports_progress else "", Silences())
+
+    def round_trip(
+        self, now: float, node: str, seconds: float, *, was_queued: bool = False
+    ) -> None:
+        """A ping that `was_queued` behind a transfer only shows that the round trip is no longer."""
+        if was_queued:
+            seconds = min(seconds, self._round_trips[node][1])
+        self._round_trips[node] = (now, seconds)
+
+    def waited(self, now: float, seconds: float) -> None:
+        """A request got its response, or was given up, after this long."""
+        if seconds > _SLOW_RESPONSE_SECONDS:
+            self._responses.add(now, seconds)
+
+    def downloading(self, now: float, bytes_per_second: float) -> None:
+        self._download = (now, bytes_per_second)
+
+    def ticked(self, now: float, seconds: float, *, late: float) -> None:
+        """A timer of `seconds` fired `late` seconds after it was due."""
+        self._late = self._late * _LATENESS_DECAY + late
+        self._ticked = self._ticked * _LATENESS_DECAY + seconds + late
+        if self._late > max(_STARVED_SHARE * self._ticked, seconds):
+            self.observed(
+                now,
+                "process",
+                "this client's process is starved (its event loop was held up for "
+                f"{self._late / self._ticked:.0%} of the time, by a lack of CPU or a blocking call)",
+            )
+
+    def observed(self, now: float, subject: str, sentence: str) -> None:
+        """Keep a sentence for `explain`, in place of the last one on that subject."""
+        self._news[subject] = (now, sentence)
+
+    # --- Limits ------------------------------------------------------------------------------
+
+    def silence_allowed(self, now: float, node: str, silences: Silences) -> float:
+        """How long the node may leave a ping unanswered, if that is above the minimum."""
+        at, round_trip = self._round_trips.get(node, (NEVER, 0.0))
+        round_trip = min(round_trip, QUEUEING_SECONDS_MAX) if now - at < MEMORY_SECONDS else 0.0
+        return min(FACTOR * max(round_trip, silences.longest.get(now)), SILENCE_SECONDS_MAX)
+
+    def for_network(self, now: float, seconds: float) -> float:
+        """The limit for a few round trips that take at most `seconds` on a fast network."""
+        return max(seconds, FACTOR * min(self._best_round_trip(now), QUEUEING_SECONDS_MAX))
+
+    def for_response(self, now: float, seconds: float) -> float:
+        """The limit for a request that takes at most `seconds` in a fast cluster."""
+        return max(seconds, min(FACTOR * self._responses.get(now), _RESPONSE_SECONDS_MAX))
+
+    def download_bytes(self, now: float, wanted: int) -> int:
+        """How many of the `wanted` bytes to ask for in one request."""
+        at, bytes_per_second = self._download
+        if now - at >= MEMORY_SECONDS:
+            return wanted
+        return max(min(wanted, int(bytes_per_second * _DOWNLOAD_SECONDS)), 1)
+
+    def _best_round_trip(self, now: float) -> float:
+        """That of the nearest node, which says the most about this client's own link."""
+        recent = (took for at, took in self._round_trips.values() if now - at < MEMORY_SECONDS)
+        return min(recent, default=0.0)
+
+    # --- Explaining --------------------------------------------------------------------------
+
+    def explain(self, now: float) -> str:
+        """What is slow, for the error of a call that ran out of time; empty if nothing is."""
+        news = {
+            subject: text for subject, (at, text) in self._news.items() if now - at < _NEWS_SECONDS
+        }
+        round_trip = self._best_round_trip(now)
+        if round_trip >= _SLOW_ROUND_TRIP_SECONDS and not news:
+            return f"this client has a slow link (a round trip takes {round_trip:.1f} s)"
+        return "; ".join(dict.fromkeys(news.values()))
+
+
+class Transfer:
+    """Follows one direction of a connection from tick to tick, while data is held up in it."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        """How long data has been held up without a break."""
+        self.bytes_per_second = 0.0
+        self.bytes_left = 0
+        self._began = (0.0, 0)
+        self._arrived = self._expected = 0
+
+    def tick(self, now: float, *, arrived: int, expected: int, is_silent: bool) -> bool:
+        """Whether bytes have arrived, but not yet all that were expected at the last tick.
+
+        Both counts are totals of the connection.
+        """
+        is_advancing = self._arrived < arrived < self._expected
+        self._arrived, self._expected, self.bytes_left = arrived, expected, expected - arrived
+        if not (is_advancing or (is_silent and self.seconds)):
+            self._began = (now, arrived)
+        self.seconds = now - self._began[0]
+        if is_advancing and self.seconds:
+            self.bytes_per_second = (arrived - self._began[1]) / self.seconds
+        return is_advancing
+
+    def __str__(self) -> str:
+        megabits = self.bytes_per_second * 8 / 1e6
+        return f"at {megabits:.2f} Mbit/s, with {self.bytes_left / 1e6:.2f} MB to go"

@@ -1,0 +1,107 @@
+"""Tells a slow connection from a dead one. It does no I/O; times are in seconds.
+
+A node is dead after `SILENT_TICKS_MAX` ticks without a byte, or later if it has been slow lately
+(`patience.py`). Silence is counted in ticks, so a client that was itself held up blames no node.
+
+A ping queues behind an upload, and buffers on the way hide how far that has got. So the node reports
+what it has read (`raftq.wire.progress`).
+"""
+
+from collections import deque
+from typing import Final
+
+from raftq.client.transport.patience import NEVER, QUEUEING_SECONDS_MAX, Patience, Transfer
+from raftq.redaction import printable
+from raftq.wire.progress import Progress
+
+SILENT_TICKS_MAX: Final = 4
+
+PING_SECONDS: Final = 1.0
+"""A node that owes a response is pinged this often even if it is not silent. That keeps the round trip
+measured, and makes it say what is slow.
+"""
+
+_SLOW_TRANSFER_SECONDS: Final = 0.3
+_THIN_BYTES_PER_SECOND: Final = 4_000_000
+"""A full link below this rate may be silent for long, until a lost packet gets through its queue."""
+
+
+class Watchdog:
+    """The measurements of one open connection."""
+
+    def __init__(self, patience: Patience, node: str, *, reports_progress: bool) -> None:
+        self.silent_ticks = 0
+        self.transferred_at = NEVER
+        """When data that responses may be queued behind was last seen to advance."""
+        self.excused_at = NEVER
+        """When a retry last seemed useless: data advanced, the node said that something is slow, or
+        it answered no ping either.
+        """
+        self._patience = patience
+        self._node = node
+        self._silences = patience.silences(node, reports_progress=reports_progress)
+        self._unanswered = self._allowed = 0.0
+        self._pings: deque[float] = deque()
+        self._pinged_at = NEVER
+        self._upload, self._download = Transfer(), Transfer()
+        self._uploaded = 0
+
+    def pinged(self, now: float) -> None:
+        self._pings.append(now)
+        self._pinged_at = now
+
+    def ponged(self, now: float) -> None:
+        if self._pings:
+            sent_at = self._pings.popleft()
+            was_queued = self.transferred_at > sent_at
+            self._patience.round_trip(now, self._node, now - sent_at, was_queued=was_queued)
+
+    def is_ping_due(self, now: float) -> bool:
+        return now - self._pinged_at >= PING_SECONDS
+
+    def reported(self, now: float, progress: Progress) -> None:
+        self._uploaded = progress.received
+        if progress.slow:
+            self.excused_at = now
+            self._patience.observed(now, "cluster", printable("; ".join(progress.slow)))
+
+    def heard(self, now: float) -> None:
+        """The node has sent something since the last tick."""
+        if self._unanswered:
+            self._silences.longest.add(now, self._unanswered)
+        self.silent_ticks, self._unanswered = 0, 0.0
+
+    def is_dead_after(self, now: float, seconds: float) -> bool:
+        """Count a silent tick of this length. The first ping follows the first such tick."""
+        if self.silent_ticks:
+            self._unanswered += seconds
+            self.excused_at = now
+        else:
+            self._allowed = self._patience.silence_allowed(now, self._node, self._silences)
+        self.silent_ticks += 1
+        if self.silent_ticks < SILENT_TICKS_MAX or self._unanswered < self._allowed:
+            return False
+        self._silences.gave_up(now, self._unanswered)
+        return True
+
+    def follow_transfers(self, now: float, *, sent: int, received: int, missing: int) -> None:
+        """At each tick, with the connection's byte totals and what the incoming frame still lacks."""
+        is_silent = bool(self.silent_ticks)
+        if self._upload.tick(now, arrived=self._uploaded, expected=sent, is_silent=is_silent):
+            self._advanced(now, self._upload, "upload")
+        if self._download.tick(
+            now, arrived=received, expected=received + missing, is_silent=is_silent
+        ):
+            self._advanced(now, self._download, "download")
+            if self._download.seconds >= _SLOW_TRANSFER_SECONDS:
+                self._patience.downloading(now, self._download.bytes_per_second)
+
+    def _advanced(self, now: float, transfer: Transfer, direction: str) -> None:
+        self.transferred_at = self.excused_at = now
+        if transfer.seconds >= _SLOW_TRANSFER_SECONDS:
+            if transfer.bytes_per_second < _THIN_BYTES_PER_SECOND:
+                self._silences.longest.add(now, min(transfer.seconds, QUEUEING_SECONDS_MAX))
+            sentence = (
+                f"this client has a slow link to {self._node} (its {direction} runs {transfer})"
+            )
+            self._patience.observed(now, direction, sentence)

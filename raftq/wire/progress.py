@@ -1,0 +1,36 @@
+"""The progress report: the body of a PONG that a node sends unasked to a client with that feature.
+
+    {received, slow}
+
+`received` counts all bytes that the node has read from the connection, after TLS. `slow` holds
+sentences about slow disks, slow links and starved processes in the cluster. Unknown fields are ignored.
+"""
+
+from typing import Final, NamedTuple
+
+from raftq.errors import ProtocolError
+from raftq.wire import cbor
+from raftq.wire.frames import FrameKind, encode_frame
+
+SENTENCES_MAX: Final = 4
+
+
+class Progress(NamedTuple):
+    """How far a node has read a client's requests, and what keeps it from responding sooner."""
+
+    received: int
+    slow: tuple[str, ...] = ()
+
+
+def progress_frame(progress: Progress) -> bytes:
+    body = cbor.encode({"received": progress.received, "slow": list(progress.slow[:SENTENCES_MAX])})
+    return b"".join(encode_frame(FrameKind.PONG, 0, body))
+
+
+def decode_progress(body: memoryview | bytes) -> Progress:
+    """Raises: ProtocolError."""
+    values = cbor.decode(body)
+    received, slow = values.get("received"), values.get("slow")
+    if type(received) is not int or type(slow) is not list or not all(type(s) is str for s in slow):
+        raise ProtocolError("a progress report needs the number `received` and the texts `slow`")
+    return Progress(received, tuple(slow[:SENTENCES_MAX]))
