@@ -452,6 +452,24 @@ def test_both_clusters_need_feature_level_3(sites, monkeypatch, side):
     sites.run(scenario)
 
 
+def test_every_call_describes_a_standby_alike(sites):
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await sync(east, west)
+        await asyncio.sleep(5)
+        for each in (
+            await west.create_queue("q"),
+            await west.get_queue("q"),
+            *await west.list_queues(),
+        ):
+            assert (each.state, each.standby_lag) == ("standby", pytest.approx(5, abs=1))
+        await west.cluster.promote("q")
+        for each in await west.create_queue("q"), await west.get_queue("q"):
+            assert (each.state, each.standby_lag) == ("active", None)
+
+    sites.run(scenario)
+
+
 def test_the_way_back_loses_and_repeats_nothing(sites):
     """The steps of docs/operating/standby.md."""
 

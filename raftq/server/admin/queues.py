@@ -66,15 +66,7 @@ class QueueOperations:
 
     def _list_queues(self, request: Request[ops.Queues], fields: ops.PageRequest) -> None:
         machine, after = self._router.metadata(), fields.get("after")
-
-        def row(queue: Queue) -> ops.QueueDefinition:
-            view, now = self._context.metadata, self._context.environment.clock.wall()
-            return {
-                **queue_map(queue),
-                "state": view.state_of(queue),
-                **view.standby_fields(queue, now),
-            }
-
+        row = partial(shown_queue, self._context)
         if after is None:
             request.answer_map({"queues": list(map(row, visible_queues(machine, request)))})
             return
@@ -154,7 +146,8 @@ class QueueOperations:
         def settled(reply: QueueReply) -> bool:
             if reply.state not in {"sealing", "deleting"}:
                 return once_active(reply)
-            request.answer_map({"queue": queue_map(present)})  # Only its forwarder has changed.
+            # Only its forwarder has changed.
+            request.answer_map({"queue": shown_queue(self._context, present)})
             return True
 
         def retried() -> bool:
@@ -295,7 +288,7 @@ class QueueOperations:
             if found is None:
                 request.fail(Busy(f"queue {name!r} was deleted meanwhile", retry_after=0.1))
             elif found.state == "active":
-                request.answer_map({"queue": queue_map(found)})
+                request.answer_map({"queue": shown_queue(self._context, found)})
             return request.is_answered
 
         return settled
@@ -312,6 +305,12 @@ def _is_listed(queue: Queue, request: Request) -> bool:
 
 def stored_config(queue: Queue) -> ops.StoredConfig:
     return cast("ops.StoredConfig", queue.config)
+
+
+def shown_queue(context: NodeContext, queue: Queue) -> ops.QueueDefinition:
+    """A queue as clients are shown it, also while it is a standby or being restored."""
+    view, now = context.metadata, context.environment.clock.wall()
+    return {**queue_map(queue), "state": view.state_of(queue), **view.standby_fields(queue, now)}
 
 
 def queue_map(queue: Queue) -> ops.QueueDefinition:

@@ -12,7 +12,7 @@ from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
 from raftq.server.admin.paging import PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
-from raftq.server.admin.queues import queue_map, visible_queues
+from raftq.server.admin.queues import shown_queue, visible_queues
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level
 from raftq.server.replicas.manifest import moved_aside
@@ -79,8 +79,7 @@ class StatusOperations:
         if name is not None:
             queue = self._context.metadata.queue(name)
             open_partitions = self._stats.elastic.open_partitions(queue)
-            state = self._context.metadata.state_of(queue)
-            queues.append({**queue_map(queue), "state": state, "open_partitions": open_partitions})
+            queues.append({**shown_queue(self._context, queue), "open_partitions": open_partitions})
         return {
             "version": machine.version,
             "queues": queues,

@@ -92,7 +92,7 @@ class QueueDefinition(StandbyLag):
 
     Messages without a key go to the first `open_partitions` partitions. That number varies in an
     elastic queue, so poll it. `placement` rises whenever a partition changes groups, and is absent while it is 0.
-    In `metadata` and `list_queues`, `state` is "restoring" until a restore from a backup has finished,
+    Outside the standby operations, `state` is "restoring" until a restore from a backup has finished,
     and "standby" until a standby queue is promoted.
     """
 
