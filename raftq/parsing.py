@@ -48,6 +48,9 @@ _WRITTEN_BYTES: Final = (
     ("kB", 10**3),
 )
 
+LOST_AND_FOUND: Final = "lost+found"
+"""The file system's own directory at the top of a volume. Only root can read it."""
+
 BYTE_ORDER_MARKS: Final = {
     codecs.BOM_UTF32_LE: "UTF-32",  # First: it starts with the mark of UTF-16.
     codecs.BOM_UTF32_BE: "UTF-32",
@@ -203,6 +206,11 @@ def parse_path(value: str | Path) -> Path:
         return path.expanduser()
     except RuntimeError:  # No such user: like a shell, take the name literally.
         return path
+
+
+def is_empty(directory: Path, pattern: str = "*") -> bool:
+    """Return whether a directory is missing, or has no entry that matches except a fresh volume's."""
+    return all(each.name == LOST_AND_FOUND for each in directory.glob(pattern))
 
 
 def detect_encoding(start: bytes) -> str | None:

@@ -37,6 +37,7 @@ from raftq.env import loop
 from raftq.env.signals import exit_after
 from raftq.errors import QueueNotFound
 from raftq.launcher.processes import Processes
+from raftq.parsing import is_empty
 
 
 class _RunUnlessNamed(TyperGroup):
@@ -135,7 +136,7 @@ def bench(
     cases, local = _cases(workload, may_start_nodes=not (url or keep or ledger or secure))
     if not 0.2 <= seconds <= 3_600 or not 1 <= rounds <= 1_000:
         raise typer.BadParameter("--seconds must be 0.2 to 3600, and --rounds 1 to 1000")
-    if keep is not None and keep.exists() and any(keep.iterdir()):
+    if keep is not None and not is_empty(keep):
         raise typer.BadParameter(f"--keep {keep}: the directory is not empty")
     rows: list[LedgerRow] | None = [] if ledger is not None else None
     for file in (results, ledger):

@@ -12,6 +12,7 @@ from raftq.env.process import is_alive
 from raftq.errors import Busy, Corrupted, InvalidArgument
 from raftq.host import identity as identities
 from raftq.limits import MIB
+from raftq.parsing import LOST_AND_FOUND
 from raftq.past.location import CachedDirectory, Location, list_names, open_file, read_small_file
 from raftq.storage.offline import GROUP_PREFIX
 from raftq.storage.reader import Replica, read_replica
@@ -90,7 +91,7 @@ def label_directories(directories: Iterable[Path]) -> dict[str, Path]:
 
 
 def _search(directory: Path, depth: int) -> list[Path]:
-    if directory.name == "lost+found":
+    if directory.name == LOST_AND_FOUND:
         return []
     inside = sorted(entry for entry in directory.iterdir() if entry.is_dir())
     has_groups = any(group_of(entry.name) is not None for entry in inside)

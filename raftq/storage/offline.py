@@ -6,6 +6,7 @@ from types import TracebackType
 from typing import Final, Protocol
 
 from raftq.errors import InvalidArgument
+from raftq.parsing import LOST_AND_FOUND
 from raftq.storage.segment import ReadableFile
 
 GROUP_PREFIX: Final = "group-"
@@ -74,8 +75,9 @@ def find_replicas(paths: Sequence[Path]) -> list[Path]:
     for path in paths:
         if not path.is_dir():
             raise InvalidArgument(f"{path} is not a directory")
-        below = [path, *sorted(path.rglob(f"{GROUP_PREFIX}*"))]
-        for each in below:
+        for each in [path, *sorted(path.rglob(f"{GROUP_PREFIX}*"))]:
+            if LOST_AND_FOUND in each.relative_to(path).parts:
+                continue
             # A directory that was moved aside (group-7.forgot-...) counts only if named directly.
             is_live = each.name.removeprefix(GROUP_PREFIX).isdecimal() or each == path
             if each.name.startswith(GROUP_PREFIX) and is_live and each.is_dir():

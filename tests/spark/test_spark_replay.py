@@ -267,6 +267,13 @@ def test_a_damaged_export_is_never_a_short_replay(source, target, tmp_path, lost
     assert f"untouched-{name}" not in [each.name for each in target.client.list_queues()]
 
 
+def test_an_export_fits_on_a_fresh_volume(source, target, tmp_path):
+    (tmp_path / "lost+found").mkdir(mode=0)
+    name = source.queue(1)
+    assert export(source.url, tmp_path, queues=[name]).messages == 1
+    assert replay(tmp_path, target.url).messages == 1
+
+
 def test_refusals(source, target, tmp_path):
     name = source.queue(1)
     with pytest.raises(Busy):

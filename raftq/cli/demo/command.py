@@ -26,6 +26,7 @@ from raftq.cli.progress import Progress
 from raftq.embedded.ledger import write_ledger
 from raftq.env import loop
 from raftq.launcher.processes import Processes
+from raftq.parsing import is_empty
 
 QUEUE: Final = "stdlib"
 PARTITIONS: Final = 4
@@ -100,7 +101,7 @@ def _directory(keep: Path | None) -> Path:
     """A new directory, or the one that was asked for."""
     if keep is None:
         return Path(tempfile.mkdtemp(prefix="raftq-demo-"))
-    if keep.exists() and any(keep.iterdir()):
+    if not is_empty(keep):
         raise typer.BadParameter(f"--keep {keep}: the directory is not empty")
     keep.mkdir(parents=True, exist_ok=True)
     return keep.resolve()

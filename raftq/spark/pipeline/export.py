@@ -14,6 +14,7 @@ from pyspark.sql import SparkSession
 from raftq.env.offload import offload
 from raftq.env.stores import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
+from raftq.parsing import is_empty
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import archive, s3_files
 from raftq.spark.pipeline.archive import Location
@@ -132,7 +133,7 @@ def _locked(root: Location) -> Iterator[Location]:
 
 def _is_empty(root: Location) -> bool:
     if isinstance(root, Path):
-        return not any(root.glob("[!.]*"))
+        return is_empty(root, "[!.]*")
     return all(name.startswith((".", s3_files.LOCKS)) for name, _ in root.store.walk())
 
 
