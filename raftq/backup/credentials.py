@@ -6,6 +6,8 @@ can be restored without the passphrase.
 """
 
 import unicodedata
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any, Final
@@ -25,6 +27,9 @@ _SALT_BYTES: Final = 16
 _NONCE_BYTES: Final = 12
 _SCRYPT: Final = {"length": 32, "n": 1 << 15, "r": 8, "p": 3}
 """OWASP's setting for 32 MiB. It is part of the format."""
+
+Passphrases = str | Sequence[str] | None
+"""A passphrase, or several to try in turn."""
 
 
 class SavedUsers(Struct, omit_defaults=True):
@@ -74,7 +79,7 @@ class Protector:
 
 
 def read_users(
-    repository: Repository, manifest: Manifest, passphrase: str | None, *, needs_users: bool
+    repository: Repository, manifest: Manifest, passphrase: Passphrases, *, needs_users: bool
 ) -> SavedUsers:
     """A passphrase is checked even if the users are not needed.
 
@@ -82,20 +87,23 @@ def read_users(
     """
     saved = msgspec.json.decode(repository.get(manifest.users), type=SavedUsers)
     if saved.encrypted and passphrase:
-        salt, rest = saved.encrypted[:_SALT_BYTES], saved.encrypted[_SALT_BYTES:]
-        cipher, nonce = _cipher(passphrase, salt), rest[:_NONCE_BYTES]
-        try:
-            users = cipher.decrypt(nonce, rest[_NONCE_BYTES:], manifest.cluster.encode())
-        except _library("exceptions").InvalidTag:
-            raise AuthenticationFailed(
-                f"the passphrase of backup {manifest.name} is wrong"
-            ) from None
+        users = _decrypt(saved.encrypted, manifest, passphrase)
         saved.users = msgspec.json.decode(users, type=dict[str, Raw])
     elif saved.encrypted and needs_users:
         raise AuthenticationFailed(
             f"the users in backup {manifest.name} are encrypted; {_ADVICE}, or restore with --no-users"
         )
     return saved
+
+
+def _decrypt(encrypted: bytes, manifest: Manifest, passphrases: str | Sequence[str]) -> bytes:
+    """Raises: AuthenticationFailed, NotInstalled."""
+    salt, rest = encrypted[:_SALT_BYTES], encrypted[_SALT_BYTES:]
+    nonce, ciphertext = rest[:_NONCE_BYTES], rest[_NONCE_BYTES:]
+    for each in [passphrases] if isinstance(passphrases, str) else passphrases:
+        with suppress(_library("exceptions").InvalidTag):
+            return bytes(_cipher(each, salt).decrypt(nonce, ciphertext, manifest.cluster.encode()))
+    raise AuthenticationFailed(f"the passphrase of backup {manifest.name} is wrong")
 
 
 def _cipher(passphrase: str, salt: bytes) -> Any:

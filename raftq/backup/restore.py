@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 
 from raftq.backup import users
 from raftq.backup.cluster import Cluster, Progress, no_progress, together
-from raftq.backup.credentials import read_users
+from raftq.backup.credentials import Passphrases, read_users
 from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.placement import Placement
 from raftq.backup.repository import Repository
@@ -71,7 +71,7 @@ async def restore(
     *,
     names: Mapping[str, str] | None = None,
     with_users: bool = True,
-    passphrase: str | None = None,
+    passphrase: Passphrases = None,
     skip_existing: bool = False,
     progress: Progress = no_progress,
 ) -> Restored:

@@ -27,6 +27,7 @@ from raftq.cli.options import (
     ToOption,
 )
 from raftq.cli.output import iso, print_json, print_result, print_table, print_text, print_warning
+from raftq.cli.passphrases import new_passphrase, possible_passphrases
 from raftq.cli.progress import Progress
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
@@ -149,7 +150,7 @@ def create(
     raftq backup create s3://backups/raftq --passphrase-file /etc/raftq/backup-passphrase
     ```
     """
-    repository, passphrase = _repository(destination), _passphrase(passphrase_file)
+    repository, passphrase = _repository(destination), new_passphrase(passphrase_file)
 
     async def work(client: AsyncClient) -> Manifest:
         set_threads(THREADS)
@@ -213,7 +214,7 @@ def verify(
     raftq backup verify /backups/raftq
     ```
     """
-    repository, passphrase = _repository(destination), _passphrase(passphrase_file)
+    repository, passphrase = _repository(destination), possible_passphrases(passphrase_file)
     manifest = repository.manifest(backup)
     with Progress() as bar:
         verifying.verify(repository, manifest, progress=_shown(bar))
@@ -285,7 +286,7 @@ def restore(
     if queue and len(set(queue)) < len(queue):
         raise typer.BadParameter("a --queue is given twice")
     names = dict(zip(queue, new_names or queue, strict=True)) if queue else None
-    repository, passphrase = _repository(destination), _passphrase(passphrase_file)
+    repository, passphrase = _repository(destination), possible_passphrases(passphrase_file)
     manifest = repository.manifest(backup)
 
     async def work(client: AsyncClient) -> restoring.Restored:

@@ -10,8 +10,7 @@ import typer
 
 from raftq.client.transport.url import default_admin_password
 from raftq.env.owner import make_directories, owner_of
-from raftq.errors import InvalidArgument
-from raftq.parsing import decode_text, parse_path
+from raftq.env.secret_files import decode_secret, read_file
 
 
 def read_password(path: str | Path) -> str:
@@ -19,15 +18,10 @@ def read_password(path: str | Path) -> str:
 
     Raises: InvalidArgument.
     """
-    where = "standard input" if str(path) == "-" else f"the password file {path}"
-    try:
-        data = sys.stdin.buffer.read() if str(path) == "-" else parse_path(path).read_bytes()
-    except OSError as error:
-        raise InvalidArgument(f"cannot read {where}: {error.strerror}") from error
-    lines = decode_text(data, where).strip().splitlines()
-    if len(lines) != 1:
-        raise InvalidArgument(f"{where} must hold the password on one line")
-    return lines[0]
+    if str(path) == "-":
+        return decode_secret(sys.stdin.buffer.read(), "standard input", "password")
+    label = f"the password file {path}"
+    return decode_secret(read_file(path, label), label, "password")
 
 
 def new_password(path: Path | None) -> str:

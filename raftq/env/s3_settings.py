@@ -3,17 +3,16 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from raftq.env.secret_files import decode_pem, read_file
 from raftq.errors import AuthenticationFailed, InvalidArgument
 
 _USE_ROLE: Final = "RAFTQ_S3_USE_ROLE"
 _TIMEOUT: Final = "RAFTQ_S3_TIMEOUT"
 _TIMEOUT_SECONDS: Final = 20
 _TIMEOUT_SECONDS_MAX: Final = 180
-"""Retries reuse a signature, which some servers accept for only five minutes."""
 _KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
 
@@ -32,6 +31,8 @@ class S3Settings:
     access_key: str = field(repr=False)
     secret_key: str = field(repr=False)
     session_token: str = field(repr=False)
+    sends_checksums: bool = False
+    """Set once the server has asked for them, as a bucket with Object Lock does."""
 
 
 def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
@@ -105,10 +106,7 @@ def _timeout(variables: Mapping[str, str]) -> float:
 def _ca_bundle(variables: Mapping[str, str]) -> bytes:
     if not (path := variables.get("AWS_CA_BUNDLE")):
         return b""
-    try:
-        data = Path(path).read_bytes()
-    except OSError as error:
-        raise InvalidArgument(f"cannot read AWS_CA_BUNDLE: {error}") from error
+    data = decode_pem(read_file(path, f"AWS_CA_BUNDLE {path}"))
     if b"-----BEGIN CERTIFICATE-----" not in data:
         raise InvalidArgument("AWS_CA_BUNDLE must be a file with PEM certificates")
     return data

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from raftq.env.secret_files import decode_lines, read_file
 from raftq.errors import InvalidArgument
-from raftq.parsing import decode_text
 
 DEFAULT_PORT: Final = 9324
 DEFAULT_ACCOUNT: Final = "000000000000"
@@ -91,10 +91,11 @@ def _is_public_url(url: str) -> bool:
 def read_key_file(path: Path) -> dict[str, list[bytes]]:
     """Read lines of `KEY` or `QUEUE=KEY`, where a key is 64 hexadecimal digits.
 
-    Raises: InvalidArgument, which never quotes the file's content; OSError.
+    Raises: InvalidArgument, which never quotes the file's content.
     """
     keys: dict[str, list[bytes]] = {}
-    for number, line in enumerate(decode_text(path.read_bytes(), str(path)).splitlines(), 1):
+    label = f"the key file {path}"
+    for number, line in enumerate(decode_lines(read_file(path, label), label), 1):
         if not (line := line.partition("#")[0].strip()):
             continue
         match = _KEY_LINE.fullmatch(line)

@@ -141,4 +141,4 @@ def test_where_a_passphrase_comes_from(tmp_path, run, monkeypatch):
     assert run("backup", "create", tmp_path, "--passphrase-file", tmp_path / "no").exit_code == 1
     monkeypatch.setenv("RAFTQ_BACKUP_PASSPHRASE", "")
     assert run("backup", "create", tmp_path).exit_code == 2
-    assert given == ["from the variable", " from a file"]
+    assert given == ["from the variable", "from a file"]

@@ -11,8 +11,9 @@ from typing import Final, TypeVar
 
 from raftq.env import Clock
 from raftq.env.offload import offload
+from raftq.env.secret_files import decode_secret, read_file
 from raftq.errors import AuthenticationFailed, CredentialsExpired, InvalidArgument
-from raftq.parsing import decode_text, parse_path
+from raftq.parsing import parse_path
 from raftq.security.scram import TOKEN
 
 Provided = str | tuple[str, str]
@@ -26,7 +27,6 @@ Result = TypeVar("Result")
 PROVIDER_SECONDS: Final = 30.0
 REFUSED_PAUSE_US: Final = 5_000_000
 """Refused credentials are not sent again for this long, because nodes throttle failed logins."""
-_FILE_BYTES_MAX: Final = 4096
 
 
 @dataclass(frozen=True)
@@ -48,15 +48,15 @@ class TokenFile:
 
     def __call__(self) -> str:
         """Raises: AuthenticationFailed, which never quotes the file's content."""
-        try:
+        with suppress(OSError):  # Reading it reports the error.
             if self.path.is_fifo():
                 raise AuthenticationFailed(f"{self.label} is a pipe, which can be read only once")
-            with self.path.open("rb") as file:
-                data = file.read(_FILE_BYTES_MAX)
-        except OSError as error:
-            raise AuthenticationFailed(f"cannot read {self.label}: {error.strerror}") from None
+        try:
+            data = read_file(self.path, self.label)
+        except InvalidArgument as error:
+            raise AuthenticationFailed(str(error)) from None
         with suppress(InvalidArgument):
-            if TOKEN.fullmatch(token := decode_text(data, self.label).strip()):
+            if TOKEN.fullmatch(token := decode_secret(data, self.label, "token")):
                 return token
         raise AuthenticationFailed(
             f"{self.label} must hold one token, as `raftq user token create` prints it"

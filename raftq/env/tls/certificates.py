@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from raftq.env.clock import utc_now
 from raftq.env.network import is_wildcard, parse_ip
 from raftq.env.owner import Owner, make_directories, owner_of
-from raftq.env.tls.contexts import read_file
+from raftq.env.tls.contexts import read_pem
 from raftq.errors import InvalidArgument, NotInstalled, TlsError
 
 try:
@@ -68,7 +68,7 @@ def inspect_chain(path: Path, authorities: Sequence[bytes]) -> Chain:
 
     Raises: InvalidArgument.
     """
-    leaf, data = inspect(path), read_file(path, "certificate")
+    leaf, data = inspect(path), read_pem(path, "certificate")
     try:
         own = x509.load_pem_x509_certificates(data)
     except ValueError as error:
@@ -120,7 +120,7 @@ def inspect(path: Path) -> Summary:
 
     Raises: InvalidArgument.
     """
-    data = read_file(path, "certificate")
+    data = read_pem(path, "certificate")
     try:
         return _summary(x509.load_pem_x509_certificate(data))
     except ValueError as error:
@@ -206,8 +206,8 @@ def issue(
 
 def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     public, private = (
-        read_file(directory / "ca.pem", "CA file"),
-        read_file(directory / "ca.key", "CA key"),
+        read_pem(directory / "ca.pem", "CA file"),
+        read_pem(directory / "ca.key", "CA key"),
     )
     with suppress(ValueError, TypeError):
         key = serialization.load_pem_private_key(private, None)

@@ -1,15 +1,17 @@
 """SSL contexts from PEM files, rebuilt when the files change."""
 
+import os
 import ssl
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, Generic, NoReturn, TypeVar
 
 from raftq.env.network import parse_ip
+from raftq.env.secret_files import decode_pem, read_file
 from raftq.errors import InvalidArgument
-from raftq.parsing import decode_text
 
 Value = TypeVar("Value")
 
@@ -47,14 +49,32 @@ def file_versions(paths: Sequence[Path]) -> list[bytes]:
     return versions
 
 
-def read_file(path: Path, what: str) -> bytes:
+def read_pem(path: Path, what: str) -> bytes:
     """Raises: InvalidArgument."""
+    return decode_pem(_read(path, what))
+
+
+def _read(path: Path, what: str) -> bytes:
     if "-----BEGIN" in str(path):
         raise InvalidArgument(f"the TLS {what} must be the path of a file, not its PEM content")
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise InvalidArgument(f"cannot read the TLS {what} {path}: {error.strerror}") from error
+    return read_file(path, f"the TLS {what} {path}")
+
+
+@contextmanager
+def _loadable(path: Path, what: str) -> Iterator[Path]:
+    """A path at which OpenSSL can read a PEM file, because `ssl` takes no key from memory.
+
+    A copy has no name, and on Linux never reaches a disk. Raises: InvalidArgument, OSError.
+    """
+    data = _read(path, what)
+    if (pem := decode_pem(data)).splitlines() == data.splitlines() and b"\r" not in data:
+        yield path
+        return
+    in_memory = getattr(os, "memfd_create", None)
+    with os.fdopen(in_memory("raftq-tls"), "w+b") if in_memory else TemporaryFile() as file:
+        file.write(pem)
+        file.seek(0)
+        yield Path(f"/dev/fd/{file.fileno()}")
 
 
 def client_context(ca: Path | None) -> ssl.SSLContext:
@@ -95,10 +115,9 @@ def trust(context: ssl.SSLContext, ca: Path) -> None:
 
     Raises: InvalidArgument.
     """
-    data = read_file(ca, "CA file")
+    data = read_pem(ca, "CA file")
     try:
-        text = decode_text(data, "the file").encode("ascii", "ignore").decode()
-        context.load_verify_locations(cadata="\n".join(map(str.strip, text.splitlines())))
+        context.load_verify_locations(cadata=data.decode())
     except (ssl.SSLError, ValueError) as error:
         raise InvalidArgument(f"the TLS CA file {ca} holds no PEM certificate") from error
 
@@ -112,9 +131,9 @@ def with_certificate(context: ssl.SSLContext, cert: Path, key: Path) -> ssl.SSLC
     def no_prompt() -> NoReturn:
         raise InvalidArgument(f"the TLS key {key} has a passphrase; remove it with `openssl pkey`")
 
-    read_file(key, "key")
     try:
-        context.load_cert_chain(cert, key, no_prompt)
+        with _loadable(key, "key") as private, _loadable(cert, "certificate") as public:
+            context.load_cert_chain(public, private, no_prompt)
     except OSError as error:
         raise InvalidArgument(
             f"the TLS key {key} is not a PEM private key, or does not match the certificate {cert}"

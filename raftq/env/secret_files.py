@@ -1,0 +1,46 @@
+"""Reads the files that hold passwords, tokens, passphrases, keys and certificates.
+
+A file means the text in it, however an editor or a shell has saved it: its encoding, byte order mark,
+line endings and surrounding white space do not count. No error quotes a file's content.
+"""
+
+from pathlib import Path
+from typing import Final
+
+from raftq.errors import InvalidArgument
+from raftq.limits import MIB
+from raftq.parsing import decode_text, detect_encoding, parse_path
+
+_BYTES_MAX: Final = 64 * MIB
+
+
+def read_file(path: str | Path, label: str) -> bytes:
+    """`label` names the file in errors. Raises: InvalidArgument."""
+    try:
+        with parse_path(path).open("rb") as file:
+            data = file.read(_BYTES_MAX + 1)
+    except OSError as error:  # Not chained: the path may be a misplaced secret.
+        raise InvalidArgument(f"cannot read {label}: {error.strerror}") from None
+    if len(data) > _BYTES_MAX:
+        raise InvalidArgument(f"{label} is too large; check the path")
+    return data
+
+
+def decode_lines(data: bytes, label: str) -> list[str]:
+    """Raises: InvalidArgument."""
+    # Files that were joined, or converted, have byte order marks in other places too.
+    return [line.strip("\ufeff").strip() for line in decode_text(data, label).splitlines()]
+
+
+def decode_secret(data: bytes, label: str, kind: str) -> str:
+    """The only line that is not blank. Raises: InvalidArgument."""
+    lines = list(filter(None, decode_lines(data, label)))
+    if len(lines) != 1:
+        raise InvalidArgument(f"{label} must hold the {kind} on one line")
+    return lines[0]
+
+
+def decode_pem(data: bytes) -> bytes:
+    """As OpenSSL writes it. PEM is ASCII, so anything else is a comment or was added by an editor."""
+    text = data.decode(detect_encoding(data) or "ascii", "ignore").replace("\0", "")
+    return b"".join(line.strip() + b"\n" for line in text.encode("ascii", "ignore").splitlines())

@@ -1,0 +1,113 @@
+"""Files with secrets as people save them, and directories on a fresh volume."""
+
+import os
+import ssl
+from hashlib import sha256
+
+import pytest
+import seaweed
+import typer
+
+from raftq.backup.credentials import Protector, read_users
+from raftq.backup.manifest import Manifest
+from raftq.backup.repository import Repository
+from raftq.cli.demo.command import _directory
+from raftq.cli.passphrases import new_passphrase, possible_passphrases
+from raftq.cli.passwords import read_password
+from raftq.client.transport.credentials import TokenFile
+from raftq.env.directory_store import DirectoryStore
+from raftq.env.s3_settings import read_settings
+from raftq.env.tls.contexts import client_context, with_certificate
+from raftq.errors import AuthenticationFailed, InvalidArgument
+from raftq.gateway.settings import read_key_file
+from raftq.storage.offline import find_replicas
+
+WORDS = "corrèct horse"
+FORMS = {
+    "PowerShell": lambda text: f"{text}\n".replace("\n", "\r\n").encode("utf-16"),
+    "Notepad": lambda text: text.encode("utf-8-sig"),
+    "pasted": lambda text: ("\n  " + text.replace("\n", " \n  ") + "\u00a0\n\n").encode(),
+    "converted twice": lambda text: f"\ufeff{text}".encode("utf-8-sig"),
+}
+NO_LINE = {
+    "Latin-1": WORDS.encode("latin-1"),
+    "UTF-16 without a mark": WORDS.encode("utf-16-le"),
+    "no-break space": WORDS.replace(" ", "\u00a0").encode(),
+    "two lines": b"correct\nhorse\n",
+}
+
+
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+def test_a_file_means_the_text_in_it(tmp_path, form):
+    def saved(text):
+        (tmp_path / "secret").write_bytes(form(text))
+        return tmp_path / "secret"
+
+    token = f"rqt_{'1' * 16}.{'2' * 64}"
+    assert read_password(saved(WORDS)) == new_passphrase(saved(WORDS)) == WORDS
+    assert TokenFile.at(saved(token))() == token
+    assert read_key_file(saved(f"a={'01' * 32}\nb={'02' * 32}")) == {
+        "a": [b"\1" * 32],
+        "b": [b"\2" * 32],
+    }
+
+
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+def test_pem_files_mean_the_text_in_them(tmp_path, form):
+    pytest.importorskip("cryptography", reason="needs the extra security")
+    from raftq.env.tls import certificates
+
+    certificates.create(tmp_path, ["127.0.0.1"], 30)
+    authority, node = tmp_path / "ca.pem", tmp_path / "node.pem"
+    original = authority.read_bytes()
+    for each in tmp_path.iterdir():
+        each.write_bytes(form(each.read_text()))
+    context = with_certificate(client_context(authority), node, tmp_path / "node.key")
+    assert context.get_ca_certs(True) == [ssl.PEM_cert_to_DER_cert(original.decode())]
+    assert certificates.inspect(node).hosts == ["127.0.0.1"]
+    variables = seaweed.variables("http://127.0.0.1:9000") | {"AWS_CA_BUNDLE": str(authority)}
+    assert read_settings("s3://b", variables).ca_bundle.strip() == original.strip()
+    certificates.issue(tmp_path, ["other"], 30)
+    assert certificates.inspect(node).hosts == ["other"]
+
+
+@pytest.mark.parametrize("content", NO_LINE.values(), ids=NO_LINE)
+def test_no_backup_is_encrypted_under_what_cannot_be_typed(tmp_path, content):
+    (tmp_path / "secret").write_bytes(content)
+    with pytest.raises(typer.BadParameter, match="the passphrase file") as caught:
+        new_passphrase(tmp_path / "secret")
+    assert "horse" not in str(caught.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "content",
+    [FORMS["PowerShell"](WORDS), b"horse \n", bytes(range(256))],
+    ids=["UTF-16", "space", "binary"],
+)
+def test_a_backup_that_was_encrypted_under_raw_bytes_opens(tmp_path, content):
+    pytest.importorskip("cryptography", reason="needs the extra security")
+    repository = Repository(DirectoryStore(tmp_path))
+    protector = Protector(repository.store, os.fsdecode(content).rstrip("\r\n"), with_users=True)
+    data, _ = protector.protect(b'{"users": {"ada": 1}, "queue_quotas": {}}', "c")
+    repository.store.write(f"objects/{sha256(data).hexdigest()}", data)
+    manifest = Manifest("c", 1, False, {}, sha256(data).hexdigest(), [])
+
+    def users(content):
+        (tmp_path / "secret").write_bytes(content)
+        passphrases = possible_passphrases(tmp_path / "secret")
+        return list(read_users(repository, manifest, passphrases, needs_users=True).users)
+
+    assert users(content) == ["ada"]
+    with pytest.raises(AuthenticationFailed, match="wrong"):
+        users(b"other")
+
+
+def test_lost_and_found_does_not_count(tmp_path):
+    (tmp_path / "lost+found/#12/group-1").mkdir(parents=True)
+    assert _directory(tmp_path) == tmp_path
+    with pytest.raises(InvalidArgument, match="no replica"):
+        find_replicas([tmp_path])
+    (tmp_path / ".other").touch()
+    with pytest.raises(typer.BadParameter, match="not empty"):
+        _directory(tmp_path)
