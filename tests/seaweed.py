@@ -118,13 +118,19 @@ def seaweedfs(directory):
 
 class _Forward(BaseHTTPRequestHandler):
     def do_GET(self):
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        size = int(self.headers.get("Content-Length", 0))
+        body = b"".join(self.rfile.read(end - start) for start, end in self._paced(size))
+        if len(body) < size:
+            return
         self.server.requests.append((self.command, self.path))
         fault = self.server.fault(self.command, self.path)
+        has_checksum = "x-amz-checksum-sha256" in self.headers
+        if self.command == "PUT" and self.server.takes_checksums not in {None, has_checksum}:
+            fault = error(400, "InvalidRequest", "This bucket has its own rule on checksums")
         if fault == "stall":
             self.server.ended.wait()
         elif isinstance(fault, tuple):
-            self._answer(fault[0], [], fault[1])
+            self._answer(fault[0], [("ETag", '"1"')], fault[1])
         elif fault != "close":
             with closing(http.client.HTTPConnection(self.server.target)) as connection:
                 connection.request(self.command, self.path, body, dict(self.headers))
@@ -144,7 +150,22 @@ class _Forward(BaseHTTPRequestHandler):
                     self.send_header(name, value)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
-            self.wfile.write(body)
+            for start, end in self._paced(len(body)):
+                self.wfile.write(body[start:end])
+
+    def _paced(self, size):
+        """Ranges of a body, as fast as the link that all requests share carries them."""
+        rate = self.server.bytes_per_second
+        step = rate // 100 if rate else max(size, 1)
+        for start in range(0, size, step):
+            if rate:
+                with self.server.link:
+                    time.sleep(min(step, size - start) / rate)
+            yield start, min(start + step, size)
+
+
+def error(status, code, message="Why"):
+    return status, f"<Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()
 
 
 class _Proxy(ThreadingHTTPServer):
@@ -153,7 +174,10 @@ class _Proxy(ThreadingHTTPServer):
 
 @contextmanager
 def proxy(endpoint="", tls=None):
-    """Its `fault(method, path)` returns None, "close", "stall", or a status and a body."""
+    """Its `fault(method, path)` returns None, "close", "stall", or a status and a body.
+
+    With `takes_checksums`, an upload is refused unless it has one (True) or none (False).
+    """
     with _Proxy(("127.0.0.1", 0), _Forward) as server:
         server.target, server.url = (
             endpoint.removeprefix("http://"),
@@ -163,6 +187,8 @@ def proxy(endpoint="", tls=None):
             server.socket = tls.wrap_socket(server.socket, server_side=True)
             server.url = server.url.replace("http", "https")
         server.requests, server.ended = [], threading.Event()
+        server.takes_checksums, server.bytes_per_second = None, 0
+        server.link = threading.Lock()
         server.fault = lambda *_: None if endpoint else "close"
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()

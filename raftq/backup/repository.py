@@ -2,7 +2,8 @@
 
 objects/DIGEST   immutable, and shared between backups
 backups/ID       a manifest; written last, so a backup without one does not exist
-damaged/DIGEST   empty; `verify` found that object damaged, so no backup may reuse it
+damaged/DIGEST   empty; `verify` found that object damaged, so no backup may reuse it; a file with
+                 content is a mark that was cleared without the permission to delete
 locks/KIND-N     the time at which a `create` or a `prune` was last known to run
 
 Files with other names are not raftq's, and are left alone.
@@ -17,7 +18,7 @@ from typing import Final, Literal
 from raftq.backup import manifest as manifests
 from raftq.backup.locks import Lock
 from raftq.backup.manifest import Manifest
-from raftq.backup.store import Store
+from raftq.backup.store import Store, delete_or_replace
 from raftq.errors import Corrupted, InvalidArgument
 
 _ID: Final = re.compile(r"\d{8}T\d{6}\.\d{6}Z")
@@ -34,6 +35,8 @@ class Repository:
         self.store = store
         self.written_bytes = 0
         """Counted by `Uploads`."""
+        self.warnings: list[str] = []
+        """The locks that have stayed behind."""
 
     def get(self, digest: str) -> bytes:
         """Raises: Corrupted."""
@@ -55,7 +58,12 @@ class Repository:
 
     def damaged(self) -> set[str]:
         """The objects that `verify` has marked."""
-        return set(filter(_OBJECT.fullmatch, self.store.names("damaged")))
+        marks = self.store.sizes("damaged")
+        return {name for name, size in marks.items() if _OBJECT.fullmatch(name) and not size}
+
+    def unmark(self, digest: str) -> None:
+        """For an object that is intact again."""
+        delete_or_replace(self.store, f"damaged/{digest}", b"repaired")
 
     def backups(self) -> list[str]:
         """The ids of the complete backups, oldest first."""
@@ -84,7 +92,8 @@ class Repository:
         """A lock that excludes the other kind, and is yet to be taken. `run` is a random number."""
         other = "prune" if kind == "create" else "create"
         name = f"locks/{kind}-{run:x}"
-        return Lock(self.store, name, excludes=other, command=f"backup {other}", now=now)
+        command, warn = f"backup {other}", self.warnings.append
+        return Lock(self.store, name, excludes=other, command=command, now=now, warn=warn)
 
     @contextmanager
     def locked(self, kind: LockKind, now: Callable[[], int], run: int) -> Iterator[Lock]:

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import Protocol
 
+from raftq.errors import AccessDenied, InvalidArgument
+
 
 class Store(Protocol):
     """Files named "FOLDER/NAME". Methods block, are safe for threads, and raise OSError or RaftqError."""
@@ -33,3 +35,13 @@ class Store(Protocol):
     def delete_all(self, names: Sequence[str]) -> None:
         """As `delete` for each, in any order and with fewer requests."""
         ...
+
+
+def delete_or_replace(store: Store, name: str, data: bytes) -> bool:
+    """Credentials that may write but not delete leave `data` in the file. Returns whether it is gone."""
+    try:
+        store.delete(name)
+    except (AccessDenied, InvalidArgument):
+        store.write(name, data)
+        return False
+    return True

@@ -95,7 +95,7 @@ class Uploads(Transfers):
     def _write(self, digest: str, data: bytes) -> None:
         self.repository.store.write(f"objects/{digest}", data)
         if digest in self._damaged:
-            self.repository.store.delete(f"damaged/{digest}")
+            self.repository.unmark(digest)
 
 
 class ReadAhead:

@@ -44,7 +44,8 @@ def verify(repository: Repository, manifest: Manifest, progress: Progress = no_p
     failures = loop.run(main())
     damaged = {digest for check, _ in failures for digest in check.objects}
     with suppress(RaftqError, OSError):  # The store may be read-only.
-        repository.store.delete_all([f"damaged/{digest}" for digest in sorted(marked - damaged)])
+        for digest in sorted(marked - damaged):
+            repository.unmark(digest)
     if not failures:
         return
     try:

@@ -1,7 +1,7 @@
 """`raftq backup`: create, list, verify, prune and restore backups of a running cluster."""
 
-import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
@@ -71,14 +71,15 @@ def _repository(destination: str) -> Repository:
         raise typer.BadParameter(str(error)) from None
 
 
-def _passphrase(file: Path | None) -> str | None:
-    """Never an argument, which everybody on the machine could read."""
-    given = os.fsdecode(file.read_bytes()) if file else os.environ.get(PASSPHRASE_VARIABLE)
-    if given is None:
-        return None
-    if not (passphrase := given.removeprefix("\ufeff").rstrip("\r\n")):
-        raise typer.BadParameter(f"the passphrase in {file or PASSPHRASE_VARIABLE} is empty")
-    return passphrase
+@contextmanager
+def _locking(repository: Repository, *, as_json: bool) -> Iterator[None]:
+    """Around a command that takes a lock."""
+    try:
+        with exit_on_sigterm():
+            yield
+    finally:
+        for warning in dict.fromkeys(repository.warnings):
+            print_warning(warning, as_json=as_json)
 
 
 def _shown(
@@ -165,7 +166,7 @@ def create(
                 progress=progress,
             )
 
-    with exit_on_sigterm():
+    with _locking(repository, as_json=as_json):
         manifest, written = with_client(servers, work), repository.written_bytes
     _warn_of_incomplete(manifest, as_json=as_json)
     text = f"created backup {manifest.name}: {_summary(manifest)}; wrote {_mib(written)}"
@@ -239,8 +240,9 @@ def prune(
     raftq backup verify /backups/raftq && raftq backup prune /backups/raftq --keep 7
     ```
     """
-    with exit_on_sigterm():
-        result = pruning.prune(_repository(destination), keep, real_outside(), dry_run=dry_run)
+    repository = _repository(destination)
+    with _locking(repository, as_json=as_json):
+        result = pruning.prune(repository, keep, real_outside(), dry_run=dry_run)
     text = (
         f"{'would delete' if dry_run else 'deleted'} {len(result.deleted)} of "
         f"{len(result.deleted) + len(result.kept)} backups, and {result.objects} unused files"

@@ -6,7 +6,7 @@ import typer
 
 from raftq.cli import spark_jobs
 from raftq.cli.options import DEFAULT_TIMEOUT, DEFAULT_URL, JsonOption, TimeoutOption
-from raftq.cli.output import print_json, print_note, print_table, print_text
+from raftq.cli.output import print_json, print_note, print_table, print_text, print_warning
 from raftq.cli.progress import Progress
 
 
@@ -57,6 +57,8 @@ def export(
             master=master,
             progress=spark_jobs.steps(progress),
         )
+    for warning in report.warnings:
+        print_warning(warning, as_json=as_json)
     if as_json:
         print_json(report.to_map())
         return

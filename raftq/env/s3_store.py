@@ -1,38 +1,45 @@
 """A prefix in an S3 bucket as a `raftq.backup.store.Store`, through obstore."""
 
-import re
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import io
+import math
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from importlib import import_module
-from typing import IO, Any, Final
+from typing import IO, Any, Final, Literal, TypeVar
 
+from raftq.env.s3_errors import Failure, failure_of
 from raftq.env.s3_settings import S3Settings
-from raftq.errors import (
-    AccessDenied,
-    AuthenticationFailed,
-    ConnectionFailed,
-    InvalidArgument,
-    NotInstalled,
-    Timeout,
-)
-from raftq.limits import MIB
-from raftq.redaction import MASK, printable
+from raftq.errors import InvalidArgument, NotInstalled
+from raftq.limits import KIB, MIB
 
 _RETRIES: Final = 8
+_RETRY_SECONDS_MAX: Final = 180
+"""obstore's retries reuse a signature, which some servers accept for only five minutes."""
 _PART_BYTES: Final = 8 * MIB
 _PARTS_AT_ONCE: Final = 2
-_WRONG_CREDENTIALS: Final = frozenset(
-    {"InvalidAccessKeyId", "SignatureDoesNotMatch", "InvalidToken", "ExpiredToken"}
-)
+_DELETES_AT_ONCE: Final = 16
+_PAGE_BYTES: Final = 512 * KIB
+"""About the size of a listing of 1,000 objects."""
+_BYTES_PER_SECOND_MIN: Final = 32 * KIB
+"""For all of a store's transfers together. A slower server counts as stalled."""
+
+Result = TypeVar("Result")
+_Purpose = Literal["upload", "download", "bulk delete", "other"]
 
 
 class S3Store:
     """Safe for threads. It pickles with its credentials, so Spark's executors need none of their own.
 
-    A request that stalls is retried once, and each ends within three times the timeout. Besides
-    FileNotFoundError, methods raise AuthenticationFailed, AccessDenied, InvalidArgument (no such
-    bucket), Timeout and ConnectionFailed.
+    The timeout limits how long the server may be silent, not how long a transfer may take. Besides
+    FileNotFoundError, methods raise AuthenticationFailed, AccessDenied, InvalidArgument, StorageFull,
+    Timeout and ConnectionFailed.
     """
 
     is_private = False
@@ -42,7 +49,13 @@ class S3Store:
         self._settings = settings
         # The prefix is added here, because some versions of obstore omit or repeat theirs.
         self._prefix = settings.prefix
-        self._bucket = _bucket(settings)
+        self._clients: dict[tuple[S3Settings, _Purpose, float], Any] = {}
+        self._mutex = threading.Lock()
+        self._requests = 0
+        self._requests_peak = 1
+        self._has_slow_uploads = False
+        self._client("other")  # Reports bad settings at once.
+        self._errors = (OSError, import_module("obstore.exceptions").BaseError)
 
     def __reduce__(self) -> tuple[type["S3Store"], tuple[S3Settings]]:
         return S3Store, (self._settings,)
@@ -53,11 +66,24 @@ class S3Store:
     def walk(self, folder: str = "") -> Iterator[tuple[str, int]]:
         """The name within the folder and the size of each object below it, at any depth."""
         prefix = self._prefix + (f"{folder}/" if folder else "")
-        with self._translated("list", folder):
-            for page in self._bucket.list(prefix or None, chunk_size=1_000):
-                for each in page:
-                    if each["path"].startswith(prefix):
-                        yield each["path"].removeprefix(prefix), each["size"]
+        seen: set[str] = set()
+        pages = None
+
+        def next_page() -> list[dict[str, Any]]:
+            """After a failure the listing starts again."""
+            nonlocal pages
+            rest, pages = pages or self._bucket.list(prefix or None, chunk_size=1000), None
+            for page in rest:
+                if new := [each for each in page if each["path"] not in seen]:
+                    pages = rest
+                    return new
+            return []
+
+        while page := self._request("list", folder, next_page):
+            for each in page:
+                seen.add(each["path"])
+                if each["path"].startswith(prefix):
+                    yield each["path"].removeprefix(prefix), each["size"]
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {name: size for name, size in self.walk(folder) if "/" not in name}
@@ -66,79 +92,117 @@ class S3Store:
         return sorted(self.sizes(folder))
 
     def read(self, name: str) -> bytes:
-        with self._translated("read", name):
-            return bytes(self._bucket.get(self._prefix + name).bytes())
+        return self._request("read", name, partial(self._download, name, {}))
 
     def read_range(self, name: str, start: int, stop: int) -> bytes:
-        with self._translated("read", name):
-            return bytes(self._bucket.get_range(self._prefix + name, start=start, end=stop))
+        return self._request("read", name, partial(self._download, name, {"range": (start, stop)}))
+
+    def _download(self, name: str, options: dict[str, Any]) -> bytes:
+        result = self._client("download").get(self._prefix + name, options=options)
+        chunks, size, begun = [], 0, time.monotonic()
+        for chunk in result.stream(min_chunk_size=1):
+            chunks.append(chunk)
+            size += len(chunk)
+            if time.monotonic() - begun > self._seconds_for(size):
+                raise TimeoutError
+        return b"".join(chunks)
 
     def write(self, name: str, data: bytes | IO[bytes]) -> None:
         """A large file is sent in parts, and appears only once it is complete."""
-        with self._translated("write", name):
-            self._bucket.put(
+        size = len(data) if isinstance(data, bytes) else data.seek(0, io.SEEK_END)
+        size = min(size, _PART_BYTES * _PARTS_AT_ONCE)
+
+        def upload() -> None:
+            if not isinstance(data, bytes):
+                data.seek(0)
+            self._client("upload", size if self._has_slow_uploads else 0).put(
                 self._prefix + name, data, chunk_size=_PART_BYTES, max_concurrency=_PARTS_AT_ONCE
             )
 
+        self._request("write", name, upload)
+
     def delete(self, name: str) -> None:
-        try:
-            with self._translated("delete", name):
-                self._bucket.delete(self._prefix + name)
-        except FileNotFoundError:
-            return
+        with suppress(FileNotFoundError):  # S3 ignores a missing key, but not every server does.
+            self._request("delete", name, lambda: self._bucket.delete(self._prefix + name))
 
     def delete_all(self, names: Sequence[str]) -> None:
+        """Not every server has bulk deletes. Single ones also find out why an object was refused."""
+        with suppress(*self._errors):
+            self._client("bulk delete").delete([self._prefix + name for name in names])
+            return
+        with ThreadPoolExecutor(_DELETES_AT_ONCE, "raftq-delete") as pool:
+            list(pool.map(self.delete, names))
+
+    def _request(self, verb: str, name: str, send: Callable[[], Result]) -> Result:
+        """Obstore retries server errors and lost connections. This retries the rest, a stall once."""
+        retries, has_stalled = 0, False
+        while True:
+            settings = self._settings
+            try:
+                with self._counted():
+                    return send()
+            except self._errors as error:
+                # Raised outside this block, because the cause may hold credentials.
+                failure = failure_of(error, verb, f"{self}/{name}", settings)
+            if failure.needs_checksum and verb == "write" and not settings.sends_checksums:
+                # Only on request, because some servers refuse the header.
+                self._settings = replace(settings, sends_checksums=True)
+            elif failure.is_stall:
+                if has_stalled or (verb == "write" and not self._is_merely_slow(name)):
+                    raise failure.error
+                has_stalled = True
+            else:
+                self._back_off(failure, retries)
+                retries += 1
+
+    def _back_off(self, failure: Failure, retries: int) -> None:
+        if not failure.is_transient or failure.was_retried or retries == _RETRIES:
+            raise failure.error
+        longest = self._settings.timeout_seconds * min(3**retries / 300, 1 / 10)
+        time.sleep(secrets.SystemRandom().uniform(longest / 2, longest))
+
+    def _is_merely_slow(self, name: str) -> bool:
+        """Obstore does not show an upload's progress, so ask whether the server still answers."""
         try:
-            with self._translated("delete from", ""):
-                self._bucket.delete([self._prefix + name for name in names])
-        except FileNotFoundError:  # S3 ignores a missing key, but not every compatible server does.
-            for name in names:
-                self.delete(name)
+            self._bucket.list_with_delimiter(self._prefix + name)
+        except self._errors as error:
+            if not failure_of(error, "list", name, self._settings).status:
+                return False
+        self._has_slow_uploads = True
+        return True
 
     @contextmanager
-    def _translated(self, verb: str, name: str) -> Iterator[None]:
-        """The cause is dropped, because a server's reply may repeat the request's credentials."""
+    def _counted(self) -> Iterator[None]:
+        with self._mutex:
+            self._requests += 1
+            self._requests_peak = max(self._requests, self._requests_peak)
         try:
             yield
-        except (OSError, import_module("obstore.exceptions").BaseError) as error:
-            failure = self._failure(error, f"cannot {verb} {self}/{name}")
-        else:
-            return
-        raise failure from None
+        finally:
+            with self._mutex:
+                self._requests -= 1
 
-    def _failure(self, error: Exception, what: str) -> Exception:
-        settings, text = self._settings, str(error)
-        for secret in filter(None, (settings.secret_key, settings.session_token)):
-            text = text.replace(secret, MASK)
-        code = match[1] if (match := re.search(r"<Code>(\w+)</Code>", text)) else ""
-        server = settings.endpoint or f"AWS in {settings.region}"
-        if code == "NoSuchBucket":
-            return InvalidArgument(f"{what}: {server} has no such bucket; create it first")
-        if isinstance(error, FileNotFoundError):
-            return FileNotFoundError(f"{what}: it does not exist")
-        if code in _WRONG_CREDENTIALS:
-            return AuthenticationFailed(f"{what}: {server} refuses the AWS credentials ({code})")
-        if status := re.search(r"status code: (\d{3})", text):
-            answer = f"{what}: {server} answered {status[1]} {code}".rstrip()
-            if status[1] in {"401", "403"}:
-                return AccessDenied(f"{answer}; check the credentials and the bucket's policy")
-            if status[1] < "500":
-                return InvalidArgument(f"{answer}; check AWS_ENDPOINT_URL and AWS_REGION")
-            return ConnectionFailed(answer, outcome="unknown")
-        if re.search(r"kind: Timeout|TimedOut", text):
-            return Timeout(
-                f"{what}: {server} did not answer in {settings.timeout_seconds:g} s; "
-                "RAFTQ_S3_TIMEOUT sets that limit"
-            )
-        if "redirect without LOCATION" in text:
-            return InvalidArgument(f"{what}: the bucket is in another region; set AWS_REGION")
-        causes = re.findall(r'message: "([^"]+)"|(Invalid(?:Certificate|Message)\(\s*\w+)', text)
-        summary = text.partition("\n")[0].partition("<")[0].rpartition(" - ")[2]
-        reason = re.sub(r"\(\s+", ": ", "".join(causes[-1])) if causes else summary
-        return ConnectionFailed(f"{what} at {server}: {printable(reason)}", outcome="unknown")
+    def _seconds_for(self, size: int) -> float:
+        """The limit for transferring `size` bytes, on a link that is shared with the other requests."""
+        return self._settings.timeout_seconds + size * self._requests_peak / _BYTES_PER_SECOND_MIN
+
+    @property
+    def _bucket(self) -> Any:
+        return self._client("other")
+
+    def _client(self, purpose: _Purpose, size: int = _PAGE_BYTES) -> Any:
+        """A client's limit is fixed, so limits are rounded to keep the clients few."""
+        timeout = self._settings.timeout_seconds
+        seconds = timeout * 2 ** round(math.log2(self._seconds_for(size) / timeout))
+        if purpose == "download":  # `_download` enforces the minimum rate.
+            seconds = timedelta(days=1).total_seconds()
+        with self._mutex:
+            if (key := (self._settings, purpose, seconds)) not in self._clients:
+                self._clients[key] = _new_client(*key)
+            return self._clients[key]
 
 
-def _bucket(settings: S3Settings) -> Any:
+def _new_client(settings: S3Settings, purpose: _Purpose, seconds: float) -> Any:
     try:
         library = import_module("obstore.store")
     except ImportError as error:
@@ -153,12 +217,17 @@ def _bucket(settings: S3Settings) -> Any:
         "access_key_id": settings.access_key,
         "secret_access_key": settings.secret_key,
         "session_token": settings.session_token,
+        "checksum_algorithm": settings.sends_checksums and "sha256",
+        "disable_bulk_delete": purpose != "bulk delete",
     }
     timeout = timedelta(seconds=settings.timeout_seconds)
-    backoff = {"init_backoff": timeout / 300, "max_backoff": timeout / 10, "base": 3}
+    # The wait for a response includes the time that the request's body takes.
+    silence = timedelta(seconds=seconds) if purpose == "upload" else timeout
     options: dict[str, Any] = {
         "allow_http": settings.endpoint.startswith("http:"),
-        "timeout": timeout,
+        "connect_timeout": timeout,
+        "read_timeout": silence,
+        "timeout": timedelta(seconds=seconds),
     }
     if settings.ca_bundle:
         options["root_certificate"] = settings.ca_bundle
@@ -168,9 +237,10 @@ def _bucket(settings: S3Settings) -> Any:
             config={name: value for name, value in config.items() if value},
             client_options=options,
             retry_config={
-                "max_retries": _RETRIES,
-                "retry_timeout": timeout * 1.5,
-                "backoff": backoff,
+                "max_retries": 0 if purpose == "bulk delete" else _RETRIES,
+                # Below the limit, so that a stall is left to `_request`.
+                "retry_timeout": min(silence * 0.9, timedelta(seconds=_RETRY_SECONDS_MAX)),
+                "backoff": {"init_backoff": timeout / 300, "max_backoff": timeout / 10, "base": 3},
             },
         )
     except import_module("obstore.exceptions").BaseError as error:

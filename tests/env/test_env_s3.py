@@ -7,6 +7,8 @@ import ssl
 import sys
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from operator import itemgetter
 
 import pytest
 import seaweed
@@ -20,6 +22,7 @@ from raftq.errors import (
     ConnectionFailed,
     InvalidArgument,
     NotInstalled,
+    StorageFull,
     Timeout,
 )
 from raftq.limits import MIB
@@ -130,6 +133,7 @@ def test_a_missing_library_is_named(mock, monkeypatch):
         ((403, b"%s"), AccessDenied),
         ((400, b"<Error><Code>AuthorizationHeaderMalformed</Code>%s</Error>"), InvalidArgument),
         ((301, b"%s"), InvalidArgument),
+        ((401, b"<Error><Message>%s</Message></Error>"), AuthenticationFailed),
     ],
 )
 def test_errors_are_typed_and_have_no_secrets(mock, monkeypatch, fault, error):
@@ -153,10 +157,101 @@ def test_a_request_ends_if_the_server_fails(mock, monkeypatch, fault):
             getattr(open_store("s3://b/x"), method)(*arguments)
 
 
-def test_a_request_is_retried(mock):
-    faults = iter([(503, b""), NO_OBJECTS])
-    mock.fault = lambda *_: next(faults)
-    assert open_store("s3://b/x").names("f") == []
+@pytest.mark.parametrize(
+    ("status", "code", "error", "is_retried"),
+    [
+        (400, "RequestTimeout", Timeout, True),
+        (400, "BadDigest", ConnectionFailed, True),
+        (409, "OperationAborted", ConnectionFailed, True),
+        (429, "TooManyRequests", ConnectionFailed, True),
+        (500, "InternalError", ConnectionFailed, True),
+        (503, "SlowDown", ConnectionFailed, True),
+        (400, "KMS.DisabledException", InvalidArgument, False),
+        (400, "QuotaExceeded", StorageFull, False),
+        (403, "AccessDenied", AccessDenied, False),
+        (403, "InvalidObjectState", InvalidArgument, False),
+        (403, "RequestTimeTooSkewed", AuthenticationFailed, False),
+    ],
+)
+def test_a_refusal_keeps_its_message_and_is_retried_if_transient(
+    mock, monkeypatch, status, code, error, is_retried
+):
+    refusal = seaweed.error(status, code, "It&apos;s\n  refused")
+    store = open_store("s3://b/x")
+    for method, *arguments in CALLS:
+        faults = iter([refusal])
+        mock.fault = lambda *_, faults=faults: next(faults, NO_OBJECTS)
+        with nullcontext() if is_retried else pytest.raises(error):
+            getattr(store, method)(*arguments)
+    assert len(mock.requests) == len(CALLS) * (1 + is_retried)
+
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 1)
+    mock.fault = lambda *_: refusal
+    with pytest.raises(error, match=rf"answered {status} {code} \(It's refused\); \w") as caught:
+        open_store("s3://b/x").write("f/a", b"1")
+    assert caught.value.outcome == ("unknown" if is_retried else "not_applied")
+
+
+def test_a_write_to_a_wrong_address_is_no_missing_file(mock):
+    mock.fault = lambda *_: (404, b"<html><h1>No such page</h1></html>")
+    with pytest.raises(InvalidArgument, match=r"404 \(No such page\).*AWS_ENDPOINT_URL"):
+        open_store("s3://b/x").write("f/a", b"1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call", [("read", "f/a"), ("write", "f/a", bytes(40_000))], ids=itemgetter(0)
+)
+def test_transfers_that_share_a_slow_link_outlast_the_timeout(mock, monkeypatch, call):
+    monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "1")
+    body = bytes(40_000) if call[0] == "read" else None
+    mock.fault = lambda _, path: NO_OBJECTS if "?" in path else (200, body or b"")
+    mock.bytes_per_second = 1_000_000 // 8
+    transfer = getattr(open_store("s3://b/x"), call[0])
+    with ThreadPoolExecutor(6) as pool:
+        assert list(pool.map(lambda _: transfer(*call[1:]), range(6))) == [body] * 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call", [("read", "f/a"), ("write", "f/a", bytes(2_000))], ids=itemgetter(0)
+)
+def test_a_transfer_that_trickles_ends(mock, monkeypatch, call):
+    monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "0.2")
+    mock.fault = lambda _, path: NO_OBJECTS if "?" in path else (200, bytes(2_000))
+    mock.bytes_per_second = 1_000
+    with pytest.raises(Timeout, match="too slow"):
+        getattr(open_store("s3://b/x"), call[0])(*call[1:])
+
+
+@pytest.mark.parametrize("takes_checksums", [True, False])
+def test_uploads_have_checksums_if_the_bucket_needs_them(s3, s3_proxy, takes_checksums):
+    s3_proxy.takes_checksums = takes_checksums
+    store, data = open_store(s3), random.Random(1).randbytes(9 * MIB)
+    store.write("f/parts", io.BytesIO(data))
+    s3_proxy.requests.clear()
+    pickle.loads(pickle.dumps(store)).write("f/small", b"1")
+    assert len(s3_proxy.requests) == 1
+    assert (store.read("f/parts"), store.read("f/small")) == (data, b"1")
+
+
+@pytest.mark.parametrize("status", [400, 404, 405, 501])
+def test_a_server_without_bulk_delete(s3, s3_proxy, status):
+    refusal = seaweed.error(status, "NotImplemented")
+    s3_proxy.fault = lambda method, _: refusal if method == "POST" else None
+    store = open_store(s3)
+    for name in "abcd":
+        store.write(f"f/{name}", b"1")
+    store.delete("f/a")
+    store.delete_all(["f/a", "f/b", "f/c"])
+    assert store.names("f") == ["d"]
+
+
+def test_an_object_that_a_bulk_delete_leaves_is_an_error(mock):
+    left = b"<DeleteResult><Error><Key>x/f/a</Key><Code>AccessDenied</Code><Message/></Error></DeleteResult>"
+    mock.fault = lambda method, _: (200, left) if method == "POST" else (403, b"")
+    with pytest.raises(AccessDenied, match="cannot delete s3://b/x/f/a"):
+        open_store("s3://b/x").delete_all(["f/a"])
 
 
 def test_a_private_authority_is_trusted_only_if_given(mock, monkeypatch, tmp_path):
@@ -201,11 +296,16 @@ def test_prefixes_of_one_another_are_apart(s3):
     assert [store.names("f") for store in stores] == [["0"], ["1"], ["2"], ["3"]]
 
 
-def test_more_files_than_one_request_lists_or_deletes(s3):
+def test_more_files_than_one_request_lists_or_deletes(s3, s3_proxy, monkeypatch, s3_endpoint):
+    proxied = open_store(s3)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", s3_endpoint)
     store, names = open_store(s3), [f"{number:04}" for number in range(1_010)]
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: store.write(f"f/{name}", b""), names))
-    assert store.names("f") == names
+    faults = iter([seaweed.error(400, "RequestTimeout")])
+    s3_proxy.fault = lambda _, path: next(faults, None) if "continuation" in path else None
+    assert [name for name, _ in proxied.walk("f")] == names
+    assert len(s3_proxy.requests) == 4
     store.delete_all([f"f/{name}" for name in names[1:]])
     assert store.names("f") == names[:1]
 

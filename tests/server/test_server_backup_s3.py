@@ -1,6 +1,7 @@
 """Backups of the simulated cluster in SeaweedFS."""
 
 import random
+import re
 from itertools import count
 
 import pytest
@@ -106,3 +107,26 @@ def test_create_and_prune_exclude_each_other(node, s3):
     with one.locked("create", outside.clock.wall, 1), pytest.raises(Busy, match="create"):
         prune(other, 1, outside)
     assert one.store.names("locks") == []
+
+
+def test_backups_need_no_permission_to_delete(node, s3, s3_proxy):
+    outside, refusal = node.client_environment, seaweed.error(403, "AccessDenied")
+    s3_proxy.takes_checksums = True
+    s3_proxy.fault = lambda method, _: refusal if method in {"POST", "DELETE"} else None
+    repository = at(s3)
+    repository.store.write("locks/prune-1", b"1")  # It was killed long ago.
+    first = back_up(node, repository)
+    (warning,) = repository.warnings
+    assert re.search(rf"{s3}/locks/create-\w+ stays behind.*blocks nothing", warning)
+
+    repository.store.write(pieces(first)[0], b"damage")
+    with pytest.raises(Corrupted):
+        verify(repository, first)
+    verify(repository, back_up(node, repository))
+    assert not repository.damaged()
+    with pytest.raises(AccessDenied, match=f"cannot delete {s3}/backups/"):
+        prune(repository, 1, outside)
+
+    s3_proxy.fault = lambda *_: None
+    assert prune(repository, 1, outside).deleted == [first.name]
+    assert not [each for each in repository.store.names("locks") if each.startswith("create")]

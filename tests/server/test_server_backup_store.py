@@ -233,6 +233,7 @@ def test_no_prune_runs_while_a_manifest_may_still_arrive(node, monkeypatch):
     monkeypatch.setattr(repository, "commit", unanswered)
     with pytest.raises(TimeoutError):
         back_up(node, repository)
+    assert "blocks `raftq backup prune` for up to 10 minutes" in repository.warnings[0]
     with pytest.raises(Busy):
         prune(repository, 1, node.client_environment)
 

@@ -113,6 +113,19 @@ def test_one_export_writes_at_a_time(cluster, s3):
     assert export(cluster.url, s3, queues=[name], progress=second).messages == 1
 
 
+def test_exports_need_no_permission_to_delete(cluster, s3, s3_proxy):
+    refusal, name = seaweed.error(403, "AccessDenied"), cluster.queue(1)
+    s3_proxy.takes_checksums = True
+    s3_proxy.fault = lambda method, _: refusal if method == "DELETE" else None
+    for _ in range(2):
+        done = run("export", cluster.url, "--to", s3, "--queue", name)
+        assert (done.exit_code, "stays behind" in " ".join(done.stderr.split())) == (0, True)
+    assert exported(s3) == [0]
+    s3_proxy.fault = lambda *_: None
+    assert export(cluster.url, s3, queues=[name]).warnings == []
+    assert open_store(s3).names(LOCKS) == []
+
+
 def test_a_prefix_with_other_files_is_refused(cluster, s3):
     open_store(s3).write("photos/a.jpg", b"1")
     with pytest.raises(InvalidArgument, match="neither empty"):
@@ -132,11 +145,11 @@ def test_a_damaged_export_is_never_a_short_replay(cluster, s3):
 
 
 def test_the_backup_commands_never_call_s3_on_the_loop(cluster, s3, monkeypatch):
-    name, translated = cluster.queue(5), S3Store._translated
+    name, request = cluster.queue(5), S3Store._request
 
     def off_the_loop(*arguments):
         assert asyncio._get_running_loop() is None
-        return translated(*arguments)
+        return request(*arguments)
 
     def result(*arguments):
         done = run("backup", arguments[0], s3, *arguments[1:], "--json")
@@ -144,7 +157,7 @@ def test_the_backup_commands_never_call_s3_on_the_loop(cluster, s3, monkeypatch)
         return json.loads(done.stdout)
 
     with monkeypatch.context() as patch:
-        patch.setattr(S3Store, "_translated", off_the_loop)
+        patch.setattr(S3Store, "_request", off_the_loop)
         first, second = (result("create", "--url", cluster.url)["backup"] for _ in range(2))
         assert result("prune", "--keep", 1)["deleted"] == [first]
         assert result("list")["backup"] == result("verify")["backup"] == second

@@ -4,7 +4,7 @@ import fcntl
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -45,6 +45,7 @@ class ExportReport:
     skipped: int
     seconds: float
     queues: list[QueueExport]
+    warnings: list[str] = field(default_factory=list)
 
     def to_map(self) -> dict[str, Any]:
         return asdict(self)
@@ -82,7 +83,8 @@ def export(
     begun = time.monotonic()
     destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
     recording = open_recording(source, queues, allow_gaps=allow_gaps)
-    with _locked(destination) as root:
+    warnings: list[str] = []
+    with _locked(destination, warnings.append) as root:
         manifest = _prepare(root, recording)
         progress("starting Spark", 0, None)
         with spark_tasks.executors(spark, master, "raftq export") as executors:
@@ -108,15 +110,16 @@ def export(
         skipped=sum(skipped for _, skipped in results),
         seconds=round(time.monotonic() - begun, 3),
         queues=rows,
+        warnings=warnings,
     )
 
 
 @contextmanager
-def _locked(root: Location) -> Iterator[Location]:
+def _locked(root: Location, warn: Callable[[str], None]) -> Iterator[Location]:
     if not (root / archive.MANIFEST).exists() and not _is_empty(root):
         raise InvalidArgument(f"{root} is neither empty nor an export; choose another directory")
     if isinstance(root, s3_files.S3Path):
-        with s3_files.locked(root) as writable:
+        with s3_files.locked(root, warn) as writable:
             yield writable
         return
     root.mkdir(parents=True, exist_ok=True)

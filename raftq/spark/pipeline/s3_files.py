@@ -6,13 +6,14 @@ import re
 import secrets
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import IO, Any, Final
 
 from raftq.backup.locks import Lock
+from raftq.backup.store import delete_or_replace
 from raftq.env.clock import RealClock
 from raftq.env.s3_store import S3Store
 from raftq.env.threads import RealThread
@@ -98,7 +99,7 @@ class _Ranges(io.RawIOBase):
 
 
 @contextmanager
-def locked(root: S3Path) -> Iterator[S3Path]:
+def locked(root: S3Path, warn: Callable[[str], None]) -> Iterator[S3Path]:
     """Yields `root`, now writable. Raises: Busy.
 
     The lock of a killed run expires. Each run also holds a lock on a local file, so that the next
@@ -106,7 +107,8 @@ def locked(root: S3Path) -> Iterator[S3Path]:
     """
     store, name, ended = root.store, f"export-{secrets.token_hex(16)}", threading.Event()
     _remove_abandoned(store)
-    lock = Lock(store, f"{LOCKS}/{name}", excludes="export", command="export", now=RealClock().wall)
+    now = RealClock().wall
+    lock = Lock(store, f"{LOCKS}/{name}", excludes="export", command="export", now=now, warn=warn)
     root = replace(root, lock=lock.name)
 
     def keep_renewing() -> None:
@@ -138,6 +140,6 @@ def _remove_abandoned(store: S3Store) -> None:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:  # It is running, or ran on another machine.
             continue
-        store.delete(f"{LOCKS}/{name}")
+        delete_or_replace(store, f"{LOCKS}/{name}", b"")
         with suppress(OSError):
             _local_file(name).unlink()
