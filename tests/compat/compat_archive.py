@@ -1,4 +1,4 @@
-"""The stored data of release 0.2.0: two clusters, a Spark checkpoint and an export.
+"""The stored data of a release from 0.2.0 on: two clusters, a Spark checkpoint, an export and backups.
 
 Everything exists twice, in a snapshot and only in the log. Under the release, with Java:
 
@@ -16,12 +16,13 @@ from pathlib import Path
 from unittest import mock
 
 import compat_features
-import compat_services
-from compat_services import PASSWORD, SERVICES, Site, numbered
+from compat_services import services
+from compat_site import PASSWORD, Site, command, drain, numbered
 
 import raftq
 from raftq.embedded import Node
 from raftq.host import identity as identities
+from raftq.limits import FEATURE_LEVEL
 from raftq.metadata import MetadataMachine
 from raftq.past.replay import Replay
 from raftq.past.verify import entries_of, read_directory
@@ -59,7 +60,7 @@ def clock_set_to(wall_ns):
     def shifted():
         return real() + shift
 
-    # The release reads `time.time_ns`. The current code reads past mocks of it.
+    # Release 0.2.0 reads `time.time_ns`. Later code reads past mocks of it.
     with (
         mock.patch("time.time_ns", shifted),
         mock.patch("raftq.env.clock._wall_nanos", shifted, create=True),
@@ -89,14 +90,33 @@ def queue_features(action, url, phase):
     asyncio.run(main())
 
 
+@contextmanager
+def _mounted(spark, root):
+    """Yields a URL for `root` that is the same wherever the archive is unpacked.
+
+    A checkpoint's location is part of its stream's identity, so a copy at another path would repeat a micro-batch.
+    """
+    settings = {
+        "fs.viewfs.mounttable.archive.link./root": root.as_uri(),
+        "fs.viewfs.impl.disable.cache": "true",
+    }
+    for name, value in settings.items():
+        spark.conf.set(name, value)
+    try:
+        yield "viewfs://archive/root"
+    finally:
+        for name in settings:
+            spark.conf.unset(name)
+
+
 def stream(spark, url, root, phase):
     """Copies `spark-in` to `spark-out` in micro-batches of ten messages."""
     options = {"format": "raftq", "servers": url}
     rows = spark.readStream.load(queue=f"spark-in-{phase}", maxOffsetsPerTrigger=10, **options)
     writer = rows.select("key", "body").writeStream.trigger(availableNow=True)
-    checkpoint = str(root / f"checkpoint-{phase}")
-    query = writer.start(queue=f"spark-out-{phase}", checkpointLocation=checkpoint, **options)
-    query.awaitTermination()
+    with _mounted(spark, root) as mount:
+        options["checkpointLocation"] = f"{mount}/checkpoint-{phase}"
+        writer.start(queue=f"spark-out-{phase}", **options).awaitTermination()
 
 
 def _fill_spark(spark, site, root, phase):
@@ -114,27 +134,38 @@ def _fill_spark(spark, site, root, phase):
 
 
 def _fill_interrupted_mirror(site, name):
-    """Stops a mirror between copying and releasing, where it has two holds."""
+    """Stops a mirror between copying and releasing, where release 0.2.0 has two holds."""
     site.east.create_queue(name)
     site.east.send_many(name, numbered(range(4)), keys=b"k")
     with mock.patch("raftq.AsyncClient.unsubscribe", side_effect=raftq.Busy("interrupted")):
         assert site.mirror(name, "--once", statuses=(1,))["error"] == "Busy"
     site.east.send_many(name, numbered(range(4, 8)), keys=b"k")
-    compat_services.drain(site.east, name, 8)
+    drain(site.east, name, 8)
 
 
 def _fill(spark, site, root, phase):
     _fill_spark(spark, site, root, phase)
-    _fill_interrupted_mirror(site, f"interrupted-{phase}")
-    kept = {name: fill(site, f"{name}-{phase}") for name, (fill, _) in SERVICES.items()}
+    if FEATURE_LEVEL == 2:
+        _fill_interrupted_mirror(site, f"interrupted-{phase}")
+    pairs = services(FEATURE_LEVEL)
+    kept = {name: fill(site, f"{name}-{phase}") for name, (fill, _) in pairs.items()}
     queue_features(compat_features.fill, site.east_url, phase)
     return kept
+
+
+def _back_up(site):
+    """Adds a backup of everything to each cluster's directory. The users are encrypted."""
+    passphrase = site.root / "passphrase"
+    passphrase.write_text(PASSWORD)
+    for name, url in (("east", site.east_url), ("west", site.west_admin_url)):
+        directory = site.root / f"backup-{name}"
+        command(url, "backup", "create", directory, "--passphrase-file", passphrase)
 
 
 def _write(spark, root):
     with clusters(root) as (east, west):
         groups = {node.data.name: node.server.host.groups for node in (east, west)}
-        with Site(east.url, west.url) as site:
+        with Site(east.url, west.url, root) as site:
             kept = {"snapshot": _fill(spark, site, root, "snapshot")}
             for group in (*groups["east"].values(), *groups["west"].values()):
                 group.snapshotter.take_soon()
@@ -142,6 +173,8 @@ def _write(spark, root):
                 client.create_queue("boundary", partitions=8)
             site.east.update_queue("snapshot-alone", visibility_timeout=45)
             kept["log"] = _fill(spark, site, root, "log")
+            if FEATURE_LEVEL >= 3:
+                _back_up(site)
         east.kill()
         west.kill()
     digests = {

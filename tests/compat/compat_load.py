@@ -58,3 +58,20 @@ def is_serving(nodes, name):
 
 def levels(nodes, name):
     return {group["feature_level"] for group in nodes.status(name).get("groups", ())}
+
+
+def wait_for_level(nodes, level):
+    wait_for(f"level {level}", lambda: all(levels(nodes, name) == {level} for name in nodes.names))
+
+
+def restart(nodes, name, tree, *options):
+    nodes.stop(name)
+    nodes.start(name, tree, *options)
+    wait_for(f"{name} to rejoin", lambda: is_serving(nodes, name))
+
+
+def check_healthy(nodes):
+    for name in nodes.names:
+        assert not any(group["quarantined"] for group in nodes.status(name)["groups"])
+        assert "quarantine" not in nodes.log(name)
+        assert "Traceback" not in nodes.log(name)

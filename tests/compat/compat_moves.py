@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import repeat
 
 from compat_processes import HERE, WAIT_SECONDS, spawn
-from compat_services import DAY
+from compat_site import DAY
 
 import raftq
 

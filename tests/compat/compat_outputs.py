@@ -11,12 +11,13 @@ from collections import defaultdict
 from contextlib import ExitStack
 
 from compat_processes import wait_for
-from compat_services import PASSWORD, command, fetch, gateway, sqs, take
+from compat_site import PASSWORD, command, fetch, gateway, sqs, take
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftq.client.blocking.bridge import Bridge
 from raftq.embedded import Cluster, Node
 from raftq.federation.member import ClusterClient
+from raftq.limits import FEATURE_LEVEL
 from raftq.security import scram
 from raftq.wire import leases
 
@@ -50,6 +51,15 @@ USER_COMMANDS = """
     user access-key create ada | user access-key list | quota set --user ada --connections 5
     quota list | user passwd ada --password-file {password} | user delete ada
 """
+THIRD_COMMANDS = """
+    queue pause fair | queue why fair | queue describe fair | queue resume fair | queue keys fair
+    queue move fair --partition 0 --to-group {group} | queue moves fair
+    backup create {backup} | backup list {backup} | backup verify {backup}
+    backup prune {backup} --keep 1 | backup restore {backup} --queue fair --as restored
+    mirror fair --to {url} --target-queue held --once | mirror fair --list
+    mirror fair --to {west} --standby --once
+"""
+STANDBY_COMMANDS = "queue describe fair --url {west} | queue promote fair --url {west}"
 
 
 def paths(value, prefix=""):
@@ -200,6 +210,27 @@ def _busy_status(recorder, cluster, client):
     wait_for("a complete status", is_complete)
 
 
+def _third_release(recorder, node, west, backup):
+    """A fair and limited queue is moved, backed up and copied. `node` leads every group."""
+    with node.client(timeout=60) as client:
+        client.create_queue("fair", fair=True, max_in_flight=1)
+        client.send_many("fair", [b"held", b"ready"], keys=b"k")
+        client.lease("fair", wait=30, visibility_timeout=3_600)
+        group = 3 - client.describe_queue("fair").partitions[0].group
+        values = {"url": node.url, "west": west.url, "group": group, "backup": backup}
+        recorder.commands(node.url, THIRD_COMMANDS, **values)
+        call = recorder.operations(node.url)
+        call("partition_moves")
+        call("log_moves", queue=call("metadata", queue="fair")["queues"][0]["id"])
+        call("largest_keys", name="fair", subscription="default", limit=1)
+        call("message_states", name="fair", subscription="default", partition=0, start=0)
+        call("undelivered", name="fair", partition=0, start=0)
+        recorder.operations(west.url)("standby_queues", after=0, fresh=True)
+        for each in node, west:
+            recorder.pages("node", f"http://{each.admin_address}")
+        recorder.commands(west.url, STANDBY_COMMANDS, **values)
+
+
 def _add_a_node(recorder, node, data):
     recorder.commands(node.url, "cluster configure --replication-factor 1 --no-auto-rebalance")
     recorder.enter_context(Node("n2", data=data, join=node.url)).ready()
@@ -252,6 +283,10 @@ def observe(root):
         recorder.commands(cluster.url, CHANGING_COMMANDS, url=cluster.url, west=west.url)
         [error] = command(cluster.url, "queue", "describe", "absent", statuses=(1,))
         recorder.note("a failed command", error)
+        if FEATURE_LEVEL >= 3:
+            with Node(data=root / "east", groups=2, admin_listen="127.0.0.1:0") as east:
+                east.ready()
+                _third_release(recorder, east, west, root / "backup")
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")
         tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"

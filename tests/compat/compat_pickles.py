@@ -83,9 +83,18 @@ async def second_release(client, url):
         yield await admin.signing_key(key.id, date="20260101", region="local")
 
 
+async def third_release(client):
+    await client.create_queue("fair", fair=True)
+    await client.send("fair", b"x", key=b"k")
+    yield await client.largest_keys("fair")
+    yield await client.describe_queue("fair")
+
+
 async def values(data):
     async with raftq.embedded.Cluster(1, data=data) as cluster, cluster.client() as client:
         found = [each async for each in first_release(client, cluster.url)]
+        if hasattr(client, "largest_keys"):  # Before the cluster has users.
+            found += [each async for each in third_release(client)]
         if hasattr(client, "lease"):
             found += [each async for each in second_release(client, cluster.url)]
     return found

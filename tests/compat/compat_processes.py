@@ -12,8 +12,10 @@ from raftq.embedded.address import format_address, free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-FIRST, SECOND = RELEASES = ("94e7496", "8541a1b")
-"""The commits of release 0.1.0 (feature level 1) and release 0.2.0 (feature level 2)."""
+FIRST, SECOND, THIRD = RELEASES = ("94e7496", "8541a1b", "4ecd4dd1")
+"""The commits of the releases 0.1.0, 0.2.0 and 0.3.0."""
+LEVELS = {FIRST: 1, SECOND: 2, THIRD: 3}
+"""The highest feature level of each."""
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]
 WAIT_SECONDS = 90

@@ -1,8 +1,8 @@
 """Prints the public surface of the importable raftq as JSON, in the form of `compat_surface.py`.
 
 It adds every name in the API reference, the routes and SQS operations of the gateway, the columns of
-Spark tables, and what `compat_outputs.py` sees on a running cluster. `surface-8541a1b.json` is this
-script's output under that release.
+Spark tables, and what `compat_outputs.py` sees on a running cluster. From 0.2.0 on, `surface-*.json`
+is this script's output under that release.
 """
 
 import inspect

@@ -1,127 +1,25 @@
 """Uses what release 0.2.0 added, through its public API and command line only.
 
 Each `fill_*` leaves state behind and returns what a user would have kept: secrets and handles. The
-`check_*` of the same name finds that state and continues with it. Against two new clusters:
+`check_*` of the same name finds that state and continues with it. Against two new clusters, with
+everything that the importable raftq has:
 
-    python compat_services.py EAST_URL WEST_URL
+    python compat_services.py EAST_URL WEST_URL DIRECTORY
 """
 
 import asyncio
 import hmac
-import http.client
 import json
 import sys
-from contextlib import ExitStack, contextmanager
-from urllib.parse import urlsplit
+from pathlib import Path
 
 import compat_features
 import kombu
-from typer.testing import CliRunner
+from compat_site import DAY, PASSWORD, Site, command, drain, numbered, refuses, sqs, take
+from compat_third_services import THIRD_SERVICES
 
 import raftq
-import raftq.contrib.kombu
-from raftq.cli.main import app
-from raftq.client.blocking.bridge import Bridge
-from raftq.gateway.server import serving
-from raftq.gateway.settings import Settings
-
-PASSWORD = "released-password"
-DAY = 86_400
-
-
-def numbered(numbers):
-    return [b"%d" % number for number in numbers]
-
-
-def take(client, queue, count, **options):
-    messages = []
-    while len(messages) < count:
-        more = client.receive(queue, max_messages=count - len(messages), wait=30, **options)
-        assert more, f"{queue} has {len(messages)} of {count} messages"
-        messages += more
-    return messages
-
-
-def drain(client, queue, count):
-    """The bodies of a queue that holds exactly `count` ready messages."""
-    messages = take(client, queue, count)
-    client.ack(messages)
-    assert not client.receive(queue), queue
-    return [message.body for message in messages]
-
-
-def command(url, *arguments, statuses=(0,), **options):
-    """The objects that a command prints with --json."""
-    line = [*map(str, arguments), "--json"]
-    environment = {"RAFTQ_URL": url, "RAFTQ_TIMEOUT": "60"}
-    result = CliRunner().invoke(app, line, env=environment, catch_exceptions=False, **options)
-    assert result.exit_code in statuses, (line, result.stderr)
-    return [json.loads(text) for text in (result.stdout or result.stderr).splitlines()]
-
-
-def fetch(endpoint, path, body=None, headers=None):
-    """The body of a successful HTTP response."""
-    connection = http.client.HTTPConnection(urlsplit(endpoint).netloc, timeout=60)
-    try:
-        connection.request("POST" if body else "GET", path, body, headers or {})
-        response = connection.getresponse()
-        text = response.read().decode()
-    finally:
-        connection.close()
-    assert response.status == 200, text
-    return text
-
-
-@contextmanager
-def gateway(url):
-    """Yields the endpoint of a gateway on a background thread."""
-    thread, server = Bridge(), serving(Settings(url=url, port=0, client_options={"timeout": 60}))
-    try:
-        endpoint = thread.run(server.__aenter__())
-        try:
-            yield endpoint
-        finally:
-            thread.run(server.__aexit__(None, None, None))
-    finally:
-        thread.stop()
-
-
-def sqs(endpoint, operation, **fields):
-    headers = {
-        "X-Amz-Target": f"AmazonSQS.{operation}",
-        "Content-Type": "application/x-amz-json-1.0",
-    }
-    return json.loads(fetch(endpoint, "/", json.dumps(fields), headers))
-
-
-class Site(ExitStack):
-    """Clients of two clusters: `east` is open, and `west` has the user admin."""
-
-    def __init__(self, east_url, west_url):
-        super().__init__()
-        self.east_url, self.west_url = east_url, west_url
-        self.west_admin_url = west_url.replace("://", f"://admin:{PASSWORD}@")
-        self.east = self.enter_context(raftq.Client(east_url, timeout=60))
-        self.west = self.enter_context(raftq.Client(self.west_admin_url, timeout=60))
-        self.gateway = self.enter_context(gateway(east_url))
-
-    def federation(self):
-        """A client of the federation at `east`, told where both clusters listen now."""
-        options = {
-            "timeout": 60,
-            "cluster_options": {"west": {"user": "admin", "password": PASSWORD}},
-        }
-        with raftq.FederatedClient(self.east_url, **options) as client:
-            client.add_cluster("east", self.east_url)
-            client.add_cluster("west", self.west_url)
-        return self.enter_context(raftq.FederatedClient(self.east_url, **options))
-
-    def mirror(self, queue, *options, **expected):
-        arguments = ["mirror", queue, "--to", self.west_admin_url, *options]
-        return command(self.east_url, *arguments, **expected)[-1]
-
-    def celery(self, name):
-        return kombu.Connection(self.east_url, transport_options={"queue_name_prefix": f"{name}."})
+from raftq.limits import FEATURE_LEVEL
 
 
 def fill_users(site, name):
@@ -141,14 +39,6 @@ def fill_users(site, name):
     key = west.create_access_key(name)
     token = west.create_token(name, expires_in=compat_features.YEARS)
     return {"token": token.secret, "revoked": revoked.secret, "key": [key.id, key.secret]}
-
-
-def refuses(error, action):
-    try:
-        action()
-    except error:
-        return True
-    return False
 
 
 def check_users(site, name, kept):
@@ -306,13 +196,18 @@ SERVICES = {
 }
 
 
-def use(east_url, west_url):
+def services(level):
+    """The pairs of `fill` and `check` for the release of this feature level, by name."""
+    return SERVICES | THIRD_SERVICES if level >= 3 else SERVICES
+
+
+def use(east_url, west_url, root, level):
     asyncio.run(compat_features.use(east_url))
-    with Site(east_url, west_url) as site:
-        for name, (fill, check) in SERVICES.items():
+    with Site(east_url, west_url, root) as site:
+        for name, (fill, check) in services(level).items():
             check(site, name, fill(site, name))
 
 
 if __name__ == "__main__":
     print(raftq.__file__)
-    use(*sys.argv[1:])
+    use(sys.argv[1], sys.argv[2], Path(sys.argv[3]), FEATURE_LEVEL)

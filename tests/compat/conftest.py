@@ -4,15 +4,17 @@ import io
 import shutil
 import subprocess
 import zipfile
+from functools import cache, partial
 
 import pytest
 from compat_processes import CURRENT, FIRST, SECOND
 
 
-def _extract(tmp_path_factory, commit, *paths):
+def _extract(tmp_path_factory, commit):
     git = shutil.which("git")
     if git is None:
         pytest.skip("needs git, to take the released code from history")
+    paths = ["raftq"] if commit == FIRST else ["raftq", "tools/api_reference.py"]
     command = [git, "archive", "--format=zip", commit, *paths]
     done = subprocess.run(command, cwd=CURRENT, capture_output=True, check=False)
     if done.returncode:
@@ -24,12 +26,18 @@ def _extract(tmp_path_factory, commit, *paths):
 
 
 @pytest.fixture(scope="session")
-def release(tmp_path_factory):
-    """A directory that holds the `raftq` package of release 0.1.0."""
-    return _extract(tmp_path_factory, FIRST, "raftq")
+def tree_of(tmp_path_factory):
+    """A function from a release's commit to a directory that holds its `raftq` package."""
+    return cache(partial(_extract, tmp_path_factory))
 
 
 @pytest.fixture(scope="session")
-def second_release(tmp_path_factory):
-    """The same for release 0.2.0."""
-    return _extract(tmp_path_factory, SECOND, "raftq", "tools/api_reference.py")
+def release(tree_of):
+    """The tree of release 0.1.0."""
+    return tree_of(FIRST)
+
+
+@pytest.fixture(scope="session")
+def second_release(tree_of):
+    """The tree of release 0.2.0."""
+    return tree_of(SECOND)

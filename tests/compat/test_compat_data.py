@@ -10,6 +10,7 @@ from compat_processes import FIRST, HERE
 
 from raftq.embedded import Node
 from raftq.errors import UnsupportedVersion
+from raftq.limits import FEATURE_LEVEL
 
 
 @pytest.fixture
@@ -54,10 +55,12 @@ def test_every_feature_survives_in_snapshots_and_logs(data, level):
 
 
 def test_a_node_below_the_stored_level_refuses_to_start(data):
+    refusal = f"needs feature level {FEATURE_LEVEL}.*--max-feature-level"
+
     async def main():
         async with node_on(data):
             pass
-        with pytest.raises(UnsupportedVersion, match=r"needs feature level 3.*--max-feature-level"):
+        with pytest.raises(UnsupportedVersion, match=refusal):
             await node_on(data, max_feature_level=1).start()
         async with node_on(data):
             pass

@@ -19,7 +19,7 @@ def test_released_clients_follow_an_exact_move(second_release, tmp_path):
     ):
         for name, node in (("east", east), ("west", west)):
             with raftq.Client(node.url) as direct:
-                wait_for("level 3", lambda: direct.status()["feature_level"] == 3)
+                wait_for("level 3", lambda: direct.status()["feature_level"] >= 3)
             client.add_cluster(name, node.url)
         client.create_queue("jobs", clusters=["east"], visibility_timeout=600)
         client.create_queue("held", clusters=["east"], visibility_timeout=600)

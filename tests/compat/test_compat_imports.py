@@ -5,14 +5,14 @@ from importlib import import_module
 
 import pytest
 from compat_pickles import contents
-from compat_processes import run_script
+from compat_processes import RELEASES, run_script
 
 import raftq
 
 
-@pytest.fixture(params=["release", "second_release"])
-def tree(request):
-    return request.getfixturevalue(request.param)
+@pytest.fixture(params=RELEASES)
+def tree(request, tree_of):
+    return tree_of(request.param)
 
 
 def test_every_released_client_module_imports(tree):

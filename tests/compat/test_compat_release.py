@@ -6,10 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import compat_features
 import pytest
-from compat_load import is_serving, levels, under_load
+from compat_load import check_healthy, levels, restart, under_load, wait_for_level
 from compat_processes import CURRENT, WAIT_SECONDS, Nodes, run_script, wait_for
 
 from raftq.embedded import Cluster
+from raftq.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -18,7 +19,7 @@ def test_the_released_client_works_against_a_current_node(release, tmp_path):
     with Nodes(tmp_path, 1) as nodes:
         nodes.start("n1", CURRENT)
         assert str(release) in run_script(release, "compat_features.py", "use", nodes.url)
-        assert nodes.status("n1")["feature_level"] == 3
+        assert nodes.status("n1")["feature_level"] == FEATURE_LEVEL
 
 
 def test_the_current_client_works_against_a_released_node(release, tmp_path):
@@ -47,34 +48,27 @@ def test_a_running_released_consumer_gets_the_messages_of_new_partitions(release
 
 @pytest.mark.soak
 def test_a_rolling_upgrade_under_load_loses_nothing_and_then_refuses_the_release(release, tmp_path):
-    def restart(name, tree):
-        nodes.stop(name)
-        nodes.start(name, tree)
-        wait_for(f"{name} to rejoin", lambda: is_serving(nodes, name))
-        progress()
-
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
             nodes.start(name, release)
         with under_load(nodes.url) as progress:
             progress()
             for name, tree in (("n1", CURRENT), ("n2", CURRENT), ("n1", release), ("n1", CURRENT)):
-                restart(name, tree)
+                restart(nodes, name, tree)
+                progress()
             assert levels(nodes, "n1") == levels(nodes, "n2") == {1}
             nodes.stop("n3")
             shutil.copytree(tmp_path / "n3", tmp_path / "backup")
-            restart("n3", CURRENT)
-            wait_for("level 3", lambda: all(levels(nodes, name) == {3} for name in nodes.names))
+            restart(nodes, "n3", CURRENT)
             progress()
-            for name in nodes.names:
-                assert not any(group["quarantined"] for group in nodes.status(name)["groups"])
-                assert "quarantine" not in nodes.log(name)
-                assert "Traceback" not in nodes.log(name)
+            wait_for_level(nodes, FEATURE_LEVEL)
+            progress()
+            check_healthy(nodes)
 
             nodes.stop("n3")
             before = nodes.files("n3")
             assert nodes.start("n3", release).wait(WAIT_SECONDS) == 1
-            assert "needs feature level 3; upgrade raftq" in nodes.log("n3")
+            assert f"needs feature level {FEATURE_LEVEL}; upgrade raftq" in nodes.log("n3")
             assert nodes.files("n3") == before
 
             # On a level-1 directory the release starts, but gets no connection to its peers.

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import compat_running as pipeline
 import pytest
+from compat_processes import FIRST, SECOND, THIRD
 
 from raftq.errors import RaftqError
 from raftq.partition_copy import PartitionCopy
@@ -53,13 +54,11 @@ async def transfer_leaders(admin, names, draw):
             await admin._router.call(transfer, 2)
 
 
-@pytest.mark.parametrize(
-    ("tree", "seed"), [("release", 1), ("second_release", 4), ("second_release", 11)]
-)
+@pytest.mark.parametrize(("commit", "seed"), [(FIRST, 1), (SECOND, 4), (SECOND, 11), (THIRD, 2)])
 def test_every_message_arrives_once_and_no_receipt_is_stale(
-    tree, seed, request, tmp_path, monkeypatch
+    tree_of, commit, seed, tmp_path, monkeypatch
 ):
-    released = load_client(request.getfixturevalue(tree), f"raftq_{tree}", tmp_path, monkeypatch)
+    released = load_client(tree_of(commit), f"raftq_{commit}", tmp_path, monkeypatch)
     draw, finish = random.Random(seed), PartitionCopy.finish
 
     async def finish_slowly(self):

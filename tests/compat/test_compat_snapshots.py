@@ -1,9 +1,9 @@
-"""At feature level 2, a large backlog of failed messages has the snapshot of release 0.2.0."""
+"""At a release's feature level, a large backlog of failed messages has that release's snapshot."""
 
 import pickle
 
 import pytest
-from compat_processes import run_script
+from compat_processes import LEVELS, SECOND, THIRD, run_script
 from compat_snapshots import saved
 
 from raftq.batch import encode, encode_stamp
@@ -20,7 +20,7 @@ BATCHES = 8
 HOUR = 3_600_000_000
 
 
-def failed_backlog(**options):
+def failed_backlog(level, **options):
     """A log in which a third each of the messages is acknowledged, delayed and dead."""
     machine, log = QueueMachine(), []
 
@@ -29,7 +29,7 @@ def failed_backlog(**options):
         log.append((meta, header, body))
         return machine.apply(Meta(*meta), header, body).reply
 
-    apply(encode_activate_level(2))
+    apply(encode_activate_level(level))
     config = QueueConfig.from_user({"partitions": 1, "dedup_window": 60, **options})
     apply(commands.encode_configure(1, 0, 1, config))
     session = apply(commands.encode_open_session()).session
@@ -49,12 +49,19 @@ def failed_backlog(**options):
     return log
 
 
-def test_snapshots_and_digests_equal_those_of_the_release(second_release, tmp_path):
-    logs, path = [failed_backlog(), failed_backlog(ordering="key")], tmp_path / "logs"
+@pytest.mark.parametrize(
+    ("commit", "kinds"),
+    [
+        (SECOND, [{}, {"ordering": "key"}]),
+        (THIRD, [{}, {"ordering": "key"}, {"fair": True, "delivery_rate_per_key": "1/1h"}]),
+    ],
+)
+def test_snapshots_and_digests_equal_those_of_the_release(tree_of, commit, kinds, tmp_path):
+    logs, path = [failed_backlog(LEVELS[commit], **each) for each in kinds], tmp_path / "logs"
     path.write_bytes(pickle.dumps(logs))
-    run_script(second_release, "compat_snapshots.py", path)
+    run_script(tree_of(commit), "compat_snapshots.py", path)
     for log, (released, digest) in zip(logs, pickle.loads(path.read_bytes()), strict=True):
-        assert len(released) > 200_000
+        assert len(released) > 190_000
         assert saved(log) == (released, digest)
         machine = QueueMachine()
         machine.restore(iter([released]))

@@ -4,6 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from compat_processes import RELEASES
 from test_compat_simulated_moves import load_client
 
 sys.path.append(str(Path(__file__).parents[1] / "server"))
@@ -13,9 +14,9 @@ from standby_world import Sites, sync
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.parametrize("tree", ["release", "second_release"])
-def test_a_released_client_is_told_to_promote(tree, request, tmp_path, monkeypatch):
-    released = load_client(request.getfixturevalue(tree), f"standby_{tree}", tmp_path, monkeypatch)
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_released_client_is_told_to_promote(tree_of, commit, tmp_path, monkeypatch):
+    released = load_client(tree_of(commit), f"standby_{commit}", tmp_path, monkeypatch)
 
     async def scenario(east, west):
         await east.create_queue("q", partitions=2)

@@ -5,11 +5,12 @@ from importlib.util import find_spec
 
 import pytest
 from compat_outputs import observe
-from compat_processes import HERE, RELEASES, run_script
+from compat_processes import FIRST, HERE, RELEASES, run_script
 from compat_reference import declared
 from compat_surface import parameters, surface
 
-FIRST, SECOND = (json.loads((HERE / f"surface-{each}.json").read_text()) for each in RELEASES)
+SURFACES = {each: json.loads((HERE / f"surface-{each}.json").read_text()) for each in RELEASES}
+LATER = RELEASES[1:]
 needs_spark = pytest.mark.skipif(find_spec("pyspark") is None, reason="needs the spark extra")
 
 
@@ -31,22 +32,27 @@ def part(released, kind):
 @pytest.mark.parametrize("spark", [False, pytest.param(True, marks=needs_spark)])
 def test_the_public_surface_only_grows(spark):
     kind = "raftq.spark" if spark else ""
-    assert breaks(part(FIRST, kind), surface(spark=spark)) == []
-    assert breaks(part(SECOND, kind), declared(spark=spark)) == []
+    assert breaks(part(SURFACES[FIRST], kind), surface(spark=spark)) == []
+    now = declared(spark=spark)
+    for commit in LATER:
+        assert breaks(part(SURFACES[commit], kind), now) == [], commit
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_json_keys_and_metrics_only_grow(tmp_path):
-    assert breaks(part(SECOND, "output"), observe(tmp_path)) == []
+    now = observe(tmp_path)
+    for commit in LATER:
+        assert breaks(part(SURFACES[commit], "output"), now) == [], commit
 
 
 @needs_spark
 @pytest.mark.soak
 @pytest.mark.timeout(300)
-def test_the_lists_are_what_the_releases_generate(release, second_release):
-    assert json.loads(run_script(release, "compat_surface.py")) == FIRST
-    assert json.loads(run_script(second_release, "compat_reference.py")) == SECOND
+@pytest.mark.parametrize("commit", RELEASES)
+def test_the_lists_are_what_the_releases_generate(tree_of, commit):
+    script = "compat_surface.py" if commit == FIRST else "compat_reference.py"
+    assert json.loads(run_script(tree_of(commit), script)) == SURFACES[commit]
 
 
 @pytest.mark.parametrize(

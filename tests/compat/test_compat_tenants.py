@@ -1,18 +1,19 @@
 """Per-user limits across an upgrade from release 0.2.0."""
 
-import compat_services
 import pytest
 from compat_processes import CURRENT, WAIT_SECONDS, Nodes, wait_for
+from compat_site import PASSWORD
 
 import raftq
+from raftq.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
 
 def test_what_a_user_held_before_the_upgrade_counts_against_new_limits(second_release, tmp_path):
     password = tmp_path / "password"
-    password.write_text(compat_services.PASSWORD)
-    login = {"user": "admin", "password": compat_services.PASSWORD, "timeout": WAIT_SECONDS}
+    password.write_text(PASSWORD)
+    login = {"user": "admin", "password": PASSWORD, "timeout": WAIT_SECONDS}
 
     def send(client, name):
         with client.producer("old", name=name) as producer:
@@ -30,8 +31,10 @@ def test_what_a_user_held_before_the_upgrade_counts_against_new_limits(second_re
         nodes.start("n1", CURRENT)
         with raftq.Client(nodes.url, **login) as client:
             wait_for(
-                "level 3",
-                lambda: {each["feature_level"] for each in client.status()["groups"]} == {3},
+                "the current level",
+                lambda: (
+                    {each["feature_level"] for each in client.status()["groups"]} == {FEATURE_LEVEL}
+                ),
             )
             client.set_quota("admin", queues=1, producers=1)
             client.create_queue("new")

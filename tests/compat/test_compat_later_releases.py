@@ -1,8 +1,9 @@
-"""Release 0.2.0, as real processes, together with the current code."""
+"""The releases from 0.2.0 on, as real processes, together with the current code."""
 
 import asyncio
 import json
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from subprocess import PIPE
 
@@ -10,39 +11,53 @@ import compat_limited
 import compat_services
 import pytest
 from compat_archive import clusters
-from compat_load import is_serving, levels, under_load
+from compat_load import check_healthy, is_serving, levels, restart, under_load, wait_for_level
 from compat_moves import with_pipelines
-from compat_processes import CURRENT, HERE, WAIT_SECONDS, Nodes, run_script, spawn, wait_for
-from compat_services import DAY, drain, gateway, numbered, sqs, take
+from compat_processes import (
+    CURRENT,
+    HERE,
+    LEVELS,
+    SECOND,
+    THIRD,
+    WAIT_SECONDS,
+    Nodes,
+    run_script,
+    spawn,
+    wait_for,
+)
+from compat_site import DAY, PASSWORD, Site, drain, gateway, numbered, sqs, take
+from compat_third_services import THIRD_SERVICES
 
 import raftq
+from raftq.embedded import Node
 from raftq.gateway.clients import Clients
 from raftq.gateway.settings import Settings
+from raftq.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
-HELD_BACK = ("--max-feature-level", 2)
 
-
-def test_the_released_client_works_against_current_nodes(second_release, tmp_path):
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
+def test_the_released_client_works_against_current_nodes(tree_of, commit, tmp_path):
     with clusters(tmp_path) as (east, west), east.client() as client:
-        wait_for("level 3", lambda: client.status()["feature_level"] == 3)
-        output = run_script(second_release, "compat_services.py", east.url, west.url)
-        assert str(second_release) in output
+        wait_for("the current level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
+        output = run_script(tree_of(commit), "compat_services.py", east.url, west.url, tmp_path)
+        assert str(tree_of(commit)) in output
 
 
-def test_the_current_client_works_against_released_nodes(second_release, tmp_path):
+@pytest.mark.parametrize("commit", [SECOND, THIRD])
+def test_the_current_client_works_against_released_nodes(tree_of, commit, tmp_path):
     password = tmp_path / "password"
-    password.write_text(compat_services.PASSWORD)
+    password.write_text(PASSWORD)
     for name in ("east", "west"):
         (tmp_path / name).mkdir()
     with Nodes(tmp_path / "east", 1) as east:
-        east.start("n1", second_release)
+        east.start("n1", tree_of(commit))
         wait_for("the first node", lambda: is_serving(east, "n1"))
         with Nodes(tmp_path / "west", 1) as west:
-            west.start("n1", second_release, "--admin-password-file", password)
-            compat_services.use(east.url, west.url)
-        assert levels(east, "n1") == {2}
+            west.start("n1", tree_of(commit), "--admin-password-file", password)
+            compat_services.use(east.url, west.url, tmp_path, LEVELS[commit])
+        assert levels(east, "n1") == {LEVELS[commit]}
 
 
 def test_a_current_gateway_limits_its_keys_against_released_nodes(second_release, tmp_path):
@@ -201,15 +216,10 @@ def with_limits(url, releases):
             run_script(tree, script.name, "describe", url)
 
 
-def test_a_rolling_upgrade_with_a_rollback_loses_nothing(release, second_release, tmp_path):
-    def restart(name, tree, *options):
-        nodes.stop(name)
-        nodes.start(name, tree, *options)
-        wait_for(f"{name} to rejoin", lambda: is_serving(nodes, name))
-        progress()
-
+def test_a_rolling_upgrade_from_level_2_loses_nothing(release, second_release, tmp_path):
     def step(name, tree, *options):
-        restart(name, tree, *options)
+        restart(nodes, name, tree, *options)
+        progress()
         feed()
         check_sqs()
         check_limits()
@@ -218,7 +228,7 @@ def test_a_rolling_upgrade_with_a_rollback_loses_nothing(release, second_release
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
             nodes.start(name, second_release)
-        wait_for("level 2", lambda: all(levels(nodes, name) == {2} for name in nodes.names))
+        wait_for_level(nodes, 2)
         with (
             with_backlog(nodes.url),
             with_pipelines(nodes.url, [release, second_release]) as move_partitions,
@@ -229,23 +239,70 @@ def test_a_rolling_upgrade_with_a_rollback_loses_nothing(release, second_release
         ):
             step("n1", CURRENT)
             step("n2", CURRENT)
-            step("n3", CURRENT, *HELD_BACK)
+            step("n3", CURRENT, "--max-feature-level", 2)
             step("n1", second_release)
             step("n1", CURRENT)
-            restart("n3", CURRENT)
-            wait_for("level 3", lambda: all(levels(nodes, name) == {3} for name in nodes.names))
+            restart(nodes, "n3", CURRENT)
+            progress()
+            wait_for_level(nodes, FEATURE_LEVEL)
             with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
                 client.update_queue("jobs", semantics="sqs")  # The released consumer goes on.
             move_partitions("backlog", "held", "jobs", "load")
             feed()
             progress()
-        for name in nodes.names:
-            assert not any(group["quarantined"] for group in nodes.status(name)["groups"])
-            assert "quarantine" not in nodes.log(name)
-            assert "Traceback" not in nodes.log(name)
+        check_healthy(nodes)
 
         nodes.stop("n3")
         before = nodes.files("n3")
         assert nodes.start("n3", second_release).wait(WAIT_SECONDS) == 1
-        assert "needs feature level 3" in nodes.log("n3")
+        assert f"needs feature level {FEATURE_LEVEL}" in nodes.log("n3")
         assert nodes.files("n3") == before
+
+
+@contextmanager
+def with_third_services(url, root):
+    """Fills what release 0.3.0 added twice. Yields a check of one half, and then checks the other."""
+
+    def check(half):
+        for name, (_, check_one) in THIRD_SERVICES.items():
+            check_one(site, f"{name}-{half}", kept[name, half])
+
+    with Node(data=root / "west", admin_password=PASSWORD) as west:
+        west.ready()
+        with Site(url, west.url, root) as site:
+            kept = {
+                (name, half): fill(site, f"{name}-{half}")
+                for half in ("during", "after")
+                for name, (fill, _) in THIRD_SERVICES.items()
+            }
+            yield partial(check, "during")
+            check("after")
+
+
+def test_a_rolling_upgrade_from_level_3_loses_nothing(tree_of, tmp_path):
+    def step(name, tree):
+        restart(nodes, name, tree)
+        progress()
+
+    released = tree_of(THIRD)
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, released)
+        wait_for_level(nodes, 3)
+        with (
+            with_third_services(nodes.url, tmp_path) as check_services,
+            with_backlog(nodes.url),
+            with_pipelines(nodes.url, [released]) as move_partitions,
+            under_load(nodes.url) as progress,
+        ):
+            step("n1", CURRENT)
+            step("n2", CURRENT)
+            check_services()
+            move_partitions("backlog", "held", "load")
+            step("n1", released)
+            step("n1", CURRENT)
+            assert all(levels(nodes, name) == {3} for name in nodes.names)
+            step("n3", CURRENT)
+            wait_for_level(nodes, FEATURE_LEVEL)
+            progress()
+        check_healthy(nodes)

@@ -1,0 +1,138 @@
+"""The data that the releases from 0.2.0 on wrote (`compat_archive.py`) opens whole, and its users can continue."""
+
+import json
+import time
+
+import compat_features
+import pytest
+from compat_archive import PHASES, clock_set_to, clusters, queue_features, replayed, stream, unpack
+from compat_processes import HERE, LEVELS, SECOND, THIRD, wait_for
+from compat_services import check_mirror, check_users, services
+from compat_site import Site, command, numbered
+from compat_third_services import check_paused
+
+from raftq.limits import FEATURE_LEVEL
+
+pytestmark = pytest.mark.timeout(300)
+
+A_MINUTE_NS = 60 * 10**9
+
+
+@pytest.fixture(params=[SECOND, THIRD])
+def commit(request):
+    return request.param
+
+
+@pytest.fixture
+def notes(commit, tmp_path):
+    """Unpacks the data into `tmp_path`; returns the time of the stop, digests, secrets and handles."""
+    unpack(HERE / f"data-{commit}.tar.xz", tmp_path)
+    return json.loads((tmp_path / "notes.json").read_text())
+
+
+def levels(node):
+    return {group.machine.level for group in list(node.server.host.groups.values())}
+
+
+def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path):
+    assert {name: len(groups) for name, groups in notes["digests"].items()} == {
+        "east": 5,
+        "west": 2,
+    }
+    for name, groups in notes["digests"].items():
+        for group, (index, digest) in groups.items():
+            machine = replayed(tmp_path / name, int(group), index)
+            assert (machine.level, machine.digest().hex()) == (LEVELS[commit], digest)
+            machine.restore(machine.snapshot())
+            assert machine.digest().hex() == digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("commit", "level"),
+    [(each, level) for each in (SECOND, THIRD) for level in sorted({LEVELS[each], FEATURE_LEVEL})],
+)
+def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path, level):
+    assert len(list(tmp_path.glob("*/group-*/snapshot-*"))) == 6
+    with (
+        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        clusters(tmp_path, max_feature_level=level) as (east, west),
+        Site(east.url, west.url, tmp_path) as site,
+    ):
+        wait_for(f"level {level}", lambda: levels(east) == levels(west) == {level})
+        for phase in PHASES:
+            queue_features(compat_features.check, east.url, phase)
+            for name, (_, check) in services(LEVELS[commit]).items():
+                check(site, f"{name}-{phase}", notes["kept"][phase][name])
+            if commit == SECOND:
+                check_mirror(site, f"interrupted-{phase}", None)
+
+
+@pytest.mark.slow
+def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, tmp_path):
+    assert time.time_ns() - notes["stopped_at_ns"] > 30 * 24 * 60 * A_MINUTE_NS
+    with clusters(tmp_path) as (east, west), Site(east.url, west.url, tmp_path) as site:
+        check_mirror(site, "mirror-snapshot", None)
+        check_mirror(site, "interrupted-log" if commit == SECOND else "mirror-log", None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [THIRD])
+def test_backups_restore_every_feature_into_new_clusters(notes, tmp_path):
+    passphrase = ("--passphrase-file", tmp_path / "passphrase")
+    with clusters(tmp_path / "new") as (east, west), Site(east.url, west.url, tmp_path) as site:
+        for name, url in (("east", east.url), ("west", site.west_admin_url)):
+            command(url, "backup", "verify", tmp_path / f"backup-{name}", *passphrase)
+            command(url, "backup", "restore", tmp_path / f"backup-{name}", *passphrase)
+        for phase in PHASES:
+            queue_features(compat_features.check, east.url, phase)
+            check_users(site, f"users-{phase}", notes["kept"][phase]["users"])
+            check_paused(site, f"paused-{phase}", None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [THIRD])
+def test_a_new_backup_reuses_the_released_files(notes, tmp_path):
+    directory = tmp_path / "backup-east"
+    released = set(directory.glob("objects/*"))
+    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+        [made] = command(east.url, "backup", "create", directory)
+        [whole] = command(east.url, "backup", "create", tmp_path / "empty")
+        assert made["written_bytes"] < whole["written_bytes"]
+        assert len(command(east.url, "backup", "list", directory)) == 4
+        command(east.url, "backup", "prune", directory, "--keep", 1)
+        [kept] = command(east.url, "backup", "list", directory)
+        assert kept["backup"] == made["backup"]
+        assert released & set(directory.glob("objects/*"))
+        command(east.url, "backup", "verify", directory)
+
+
+@pytest.mark.spark
+@pytest.mark.together("spark")
+@pytest.mark.campaign("phase")
+@pytest.mark.parametrize("phase", PHASES)
+def test_a_stream_and_an_export_continue(spark, notes, tmp_path, phase):
+    import pyarrow.parquet as pq
+
+    from raftq.spark.pipeline.export import export
+    from raftq.spark.source import register
+
+    register(spark)
+    source, exported = f"spark-in-{phase}", tmp_path / f"export-{phase}"
+    with (
+        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        clusters(tmp_path) as (east, _),
+        east.client(timeout=60) as client,
+    ):
+        client.send_many(source, numbered(range(20, 25)), keys=numbered(range(20, 25)))
+        stream(spark, east.url, tmp_path, phase)
+        copied = [
+            int(message.body)
+            for partition in range(2)
+            for message in client.reader(f"spark-out-{phase}", partition=partition, follow=False)
+        ]
+        assert sorted(copied) == list(range(25))
+        [report] = export(east.url, exported, queues=[source], spark=spark).queues
+        assert (report.messages, report.total_messages) == (5, 25)
+    bodies = pq.read_table(exported, columns=["body"])["body"].to_pylist()
+    assert sorted(map(int, bodies)) == list(range(25))
