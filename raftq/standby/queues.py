@@ -15,6 +15,10 @@ _COLOCATION: Final = "colocate_with"
 _FORWARDING: Final = "dead_letter_queue"
 WAITING: Final = ("copying", "standby")
 """The states of a standby that is not promoted."""
+_PROMOTED: Final = (
+    "it was promoted, and a mirror overwrites nothing; if the target is to be the standby again, "
+    "save the queue's messages and delete it there"
+)
 _KEPT: Final = (
     "the primary has lost messages that the standby has, or was restored from a backup; promote "
     "the standby to keep them, or delete it to copy the queue again"
@@ -42,7 +46,7 @@ class StandbyQueues:
         """The queue's standby, which is created if need be. Raises: CannotFollow."""
         row = self.row(queue)
         if row is not None and row["state"] in {"promoting", "promoted"}:
-            raise CannotFollow("it was promoted")
+            raise CannotFollow(_PROMOTED)
         if row is not None and row["source"] != catalog["cluster"]:
             raise CannotFollow("its standby follows another cluster; promote or delete that")
         if row is not None and (row["run"] == KEPT_RUN or self._is_restored(catalog, row)):

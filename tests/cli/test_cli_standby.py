@@ -2,10 +2,16 @@
 
 import asyncio
 import json
+import os
 import re
 import shlex
+import shutil
+import socket
+import subprocess
 import sys
+from functools import partial
 from pathlib import Path
+from string import Template
 
 import pytest
 
@@ -13,12 +19,42 @@ from raftq import Client
 from raftq.launcher.processes import Processes
 
 PAGE = Path(__file__).parents[2] / "docs/operating/standby.md"
+QUEUES = {
+    "failed": {},
+    "mails": {"dead_letter_queue": "failed", "protected": True},
+    "orders": {"dead_letter_queue": "failed"},
+    "orders.eu": {"dead_letter_queue": "orders", "colocate_with": "orders"},
+}
+RAFTQ = """set -euo pipefail
+raftq() { (IFS=$'\\t'; echo "$*") >&$TEST; read -r status <&$TEST; cat stdout; return $status; }
+"""
+"""Has the test's process run each command, which saves starting Python."""
 
 
-def commands_of(heading, **variables):
+def blocks_of(heading):
     section = PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    lines = re.findall(r"^ *raftq (.*)$", section, re.MULTILINE)
-    return [shlex.split(re.sub(r"\$(\w+)", lambda m: variables[m[1]], each)) for each in lines]
+    return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+
+
+def in_shell(block, run, directory, variables):
+    """Returns its exit status and the errors of its commands. A continuous mirror makes one copy."""
+    ours, theirs = socket.socketpair()
+    with theirs:
+        shell = subprocess.Popen(
+            ["bash", "-c", RAFTQ + block],
+            cwd=directory,
+            env={"PATH": os.environ["PATH"], "TEST": str(theirs.fileno()), **variables},
+            pass_fds=[theirs.fileno()],
+        )
+    errors = []
+    with shell, ours, ours.makefile() as commands:
+        for line in commands:
+            words = line.removesuffix("\n").split("\t")
+            result = run(*words, *["--once"] * (words[0] == "mirror" and "--once" not in words))
+            errors += [result.stderr] * bool(result.exit_code)
+            (directory / "stdout").write_text(result.stdout)
+            ours.sendall(b"%d\n" % result.exit_code)
+    return shell.returncode, errors
 
 
 def take(url, queue, count):
@@ -31,17 +67,24 @@ def take(url, queue, count):
         return [(each.offset, each.body) for each in messages]
 
 
-def follow_the_runbook(run, objects, **urls):
+def follow_the_runbook(run, objects, directory, **urls):
     east, west = urls["EAST"], urls["WEST"]
+    shell = partial(in_shell, run=run, directory=directory, variables=urls)
 
     def succeeds(command):
-        """A continuous mirror makes one copy."""
-        once = ["--once"] * (command[0] == "mirror" and "--once" not in command)
-        result = run(*command, *once)
+        result = run(*command)
         assert result.exit_code == 0, result.stderr
         return result.stdout
 
-    (row,) = [each for each in objects("queue", "list", "--url", west) if each["name"] == "orders"]
+    def queues(url):
+        return {each["name"]: each for each in objects("queue", "list", "--url", url)}
+
+    def is_refused(mirror):
+        status, errors = shell(mirror)
+        return status == 1 and "overwrites nothing" in " ".join(errors[0].split())
+
+    configs = {name: each["config"] for name, each in queues(east).items()}
+    row = queues(west)["orders"]
     assert (row["state"], row["standby_lag"] >= 0) == ("standby", True)
     assert re.search(r"standby \(lag \d", succeeds(["queue", "list", "--url", west]))
     assert "raftq queue promote" in succeeds(["queue", "describe", "orders", "--url", west])
@@ -49,31 +92,39 @@ def follow_the_runbook(run, objects, **urls):
     refused = run("send", "orders", "m", "--url", west)
     assert (refused.exit_code, "raftq queue promote" in refused.stderr) == (1, True)
 
-    (promote,) = commands_of("Fail over", **urls)
-    promoted = {each["name"]: each for each in map(json.loads, succeeds(promote).splitlines())}
-    assert promoted["orders"]["next_offsets"] == [3]
+    assert list(map(shell, blocks_of("Fail over"))) == [(0, [])]
+    promoted = map(json.loads, (directory / "promoted.json").read_text().splitlines())
+    assert [each["next_offsets"] for each in promoted] == [[1], [1], [3], [1]]
     assert take(west, "orders", 1) == [(1, b"1")]
 
-    *saving, follow = commands_of("Go back", **urls)
-    refused = run(*follow, "--once")
-    assert (refused.exit_code, "overwrites nothing" in refused.stderr) == (1, True)
-    for command in (*saving, ["queue", "delete", "mails", "--url", east], follow):
-        succeeds(command)
+    save, follow = blocks_of("Go back")
+    assert is_refused(follow)
+    assert [shell(save), shell(follow)] == [(0, [])] * 2
     assert take(west, "saved-orders", 3)[-1] == (3, b"stranded")
 
     succeeds(["send", "orders", "west", "--url", west])
-    *switching, follow = commands_of("Switch over without loss", **urls)
-    for command in (*switching, ["queue", "delete", "mails", "--url", west], follow):
-        succeeds(command)
+    switch, check, reverse = blocks_of("Switch over without loss")
+    assert [shell(switch), shell(check)] == [(0, [])] * 2
+    succeeds(["send", "failed", "late", "--url", west])
+    assert shell(check) == (1, [])
+    assert is_refused(reverse.strip().splitlines()[-1])
+    assert shell(reverse) == (0, [])
+
     assert take(east, "orders", 2) == [(2, b"2"), (3, b"west")]
-    assert objects("queue", "describe", "orders", "--url", east)[0]["depth"] == 0
-    assert objects("queue", "describe", "orders", "--url", west)[0]["state"] == "standby"
+    for name in QUEUES:
+        assert objects("queue", "describe", name, "--url", east)[0]["depth"] == (name != "orders")
+    for url, state in (east, "active"), (west, "standby"):
+        found = queues(url)
+        for name in QUEUES:
+            assert (found[name]["state"], found[name]["config"]) == (state, configs[name])
 
 
 @pytest.mark.cluster
+@pytest.mark.skipif(not shutil.which("jq"), reason="the runbook needs jq on PATH")
 def test_the_runbook(tmp_path, run, objects):
     async def mirror_until_killed(urls):
-        (command,) = commands_of("Start the mirror", **urls)
+        (block,) = blocks_of("Start the mirror")
+        command = shlex.split(Template(block).substitute(urls))[1:]
         command[-1] = "127.0.0.1:0"
         mirror = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "raftq", *command, "--json", stdout=asyncio.subprocess.PIPE
@@ -94,16 +145,17 @@ def test_the_runbook(tmp_path, run, objects):
             east.client() as client,
         ):
             urls = {"EAST": east.url, "WEST": west.url, "BACKUP": str(tmp_path / "backup")}
-            for name in "orders", "mails", "other":
-                await client.create_queue(name)
-            await client.send_many("orders", [b"0", b"1", b"2"])
+            for name, options in (QUEUES | {"other": {}}).items():
+                await client.create_queue(name, **options)
+                await client.send(name, b"0")
+            await client.send_many("orders", [b"1", b"2"])
             await asyncio.to_thread(take, east.url, "orders", 1)
             report = await mirror_until_killed(urls)
-            assert [each["name"] for each in report["queues"]] == ["mails", "orders"]
+            assert [each["name"] for each in report["queues"]] == list(QUEUES)
             await client.send("orders", b"stranded")
             _, page = await west.ask("n1", "/metrics")
             assert re.search(rb'\nraftq_standby_lag_seconds\{queue="orders"\} \d', page)
-            await asyncio.to_thread(follow_the_runbook, run, objects, **urls)
+            await asyncio.to_thread(follow_the_runbook, run, objects, tmp_path, **urls)
 
     asyncio.run(main())
 
