@@ -1,14 +1,34 @@
 """The requests that a backup and a restore send, and helpers that both use."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from raftq.client.client import AsyncClient
-from raftq.errors import ProtocolError, QueueFull, StorageFull, UnsupportedVersion
+from raftq.errors import (
+    InvalidArgument,
+    ProtocolError,
+    QueueFull,
+    QueueNotFound,
+    RaftqError,
+    StorageFull,
+    Timeout,
+    UnsupportedVersion,
+)
+from raftq.limits import MAX_BATCH_BYTES, SECOND
+from raftq.partition_copy import FRAGMENT_BYTES
 from raftq.wire import operations as ops
+
+RENEW_SECONDS: Final = ops.BACKUP_LEASE_MICROS / SECOND / 6
+_BYTES_PER_SECOND_MIN: Final = 100_000
+"""A link of 1 Mbit/s, less its other traffic. A slower transfer times out."""
+_DOWNLOADS: Final = frozenset(
+    each.name for each in (ops.BACKUP_BATCHES, ops.BACKUP_STATE, ops.BACKUP_USERS)
+)
+_GROWTH: Final = 4
 
 Result = TypeVar("Result")
 
@@ -21,38 +41,74 @@ def no_progress(_phase: str, _done: int, _total: int) -> None:
 
 
 class Cluster:
-    """Requests are retried for the client's timeout, and raise RaftqError."""
+    """Requests are retried for the client's timeout, and raise RaftqError.
+
+    Transfers share a link, so a request also gets the time that those in flight need on a slow one.
+    """
 
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self.outside = client._outside  # noqa: SLF001
         self._router = client._router  # noqa: SLF001
+        self._bytes_in_flight = 0
 
     async def call(self, request: ops.Call[ops.Reply], seconds: float | None = None) -> ops.Reply:
-        return await self._router.call(
-            request,
-            seconds or self.client.timeout,
-            group=request.get("group"),
-            no_retry=(QueueFull, StorageFull),
-        )
+        """`seconds` replaces the usual limit."""
+        if request["do"] not in _DOWNLOADS:
+            return await self._transfer(request, len(request.get("data", b"")), seconds)
+        size = FRAGMENT_BYTES
+        while size < MAX_BATCH_BYTES:
+            with suppress(Timeout):  # The node is alive, and may be sending one large batch.
+                return await self._transfer(request, size, seconds)
+            size *= _GROWTH
+        return await self._transfer(request, MAX_BATCH_BYTES, seconds)
+
+    async def _transfer(
+        self, request: ops.Call[ops.Reply], size: int, seconds: float | None
+    ) -> ops.Reply:
+        self._bytes_in_flight += size
+        try:
+            return await self._router.call(
+                request,
+                seconds or self.client.timeout + self._bytes_in_flight // _BYTES_PER_SECOND_MIN,
+                group=request.get("group"),
+                no_retry=(QueueFull, StorageFull),
+            )
+        finally:
+            self._bytes_in_flight -= size
+
+    async def find(self, name: str) -> ops.QueueDefinition | None:
+        """The queue that has this name now."""
+        try:
+            found = (await self.call(ops.METADATA(queue=name, fresh=True)))["queues"]
+        except QueueNotFound:
+            return None
+        return found[0] if found else None
+
+    async def has_deleted(self, queue: ops.CatalogQueue) -> bool:
+        """Whether it is gone or going. A partition that is not found may also be moving."""
+        found = await self.find(queue["name"])
+        return found is None or found["id"] != queue["id"] or found["state"] == "deleting"
 
     async def catalog(self) -> tuple[ops.Catalog, int]:
         """The current catalog, and the cluster's time."""
         try:
-            data, now = await self._pages(lambda at: ops.BACKUP_CATALOG(position=at))
+            data, now = await self._pages(ops.BACKUP_CATALOG(position=0))
         except ProtocolError as error:
             raise UnsupportedVersion("backups need feature level 3; upgrade every node") from error
         return msgspec.json.decode(data, type=ops.Catalog), now
 
     async def users(self) -> bytes:
-        return (await self._pages(lambda at: ops.BACKUP_USERS(position=at)))[0]
+        return (await self._pages(ops.BACKUP_USERS(position=0)))[0]
 
-    async def _pages(
-        self, request: Callable[[int], ops.Call[ops.CatalogPage]]
-    ) -> tuple[bytes, int]:
+    async def _pages(self, first: ops.Call[ops.CatalogPage]) -> tuple[bytes, int]:
         data, digest = b"", b""
         while True:
-            page = await self.call(request(len(data)))
+            request: ops.Call[ops.CatalogPage] = ops.Call(first, position=len(data))
+            try:
+                page = await self.call(ops.Call(request, digest=digest) if data else request)
+            except InvalidArgument:  # An older node serves only its current version.
+                page = await self.call(request)
             data = data + page["data"] if not data or page["digest"] == digest else b""
             digest = page["digest"]
             if len(data) == page["size"]:
@@ -67,3 +123,43 @@ async def together(work: Iterable[Awaitable[Result]]) -> list[Result]:
     finally:
         for task in tasks:
             task.cancel()
+
+
+@contextmanager
+def renewing(renew: Callable[[], Coroutine[Any, Any, object]]) -> Iterator[None]:
+    """Renews a lease in the background. A failure is noticed by whatever needs the lease.
+
+    A renewal does not wait for the response to the last one, which may be behind large transfers.
+    """
+    loop, tasks = asyncio.get_running_loop(), dict[asyncio.Task[None], None]()
+    timer: asyncio.TimerHandle
+
+    async def attempt() -> None:
+        with suppress(RaftqError):
+            await renew()
+
+    def start() -> None:
+        nonlocal timer
+        timer = loop.call_later(RENEW_SECONDS, start)
+        task = loop.create_task(attempt())
+        tasks[task] = None
+        task.add_done_callback(tasks.pop)
+
+    timer = loop.call_later(RENEW_SECONDS, start)
+    try:
+        yield
+    finally:
+        timer.cancel()
+        for task in tasks:
+            task.cancel()
+
+
+async def at_most(most: int, work: Iterable[Awaitable[object]]) -> None:
+    """As `together`, with `most` at a time. A generator creates each only when its turn has come."""
+    remaining = iter(work)
+
+    async def serve() -> None:
+        for each in remaining:
+            await each
+
+    await together(serve() for _ in range(most))

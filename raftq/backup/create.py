@@ -1,17 +1,26 @@
 """Makes a backup of a running cluster."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
 from typing import Final
 
-from raftq.backup.cluster import Cluster, Progress, no_progress, together
+from raftq.backup.cluster import RENEW_SECONDS, Cluster, Progress, at_most, no_progress, renewing
 from raftq.backup.credentials import Protector
-from raftq.backup.cut import Cut, Key, partitions_by_group
+from raftq.backup.cut import Cut, HoldTime, Key, partitions_by_group
 from raftq.backup.locks import Lock
-from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue, time_in
+from raftq.backup.manifest import (
+    Manifest,
+    Needs,
+    Piece,
+    SavedPartition,
+    SavedQueue,
+    check_complete,
+    time_in,
+)
 from raftq.backup.repository import Repository
 from raftq.backup.saving import PartitionSaver
 from raftq.backup.transfers import Uploads
@@ -30,11 +39,10 @@ from raftq.ids import GroupId
 from raftq.limits import SECOND
 from raftq.wire import operations as ops
 
-_RENEW_SECONDS: Final = ops.BACKUP_LEASE_MICROS / SECOND / 6
 _ATTEMPTS: Final = 10
+_MISSES_MAX: Final = 3
+"""A queue that this many cuts have missed is left out, so that the others are saved."""
 _PAUSE_SECONDS: Final = 0.25
-_HOLD_MICROS: Final = SECOND
-_HOLD_MICROS_PER_PARTITION: Final = 1_000
 _PARTITIONS_AT_ONCE: Final = 4
 
 
@@ -45,11 +53,12 @@ async def create(
     is_full: bool = False,
     passphrase: str | None = None,
     with_users: bool = True,
+    needs: Needs = "none",
     progress: Progress = no_progress,
 ) -> Manifest:
     """Back up the client's cluster. With `is_full`, nothing of an earlier backup is reused.
 
-    A `passphrase` encrypts the users. Raises: RaftqError, OSError.
+    A `passphrase` encrypts the users. A backup with less than it `needs` is not listed. Raises: RaftqError, OSError.
     """
     cluster, protector = Cluster(client), Protector(repository.store, passphrase, with_users)
     catalog, _ = await cluster.catalog()
@@ -62,7 +71,7 @@ async def create(
         await offload(lock.renew)
         earlier = await offload(_earlier_pieces, repository, catalog["cluster"], damaged)
         run = _Run(cluster, uploads, protector, {} if is_full else earlier, progress)
-        return await run.leased(lock)
+        return await run.leased(lock, needs)
     finally:
         uploads.cancel()
         await offload(lock.release)
@@ -114,7 +123,7 @@ def _intact(pieces: list[Piece], sizes: dict[str, int]) -> list[Piece]:
 async def _keep_locked(lock: Lock) -> None:
     """A failure here is noticed by the commit."""
     while True:
-        await asyncio.sleep(_RENEW_SECONDS)
+        await asyncio.sleep(RENEW_SECONDS)
         with suppress(RaftqError, OSError):
             await offload(lock.renew)
 
@@ -135,21 +144,23 @@ class _Run:
         self._progress = progress
         self._number = cluster.outside.entropy.bits(62)
         self._savers: dict[Key, PartitionSaver] = {}
-        self._cut = Cut(cluster)
+        self._hold = HoldTime()
+        self._misses: Counter[int] = Counter()
         self._step = ("", 0, 0)
 
     def _lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
         return ops.BACKUP_LEASE(run=self._number, is_running=is_running, cut_at=cut_at)
 
-    async def leased(self, lock: Lock) -> Manifest:
+    async def leased(self, lock: Lock, needs: Needs) -> Manifest:
         # Long enough for the lease of a command that was killed to expire.
         patience = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
         await self._cluster.call(self._lease(is_running=True), patience)
-        renewing, cut_at = asyncio.ensure_future(self._keep_leased()), 0
-        locking = asyncio.ensure_future(_keep_locked(lock))
+        locking, cut_at = asyncio.ensure_future(_keep_locked(lock)), 0
         try:
-            manifest = await self._save()
-            await self._uploads.finish()
+            with renewing(lambda: self._cluster.call(self._lease(is_running=True))):
+                manifest = await self._save()
+                check_complete(manifest, needs, "no backup was made, because it would lack")
+                await self._uploads.finish()
             await offload(_place_last, self._uploads.repository, manifest)
             await offload(lock.renew)
             try:
@@ -160,32 +171,22 @@ class _Run:
             cut_at = manifest.cut_at
             return manifest
         finally:
-            renewing.cancel()
             locking.cancel()
             with suppress(RaftqError):  # The lease expires.
                 ended = self._lease(is_running=False, cut_at=cut_at)
-                await self._cluster.call(ended, None if cut_at else _RENEW_SECONDS)
-
-    async def _keep_leased(self) -> None:
-        """A failure here is noticed by whatever needed the cut."""
-        while True:
-            await asyncio.sleep(_RENEW_SECONDS)
-            with suppress(RaftqError):
-                await self._cluster.call(self._lease(is_running=True), _RENEW_SECONDS)
-            with suppress(RaftqError):
-                if self._cut.is_taken:
-                    await self._cut.renew()
+                await self._cluster.call(ended, None if cut_at else RENEW_SECONDS)
 
     async def _save(self) -> Manifest:
         for attempt in range(1, _ATTEMPTS + 1):
-            groups = partitions_by_group(await self._settled_catalog())
+            before = await self._settled_catalog()
+            groups = partitions_by_group(before)
             copies = [partial(self._copy, key, group) for group in groups for key in groups[group]]
             await self._each("copying messages", copies)
-            cut = self._cut = Cut(self._cluster)
-            hold = attempt * (_HOLD_MICROS + len(copies) * _HOLD_MICROS_PER_PARTITION)
+            cut = Cut(self._cluster)
             try:
-                taken = await cut.take(list(groups), min(hold, ops.BACKUP_HOLD_MICROS_MAX))
-                return await self._finish(cut, *taken)
+                with renewing(cut.renew):
+                    catalog, time = await cut.take(before, self._hold)
+                    return await self._finish(cut, self._without_unsettled(cut, catalog), time)
             except (SessionExpired, QueueNotFound) as error:
                 problem = str(error)
             finally:
@@ -194,14 +195,29 @@ class _Run:
         raise Busy(f"no consistent cut in {_ATTEMPTS} attempts; the last ended with: {problem}")
 
     async def _settled_catalog(self) -> ops.Catalog:
-        """Waits for the moves that began before the lease. Raises: Busy."""
-        waited = 0.0
+        """Waits a while for the moves that began before the lease, because they can cost a cut."""
+        now = self._cluster.outside.clock.monotonic
+        until = now() + self._cluster.client.timeout * SECOND
         while (catalog := (await self._cluster.catalog())[0])["obstacle"]:
-            if waited >= self._cluster.client.timeout:
-                raise Busy(f"cannot back up now: {catalog['obstacle']}")
+            if now() >= until:
+                break
             await asyncio.sleep(_PAUSE_SECONDS)
-            waited += _PAUSE_SECONDS
         return catalog
+
+    def _without_unsettled(self, cut: Cut, catalog: ops.Catalog) -> ops.Catalog:
+        """Lists the queues that are moving or growing as incomplete. Raises: SessionExpired to try again."""
+        growing = [
+            q for q in catalog["queues"] if q["config"].get("partitions", 1) > len(q["groups"])
+        ]
+        unsettled = {each["id"]: each["name"] for each in cut.missing + growing}
+        self._misses.update(unsettled.keys())
+        for number, name in unsettled.items():
+            if self._misses[number] < _MISSES_MAX:
+                raise SessionExpired(f"queue {name!r} is moving or growing")
+        return catalog | {
+            "queues": [each for each in catalog["queues"] if each["id"] not in unsettled],
+            "incomplete": list(dict.fromkeys([*catalog["incomplete"], *unsettled.values()])),
+        }
 
     def _saver(self, key: Key) -> PartitionSaver:
         if key not in self._savers:
@@ -215,12 +231,21 @@ class _Run:
 
     async def _finish(self, cut: Cut, catalog: ops.Catalog, time: int) -> Manifest:
         saved: dict[Key, SavedPartition] = {}
+        remaining: dict[int, ops.CatalogQueue] = {each["id"]: each for each in catalog["queues"]}
 
         async def finish(key: Key) -> None:
-            at = cut.partitions[key]
-            saved[key] = await self._saver(key).finish(at, cut.numbers[at.group])
+            at, queue = cut.partitions[key], remaining.get(key[0])
+            if queue is None:
+                return
+            try:
+                saved[key] = await self._saver(key).finish(at, cut.numbers[at.group])
+            except QueueNotFound:
+                if not await self._cluster.has_deleted(queue):
+                    raise
+                remaining.pop(key[0], None)
 
-        await self._each("saving the cut", [partial(finish, key) for key in cut.partitions])
+        steps = [partial(finish, key) for key in cut.partitions if key[0] in remaining]
+        await self._each("saving the cut", steps)
         queues = [
             SavedQueue(
                 each["id"],
@@ -231,7 +256,7 @@ class _Run:
                 each["family"],
                 each["reach"],
             )
-            for each in catalog["queues"]
+            for each in remaining.values()
         ]
         cluster, reply = catalog["cluster"], await self._cluster.users()
         users, protection = await offload(self._protector.protect, reply, cluster)
@@ -248,12 +273,11 @@ class _Run:
         )
 
     async def _each(self, phase: str, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:
-        async def work(remaining: Iterable[Callable[[], Awaitable[None]]]) -> None:
-            for step in remaining:
-                await step()
-                self._step = (phase, self._step[1] + 1, len(steps))
-                self._progress(*self._step)
+        async def work(step: Callable[[], Awaitable[None]]) -> None:
+            await step()
+            self._step = (phase, self._step[1] + 1, len(steps))
+            self._progress(*self._step)
 
-        self._step, shared = (phase, 0, len(steps)), iter(steps)
+        self._step = (phase, 0, len(steps))
         self._progress(*self._step)
-        await together(work(shared) for _ in range(_PARTITIONS_AT_ONCE))
+        await at_most(_PARTITIONS_AT_ONCE, map(work, steps))

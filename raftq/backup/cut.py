@@ -3,16 +3,24 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
 from raftq.backup.cluster import Cluster, together
-from raftq.errors import SessionExpired
+from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired
 from raftq.ids import GroupId
+from raftq.limits import SECOND
 from raftq.wire import operations as ops
 
 Key = tuple[int, int]
 """A queue's id and a partition's number."""
 
-_END_SECONDS = 1.0
+_HOLD_MICROS: Final = SECOND
+_HOLD_MICROS_PER_PARTITION: Final = 1_000
+_HOLD_GROWTH: Final = 3
+_OLDER_HOLD_MICROS_MAX: Final = 10 * SECOND
+"""What nodes of release 0.3.0 accept."""
+_CAPTURES_AT_ONCE: Final = 8
+"""Requests to one group. They share a commit, which matters on slow disks."""
 
 
 @dataclass
@@ -36,8 +44,20 @@ def partitions_by_group(catalog: ops.Catalog) -> dict[GroupId, list[Key]]:
     return found
 
 
+@dataclass
+class HoldTime:
+    """How long a cut may hold the groups. A dead command delays acks for that long, so it starts short."""
+
+    needed_micros: int = 0
+    """What earlier cuts have shown."""
+
+    def micros(self, partitions: int) -> int:
+        usual = _HOLD_MICROS + partitions * _HOLD_MICROS_PER_PARTITION
+        return min(max(usual, self.needed_micros), ops.BACKUP_HOLD_MICROS_MAX)
+
+
 class Cut:
-    """`take` and `renew` raise SessionExpired or QueueNotFound if another cut is needed."""
+    """`take` and `renew` raise SessionExpired if another cut is needed."""
 
     def __init__(self, cluster: Cluster, known: Mapping[Key, int] | None = None) -> None:
         """Partitions that still have their `known` revision are not captured."""
@@ -46,34 +66,74 @@ class Cut:
         self._shipments: dict[Key, list[ops.ShipmentRow]] = {}
         """By the partition that they were sent to."""
         self._arrived: list[tuple[Key, str]] = []
+        self._creating: set[int] = set()
+        self._hold_micros = _HOLD_MICROS
         self.numbers: dict[GroupId, int] = {}
         self.partitions: dict[Key, CutPartition] = {}
+        self.missing: list[ops.CatalogQueue] = []
+        """The queues with a partition that was not in service, as during a move. The cut lacks them."""
         self.is_taken = False
 
     async def take(
         self,
-        groups: list[GroupId],
-        hold_micros: int,
+        before: ops.Catalog,
+        hold: HoldTime,
         narrow: Callable[[ops.Catalog], ops.Catalog] = lambda whole: whole,
     ) -> tuple[ops.Catalog, int]:
-        """Returns the catalog at the cut, as `narrow` has changed it, and its time."""
-        await together(self._hold(group, hold_micros) for group in groups)
-        # Only now: a queue that is created later has nothing that the cut's acks depend on.
-        catalog, time = await self._cluster.catalog()
-        catalog = narrow(catalog)
-        wanted = partitions_by_group(catalog)
-        if catalog["obstacle"] or not wanted.keys() <= self.numbers.keys():
-            raise SessionExpired(catalog["obstacle"] or "a queue was created in another group")
-        await together(self._capture(*each) for each in wanted.items())
-        await self.renew()
+        """Returns the catalog at the cut, with the queues that it has of those that `narrow` leaves, and its time."""
+        now, wanted = self._cluster.outside.clock.monotonic, partitions_by_group(narrow(before))
+        self._hold_micros, began = hold.micros(sum(map(len, wanted.values()))), now()
+        try:
+            catalog, time = await self._hold_all(list(wanted), narrow)
+            self._creating = set(catalog.get("creating", ()))
+            await together(self._capture(*each) for each in partitions_by_group(catalog).items())
+            await self._release()
+        except SessionExpired:
+            if now() - began >= self._hold_micros:
+                longer = _HOLD_GROWTH * self._hold_micros
+                hold.needed_micros = min(longer, ops.BACKUP_HOLD_MICROS_MAX)
+            raise
+        hold.needed_micros = 2 * (now() - began)
         for key, subscription in self._arrived:
             if key in self.partitions:
                 self.partitions[key].arrived.append(subscription)
         self.is_taken = True
-        return catalog, time
+        return catalog | {"queues": self._whole(catalog["queues"])}, time
+
+    async def _hold_all(
+        self, groups: list[GroupId], narrow: Callable[[ops.Catalog], ops.Catalog]
+    ) -> tuple[ops.Catalog, int]:
+        """Returns a catalog that was read while all its groups held.
+
+        A queue that is created later has nothing that the cut's acks depend on.
+        """
+        while True:
+            await together(self._hold(group, self._hold_micros) for group in groups)
+            whole, time = await self._cluster.catalog()
+            catalog = narrow(whole)
+            groups = [each for each in partitions_by_group(catalog) if each not in self.numbers]
+            if not groups:
+                return catalog, time
+
+    def _whole(self, queues: list[ops.CatalogQueue]) -> list[ops.CatalogQueue]:
+        """Those that have all their partitions. One that is being created and is empty is not missed."""
+        whole = []
+        for queue in queues:
+            found = [self.partitions.get((queue["id"], at)) for at in range(len(queue["groups"]))]
+            if all(found):
+                whole.append(queue)
+            elif queue["id"] not in self._creating or any(each and each.end for each in found):
+                self.missing.append(queue)
+        return whole
 
     async def _hold(self, group: GroupId, micros: int) -> None:
-        reply = await self._cluster.call(ops.BACKUP_HOLD(group=group, hold_us=micros))
+        try:
+            reply = await self._cluster.call(ops.BACKUP_HOLD(group=group, hold_us=micros))
+        except InvalidArgument:
+            if micros <= _OLDER_HOLD_MICROS_MAX:
+                raise
+            await self._hold(group, _OLDER_HOLD_MICROS_MAX)
+            return
         self.numbers[group] = reply["cut"]
         for row in reply["shipments"]:
             self._shipments.setdefault((row[3], row[4]), []).append(row)
@@ -83,36 +143,49 @@ class Cut:
                 self._known.pop((row[0], row[1]), None)
 
     async def _capture(self, group: GroupId, keys: list[Key]) -> None:
-        for first in range(0, len(keys), ops.BACKUP_CAPTURES_MAX):
-            some = keys[first : first + ops.BACKUP_CAPTURES_MAX]
-            sent = [
-                (at, row) for at, key in enumerate(some) for row in self._shipments.get(key, ())
-            ]
-            request = ops.BACKUP_CAPTURE(
-                group=group,
-                cut=self.numbers[group],
-                partitions=[list(key) for key in some],
-                producers=[[at, row[5]] for at, row in sent],
-            )
-            if (known := self._known) is not None:
-                request["known"] = [[at, known[key]] for at, key in enumerate(some) if key in known]
+        most = ops.BACKUP_CAPTURES_MAX
+        usual = [key for key in keys if key[0] not in self._creating]
+        requests = [usual[first : first + most] for first in range(0, len(usual), most)]
+        requests += [[key] for key in keys if key[0] in self._creating]
+        for first in range(0, len(requests), _CAPTURES_AT_ONCE):
+            some = requests[first : first + _CAPTURES_AT_ONCE]
+            await together(self._capture_some(group, each) for each in some)
+
+    async def _capture_some(self, group: GroupId, keys: list[Key]) -> None:
+        """Leaves out those that the group does not serve."""
+        sent = [(at, row) for at, key in enumerate(keys) for row in self._shipments.get(key, ())]
+        request = ops.BACKUP_CAPTURE(
+            group=group,
+            cut=self.numbers[group],
+            partitions=[list(key) for key in keys],
+            producers=[[at, row[5]] for at, row in sent],
+        )
+        if (known := self._known) is not None:
+            request["known"] = [[at, known[key]] for at, key in enumerate(keys) if key in known]
+        try:
             reply = await self._cluster.call(request)
-            for key, bounds, revision in zip(
-                some, reply["bounds"], reply["revisions"], strict=True
-            ):
-                self.partitions[key] = CutPartition(
-                    group, reply["term"], reply["log_time"], *bounds, revision
-                )
-            for (_, row), following in zip(sent, reply["sequences"], strict=True):
-                queue, partition, subscription, *_, sequence = row
-                if sequence < following:
-                    self._arrived.append(((queue, partition), subscription))
+        except QueueNotFound:
+            if len(keys) > 1:
+                await together(self._capture_some(group, [key]) for key in keys)
+            return
+        for key, bounds, revision in zip(keys, reply["bounds"], reply["revisions"], strict=True):
+            self.partitions[key] = CutPartition(
+                group, reply["term"], reply["log_time"], *bounds, revision
+            )
+        for (_, row), following in zip(sent, reply["sequences"], strict=True):
+            queue, partition, subscription, *_, sequence = row
+            if sequence < following:
+                self._arrived.append(((queue, partition), subscription))
 
     def is_captured(self, key: Key) -> bool:
         return self.partitions[key].revision != (self._known or {}).get(key)
 
     async def renew(self) -> None:
-        """End the holds, and keep what the groups have captured for another lease."""
+        """Keep what the groups have captured for another lease."""
+        if self.is_taken:
+            await self._release()
+
+    async def _release(self) -> None:
         await together(
             self._cluster.call(ops.BACKUP_RELEASE(group=group, cut=number))
             for group, number in self.numbers.items()
@@ -123,5 +196,6 @@ class Cut:
         self.is_taken = False
         ends = [ops.BACKUP_END(group=group, cut=number) for group, number in self.numbers.items()]
         loop = asyncio.get_running_loop()  # Raises if the caller is being closed after its loop.
-        calls = [loop.create_task(self._cluster.call(each, _END_SECONDS)) for each in ends]
+        seconds = self._hold_micros / SECOND
+        calls = [loop.create_task(self._cluster.call(each, seconds)) for each in ends]
         await asyncio.gather(*calls, return_exceptions=True)

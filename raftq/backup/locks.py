@@ -3,17 +3,19 @@
 Credentials that may not delete release a lock by emptying its file.
 """
 
+import errno
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from raftq.backup.store import Store, delete_or_replace
-from raftq.errors import Busy, InvalidArgument, RaftqError
+from raftq.errors import Busy, InvalidArgument, RaftqError, StorageFull
 from raftq.limits import SECOND
 
 LOCK_MICROS: Final = 600 * SECOND
 """A lock that has not been renewed for this long is ignored."""
 _MINUTES: Final = LOCK_MICROS // SECOND // 60
+_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class Lock:
@@ -52,7 +54,7 @@ class Lock:
 
     def renew(self) -> None:
         """Take or renew the lock. Raises: Busy, and what the store raises."""
-        now, (folder, _, own) = self._now(), self.name.partition("/")
+        now = self._now()
         self._store.write(self.name, b"%d" % now)
         if self._is_released:  # By another thread, during the write.
             self.release()
@@ -60,12 +62,16 @@ class Lock:
         if self._renewed_at is not None and self._now() - self._renewed_at >= LOCK_MICROS:
             self.has_lapsed = True
         self._renewed_at = now
-        locks = self._store.names(folder)
-        if own not in locks:
+        if not self._check_others():
             raise InvalidArgument(
                 f"{self._store} does not list {self.name}, which was just written; raftq needs a "
                 "store whose listings are consistent"
             )
+
+    def _check_others(self) -> bool:
+        """Returns whether its own file is listed. Raises: Busy."""
+        folder, _, own = self.name.partition("/")
+        locks = self._store.names(folder)
         others = [each for each in locks if each != own and each.startswith(self._excludes)]
         sizes = self._store.sizes(folder) if others else {}
         for each in others:
@@ -77,12 +83,26 @@ class Lock:
         with suppress(RaftqError, OSError):  # They block nothing.
             for each in others:
                 self._store.delete(f"{folder}/{each}")
+        return own in locks
 
-    def confirm(self) -> None:
-        """As `renew`, for work that relies on what it has read. Raises: Busy if the lock lapsed."""
-        self.renew()
+    def confirm(self) -> bool:
+        """As `renew`, for work that frees space and relies on what it has read.
+
+        Returns False if there is no space for the lock. No other command is running then, but one
+        can start as soon as there is space.
+
+        Raises: Busy, also if the lock has lapsed.
+        """
+        try:
+            self.renew()
+        except (StorageFull, OSError) as error:
+            if isinstance(error, OSError) and error.errno not in _NO_SPACE:
+                raise
+            self._check_others()
+            return False
         if self.has_lapsed:
             raise Busy(f"the lock on {self._store} expired while the command ran; repeat it")
+        return True
 
     def abandon(self) -> None:
         """Leave the lock to expire, because a write that it protects may still arrive."""

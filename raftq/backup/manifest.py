@@ -11,7 +11,8 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from raftq.errors import Corrupted, UnsupportedVersion
+from raftq.errors import Corrupted, QueueNotFound, UnsupportedVersion
+from raftq.security.permissions import SYSTEM_QUEUES
 
 _FORMAT: Final = 1
 _ID_FORMAT: Final = "%Y%m%dT%H%M%S.%fZ"
@@ -23,6 +24,9 @@ Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 
 Protection = Literal["none", "plain", "encrypted", "omitted"]
 """How a backup keeps the users' credentials; "none" if the cluster had no users."""
+
+Needs = Literal["none", "one", "all"]
+"""How many of its queues a backup must have in full."""
 
 
 class Piece(Struct, frozen=True, array_like=True):
@@ -64,6 +68,11 @@ class SavedQueue(Struct):
     def size(self) -> int:
         return sum(each.state_bytes + sum(p.size for p in each.pieces) for each in self.partitions)
 
+    def objects(self) -> Iterator[str]:
+        for partition in self.partitions:
+            yield from (piece.digest for piece in partition.pieces)
+            yield from partition.state
+
 
 class _Versioned(Struct, kw_only=True):
     format: int = _FORMAT
@@ -79,7 +88,7 @@ class Manifest(_Versioned):
     users: Digest
     queues: list[SavedQueue]
     incomplete: list[str] = []
-    """The queues that were being restored or imported, and whose messages it therefore lacks."""
+    """The queues whose messages it lacks: standbys, and those that were being restored or moved."""
     credentials: Protection = "plain"
     restoring_from: list[str] = []
     """The backups that the restores of those queues need."""
@@ -96,12 +105,31 @@ class Manifest(_Versioned):
     def size(self) -> int:
         return sum(each.size for each in self.queues)
 
+    @property
+    def complete(self) -> list[SavedQueue]:
+        """The users' queues that it has in full."""
+        left_out = {*SYSTEM_QUEUES, *self.incomplete}
+        return [each for each in self.queues if each.name not in left_out]
+
     def objects(self) -> Iterator[str]:
         yield self.users
         for queue in self.queues:
-            for partition in queue.partitions:
-                yield from (piece.digest for piece in partition.pieces)
-                yield from partition.state
+            yield from queue.objects()
+
+
+def lacking(manifest: Manifest) -> str:
+    """Says which queues are incomplete, and what to do."""
+    return (
+        f"the messages of {', '.join(manifest.incomplete)}: they are standby queues, or a restore "
+        "or a move had not finished. Back up the primary, or finish it (see `raftq queue moves`) "
+        "and back up again"
+    )
+
+
+def check_complete(manifest: Manifest, needs: Needs, subject: str) -> None:
+    """A cluster without queues lacks nothing. Raises: QueueNotFound, whose text begins with `subject`."""
+    if manifest.incomplete and (needs == "all" or (needs == "one" and not manifest.complete)):
+        raise QueueNotFound(f"{subject} {lacking(manifest)}")
 
 
 def time_in(name: str) -> int:

@@ -2,10 +2,11 @@
 
 from typing import Final, NamedTuple
 
+from raftq.backup.locks import Lock
 from raftq.backup.manifest import Manifest
 from raftq.backup.repository import Repository, check_present, check_unmarked
 from raftq.client.ports import Outside
-from raftq.errors import Corrupted, InvalidArgument
+from raftq.errors import Busy, Corrupted, InvalidArgument
 
 _DELETES_PER_RENEWAL: Final = 1_000
 
@@ -19,7 +20,7 @@ class Pruned(NamedTuple):
 
 
 def prune(repository: Repository, keep: int, outside: Outside, *, dry_run: bool = False) -> Pruned:
-    """Keep the newest `keep` backups, and those that were being restored when the newest was made.
+    """Keep the newest `keep` backups, and those that have what these lack; see `_still_needed`.
 
     Nothing is deleted if one of those lacks an object, or if `verify` has found the newest damaged.
 
@@ -33,7 +34,7 @@ def prune(repository: Repository, keep: int, outside: Outside, *, dry_run: bool 
         # Objects first: what a backup writes after this listing is never deleted.
         sizes, damaged, names = repository.sizes(), repository.damaged(), repository.backups()
         unused, unused_marks = set(sizes), set(damaged)
-        needed = repository.manifest(names[-1]).restoring_from
+        needed = _still_needed(repository, names, keep, sizes.keys() - damaged, lock)
         deleted = [name for name in names[:-keep] if name not in needed]
         kept = sorted(set(names).difference(deleted))
         for name in kept:
@@ -49,11 +50,50 @@ def prune(repository: Repository, keep: int, outside: Outside, *, dry_run: bool 
         # In this order, so that no listed backup lacks an object, and no damaged object its mark.
         doomed = {"backups": deleted, "objects": unused, "damaged": unused_marks}
         for folder, found in () if dry_run else doomed.items():
-            files = [f"{folder}/{name}" for name in sorted(found)]
-            for at in range(0, len(files), _DELETES_PER_RENEWAL):
-                lock.confirm()
-                repository.store.delete_all(files[at : at + _DELETES_PER_RENEWAL])
+            _delete(repository, [f"{folder}/{name}" for name in sorted(found)], names[-1], lock)
     return Pruned(kept, deleted, len(unused))
+
+
+def _still_needed(
+    repository: Repository, names: list[str], keep: int, usable: set[str], lock: Lock
+) -> set[str]:
+    """The backups that unfinished restores need, and the newest complete copy of each incomplete queue.
+
+    That is a queue which one of the newest `keep` backups lists as incomplete. If its newest copy has
+    objects that are not `usable`, the copy before that is needed too.
+    """
+    needed = set(repository.manifest(names[-1]).restoring_from)
+    wanted, found = set[str](), set[str]()
+    for age, name in enumerate(reversed(names)):
+        if age >= keep and wanted <= found:
+            break
+        lock.confirm()
+        try:
+            manifest = repository.manifest(name)
+        except Corrupted:
+            continue
+        if age < keep:
+            wanted.update(manifest.incomplete)
+        for queue in manifest.complete:
+            if queue.name in wanted and queue.name not in found:
+                needed.add(name)
+            if usable.issuperset(queue.objects()):
+                found.add(queue.name)
+    return needed
+
+
+def _delete(repository: Repository, files: list[str], newest: str, lock: Lock) -> None:
+    """A full store has no space for the lock, so the first steps are small, and the lock is tried after each.
+
+    Raises: Busy if a backup was made meanwhile, which may use these files.
+    """
+    done = 0
+    while done < len(files):
+        count = _DELETES_PER_RENEWAL if lock.confirm() else min(done + 1, _DELETES_PER_RENEWAL)
+        if repository.backups()[-1:] != [newest]:
+            raise Busy(f"a backup was made in {repository.store} while the command ran; repeat it")
+        repository.store.delete_all(files[done : done + count])
+        done += count
 
 
 def _earlier(repository: Repository, name: str, sizes: dict[str, int]) -> Manifest:

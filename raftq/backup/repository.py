@@ -97,10 +97,10 @@ class Repository:
 
     @contextmanager
     def locked(self, kind: LockKind, now: Callable[[], int], run: int) -> Iterator[Lock]:
-        """Raises: Busy."""
+        """For work that calls `Lock.confirm` before each step. Raises: Busy."""
         lock = self.lock(kind, now, run)
         try:
-            lock.renew()
+            lock.confirm()
             yield lock
         finally:
             lock.release()

@@ -32,13 +32,18 @@ from raftq.errors import (
 )
 from raftq.federation.copying import options_of
 from raftq.partition_copy import PartitionCopy, copy_partitions
-from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.wire import operations as ops
 
 _QUEUES_AT_ONCE: Final = 500
 """A cluster runs at most 1,000 moves."""
 _POLL_SECONDS: Final = 0.05
-_LINKS: Final = ("colocate_with", "dead_letter_queue")
+_FORWARDING: Final = "dead_letter_queue"
+_LINKS: Final = ("colocate_with", _FORWARDING)
+_LABEL: Final = f"label:{ops.RESTORE_LABEL}"
+_SHARED: Final = (
+    "queue {!r} exists, and a copy would put its messages into the live {!r} when they expire or the "
+    "copy is deleted; --keep-dead-letter-queue keeps the link, and `raftq queue update` adds it"
+)
 
 
 @dataclass
@@ -73,15 +78,19 @@ async def restore(
     with_users: bool = True,
     passphrase: Passphrases = None,
     skip_existing: bool = False,
+    keeps_dead_letter_queue: bool = False,
     progress: Progress = no_progress,
 ) -> Restored:
     """Restore the queues in `names` under their new names; by default all, with users and settings.
+
+    A copy beside its original does not forward to that one's dead-letter queue, unless
+    `keeps_dead_letter_queue`.
 
     Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists or a wrong passphrase.
     """
     cluster, is_whole = Cluster(client), names is None
     if names is None:
-        names = {each.name: each.name for each in manifest.queues if each.name not in SYSTEM_QUEUES}
+        names = {each.name: each.name for each in manifest.complete}
     if missing := names.keys() - {each.name for each in manifest.queues}:
         raise QueueNotFound(
             f"backup {manifest.name} has no queue {min(missing)!r}; `raftq backup list --json` "
@@ -104,7 +113,7 @@ async def restore(
     if with_users and catalog["is_secured"]:
         created = {each.saved.name: each.name for each in targets}
         await users.restore_quotas(cluster, saved_users, created)
-    await run.fill(targets)
+    await run.fill(targets, keeps_dead_letter_queue=keeps_dead_letter_queue)
     if is_whole:
         run.result.settings = await users.restore_settings(cluster, manifest, catalog)
     if is_whole and with_users:
@@ -132,13 +141,6 @@ class _Run:
         self._done = self._total = 0
         self.result = Restored(manifest.name)
 
-    async def _find(self, name: str) -> ops.QueueDefinition | None:
-        try:
-            found = (await self._cluster.call(ops.METADATA(queue=name, fresh=True)))["queues"]
-        except QueueNotFound:
-            return None
-        return found[0] if found else None
-
     async def _moves(self) -> list[ops.MoveStatus]:
         return (await self._cluster.call(ops.PARTITION_MOVES()))["moves"]
 
@@ -154,13 +156,9 @@ class _Run:
             if (name := self._names.get(saved.name)) is None:
                 continue
             note = ops.restore_note(self._manifest.name, saved.id)
-            queue = await self._find(name)
+            queue = await self._cluster.find(name)
             move = running.get((queue["id"], note)) if queue else None
-            if (
-                queue is None
-                or move
-                or dict(queue["config"]).get(f"label:{ops.RESTORE_LABEL}") == note
-            ):
+            if queue is None or move or dict(queue["config"]).get(_LABEL) == note:
                 targets.append(_Target(saved, name, note, queue, move))
             elif queue["state"] == "restoring":
                 raise await self._unfinished(queue)
@@ -206,17 +204,23 @@ class _Run:
         for queues in related.values():
             for saved in queues:
                 name = self._names.get(saved.name, saved.name)
-                if saved.name not in taken and (queue := await self._find(name)):
+                if saved.name not in taken and (queue := await self._cluster.find(name)):
                     self._placement.add(saved, queue)
 
-    async def fill(self, targets: list[_Target]) -> None:
+    async def fill(self, targets: list[_Target], *, keeps_dead_letter_queue: bool) -> None:
         self._total = sum(each.saved.size for each in targets)
         for first in range(0, len(targets), _QUEUES_AT_ONCE):
             some = targets[first : first + _QUEUES_AT_ONCE]
             copies = [copy for each in some for copy in await self._copies(each)]
             await copy_partitions(copies)
             for target in some:
-                await self._configure(target)
+                link = self._link(target, _FORWARDING)
+                if link and not keeps_dead_letter_queue and await self._is_shared(target):
+                    self._warn(
+                        target, _FORWARDING, _SHARED.format(target.saved.name, *link.values())
+                    )
+                    link = {}
+                await self._configure(target, link)
             await self._switch(some)
 
     def _link(self, target: _Target, option: str) -> dict[str, str]:
@@ -224,7 +228,17 @@ class _Run:
         other = target.saved.config.get(option)
         return {option: self._names.get(other, other)} if other else {}
 
-    def _warn(self, target: _Target, option: str, error: Exception) -> None:
+    async def _is_shared(self, target: _Target) -> bool:
+        """Whether it is a copy beside its original, and would forward to that one's dead-letter queue."""
+        saved = target.saved
+        if saved.name in self._names.values() and saved.name not in self.result.skipped:
+            return False  # The original's name is now that of a restored queue.
+        if (original := await self._cluster.find(saved.name)) is None:
+            return False
+        live = saved.config[_FORWARDING], dict(original["config"]).get(_FORWARDING)
+        return self._link(target, _FORWARDING)[_FORWARDING] in live
+
+    def _warn(self, target: _Target, option: str, error: Exception | str) -> None:
         self.result.warnings.append(f"queue {target.name!r} is restored without {option}: {error}")
 
     async def _create(self, target: _Target) -> ops.QueueDefinition:
@@ -246,12 +260,12 @@ class _Run:
                 raise
             await create(options)
             self._warn(target, "colocate_with", error)
-        if (queue := await self._find(target.name)) is None:
+        if (queue := await self._cluster.find(target.name)) is None:
             raise QueueNotFound(f"queue {target.name!r} was deleted during the restore")
         return queue
 
     async def _begin(self, target: _Target) -> ops.MoveStatus:
-        """From here on the queue takes no messages."""
+        """Its label has kept messages out so far, unless a node is too old to know that."""
         assert target.queue is not None, "it was created"
         if target.move is None:
             request = ops.BEGIN_IMPORT(name=target.name, id=target.queue["id"], note=target.note)
@@ -285,10 +299,10 @@ class _Run:
         self._done += size
         self._progress("restoring", self._done, self._total)
 
-    async def _configure(self, target: _Target) -> None:
+    async def _configure(self, target: _Target, forwarding: dict[str, str]) -> None:
         assert target.queue is not None, "it was created"
         number, config = target.queue["id"], dict(target.saved.config)
-        for option in _LINKS:
+        for option in (*_LINKS, _LABEL):
             config.pop(option, None)
         if base := target.queue["config"].get("colocate_with"):
             config["colocate_with"] = base
@@ -297,14 +311,13 @@ class _Run:
             whole = cast("ops.StoredConfig", config | more)
             await self._cluster.call(ops.CONFIGURE_IMPORT(id=number, config=whole))
 
-        forwarding = self._link(target, "dead_letter_queue")
         try:
             await configure(forwarding)
         except InvalidArgument as error:
             if not forwarding:
                 raise
             await configure({})
-            self._warn(target, "dead_letter_queue", error)
+            self._warn(target, _FORWARDING, error)
 
     async def _switch(self, targets: list[_Target]) -> None:
         """Raises: MoveFailed, Timeout."""
@@ -316,8 +329,9 @@ class _Run:
             if move["phase"] != "switched":
                 raise MoveFailed(f"the restore of {target.name!r} was cancelled: {move['note']}")
             self.result.queues[target.saved.name] = target.name
-        waited = 0.0
-        while any(each["move"] in numbers and not each["finished"] for each in await self._moves()):
+        waited, before = 0.0, len(numbers)
+        while left := sum(m["move"] in numbers and not m["finished"] for m in await self._moves()):
+            waited, before = 0.0 if left < before else waited, left
             if waited >= self._cluster.client.timeout:
                 raise Timeout("the queues are restored, but a group has yet to open them")
             await asyncio.sleep(_POLL_SECONDS)

@@ -13,7 +13,7 @@ from raftq.backup import prune as pruning
 from raftq.backup import restore as restoring
 from raftq.backup import verify as verifying
 from raftq.backup.credentials import PASSPHRASE_VARIABLE, read_users
-from raftq.backup.manifest import Manifest
+from raftq.backup.manifest import Manifest, check_complete, lacking
 from raftq.backup.repository import Repository
 from raftq.backup.transfers import THREADS
 from raftq.backup.unfinished import interrupted_backup
@@ -51,6 +51,10 @@ BackupOption = Annotated[
     typer.Option(
         "--backup", metavar="ID", help="One from `raftq backup list`; default: the newest."
     ),
+]
+StrictOption = Annotated[
+    bool,
+    typer.Option("--strict", help="Fail if any queue is incomplete, not only if all of them are."),
 ]
 PassphraseOption = Annotated[
     Path | None,
@@ -116,12 +120,7 @@ def _facts(manifest: Manifest) -> dict[str, Any]:
 
 def _warn_of_incomplete(manifest: Manifest, *, as_json: bool) -> None:
     if manifest.incomplete:
-        print_warning(
-            f"backup {manifest.name} lacks the messages of {', '.join(manifest.incomplete)}: a restore "
-            "or a move from another cluster had not finished, or they are standby queues. Finish it "
-            "(see `raftq queue moves`) and back up again, or back up the primary",
-            as_json=as_json,
-        )
+        print_warning(f"backup {manifest.name} lacks {lacking(manifest)}", as_json=as_json)
 
 
 def _summary(manifest: Manifest) -> str:
@@ -137,6 +136,7 @@ def create(
     ] = False,
     passphrase_file: PassphraseOption = None,
     users: Annotated[bool, typer.Option(help="Back up the users, with their credentials.")] = True,
+    strict: StrictOption = False,
     servers: Servers = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -144,6 +144,9 @@ def create(
 
     Later runs copy only new messages. It needs the admin permission. A passphrase encrypts the users'
     credentials. S3 needs one, or --no-users, if the cluster has users.
+
+    Standby queues and unfinished restores are incomplete: a backup lacks their messages. If all queues
+    are, or with --strict any, it makes no backup and exits with 1.
 
     ```
     raftq backup create /backups/raftq
@@ -163,6 +166,7 @@ def create(
                 is_full=full,
                 passphrase=passphrase,
                 with_users=users,
+                needs="all" if strict else "one",
                 progress=progress,
             )
 
@@ -203,13 +207,14 @@ def verify(
     destination: Destination,
     backup: BackupOption = None,
     passphrase_file: PassphraseOption = None,
+    strict: StrictOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Read a whole backup, and check that it can be restored. It needs no cluster.
 
     It marks damaged files, and the next backup copies them again. A passphrase is checked if one is given.
 
-    Exit status: 1 if it is damaged or incomplete, or if there is none.
+    Exit status: 1 if it is damaged, if there is none, or if all its queues are incomplete; with --strict, any.
 
     ```
     raftq backup verify /backups/raftq
@@ -221,8 +226,10 @@ def verify(
         verifying.verify(repository, manifest, progress=_shown(bar))
     if passphrase:
         read_users(repository, manifest, passphrase, needs_users=False)
+    check_complete(manifest, "all" if strict else "one", f"backup {manifest.name} lacks")
     _warn_of_incomplete(manifest, as_json=as_json)
-    text = f"backup {manifest.name} is intact: {_summary(manifest)}"
+    state = "partial, and not damaged" if manifest.incomplete else "intact"
+    text = f"backup {manifest.name} is {state}: {_summary(manifest)}"
     print_result(as_json, text, **_facts(manifest))
 
 
@@ -234,6 +241,9 @@ def prune(
     as_json: JsonOption = False,
 ) -> None:
     """Delete older backups, and whatever interrupted ones have left behind.
+
+    It also keeps the newest complete copy of each queue that the kept backups list as incomplete.
+    It works in a store that is full.
 
     ```
     raftq backup prune /backups/raftq --keep 7 --dry-run
@@ -248,7 +258,8 @@ def prune(
         f"{len(result.deleted) + len(result.kept)} backups, and {result.objects} unused files"
     )
     for name in result.kept[:-keep]:
-        print_warning(f"backup {name} is kept, because a restore has not finished", as_json=as_json)
+        reason = "it has the last complete copy of a queue, or a restore from it has not finished"
+        print_warning(f"backup {name} is kept, because {reason}", as_json=as_json)
     print_result(as_json, text, **result._asdict(), dry_run=dry_run)
 
 
@@ -269,6 +280,13 @@ def restore(
     ] = True,
     skip_existing: Annotated[
         bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")
+    ] = False,
+    keep_dead_letter_queue: Annotated[
+        bool,
+        typer.Option(
+            "--keep-dead-letter-queue",
+            help="Let a copy made with --as forward to the dead-letter queue of its live original.",
+        ),
     ] = False,
     passphrase_file: PassphraseOption = None,
     timeout: TimeoutOption = DEFAULT_SERVERS.timeout,
@@ -310,11 +328,16 @@ def restore(
                 with_users=users,
                 passphrase=passphrase,
                 skip_existing=skip_existing,
+                keeps_dead_letter_queue=keep_dead_letter_queue,
                 progress=_shown(bar),
             )
 
     result = with_client(Servers(url, timeout), work)
     _warn_of_incomplete(manifest, as_json=as_json)
+    _show_restored(result, as_json=as_json)
+
+
+def _show_restored(result: restoring.Restored, *, as_json: bool) -> None:
     for warning in result.warnings:
         print_warning(warning, as_json=as_json)
     lists = {

@@ -21,6 +21,7 @@ DELETED_NAMES_MAX: Final = 1_000
 """The number of deleted queues whose names are kept for error messages."""
 
 _ARRIVING: Final = f"label:{MOVE_LABEL}"
+_RESTORING: Final = f"label:{ops.RESTORE_LABEL}"
 _NUMBERED: Final = re.compile(r"\bqueue (\d+)\b")
 _OTHER: Final = re.compile(r"<queue (\d+)>")
 """A queue that the request did not name."""
@@ -45,7 +46,7 @@ class MetadataView:
         self._limited: frozenset[QueueId] = frozenset()
         self._departed: dict[QueueId, QueueDeparture] = {}
         self.closed: frozenset[QueueId] = frozenset()
-        """Queues that have left for another cluster, or are arriving from one. They refuse publishes."""
+        """Queues that have left for another cluster, or are arriving from one or from a backup. They refuse publishes."""
         self.restoring: dict[QueueId, str] = {}
         """The queues that are being restored, and the ids of their backups."""
         self.standbys: frozenset[QueueId] = frozenset()
@@ -78,7 +79,8 @@ class MetadataView:
         self._names = {queue: self._names[queue] for queue in deleted} | names
         self._departed = {queue: row for queue, row in machine.departures.items() if row.has_left}
         arriving = (each.queue for each in machine.queues() if is_arriving(each))
-        self.closed = frozenset([*self._departed, *arriving])
+        labelled = (each.queue for each in machine.queues() if _RESTORING in each.config)
+        self.closed = frozenset([*self._departed, *arriving, *labelled])
         self.standbys = frozenset(row.queue for row in machine.standbys.values() if not row.move)
         self.restoring = {
             row.parts[0].queue: backup
@@ -116,7 +118,7 @@ class MetadataView:
 
     def restoring_from(self, queue: Queue) -> str | None:
         """The id of the backup that it is being restored from, also before the import has begun."""
-        note = queue.config.get(f"label:{ops.RESTORE_LABEL}")
+        note = queue.config.get(_RESTORING)
         return self.restoring.get(queue.queue) or (ops.restored_backup(note) if note else None)
 
     def state_of(self, queue: Queue) -> str:
@@ -139,6 +141,9 @@ class MetadataView:
     def closed_error(self, queue: QueueId) -> QueueNotFound | Busy:
         if queue in self._departed:
             return QueueNotFound(f"queue {queue} has moved to another cluster")
+        found = self._machine.queue_by_id(queue) if self._machine else None
+        if found and (backup := self.restoring_from(found)):
+            return Busy(ops.unfinished_restore(found.name, backup), retry_after=0.1)
         return Busy(f"queue {queue} is arriving from another cluster; retry", retry_after=0.02)
 
     def max_message_bytes(self, queue: QueueId) -> int:

@@ -23,6 +23,8 @@ from raftq.wire import operations as ops
 
 _PAUSE_FIRST_SECONDS: Final = 0.05
 _PAUSE_MAX_SECONDS: Final = 1.0
+_ATTEMPTS_MIN: Final = 3
+"""Of a single run. On slow hardware, one attempt can outlast the timeout."""
 _ACTIVATION_ATTEMPTS: Final = 10
 _ACTIVATION_SECONDS: Final = 0.3
 _TRANSIENT: Final = (SessionExpired, QueueNotFound, ProducerFenced, Corrupted)
@@ -70,14 +72,19 @@ class StandbyMirror:
         for cluster in (shared.source, shared.target):
             await _check_level(cluster.client)
         run, pause = Run(shared), _PAUSE_FIRST_SECONDS
-        give_up_at = None
+        give_up_at, failures = None, 0
         while True:
+            hold = shared.hold.needed_micros
             try:
                 wait = await run.step(always_cuts=once)
             except RaftqError as error:
+                failures += 1
+                if isinstance(error, SessionExpired) and shared.hold.needed_micros > hold:
+                    failures = 0  # The next cut has more time.
                 give_up_at = give_up_at or progress.now() + shared.source.client.timeout * SECOND
+                is_spent = failures >= _ATTEMPTS_MIN and progress.now() > give_up_at
                 is_transient = error.retriable or isinstance(error, _TRANSIENT)
-                is_late = once and (progress.now() > give_up_at or isinstance(error, TimeoutError))
+                is_late = once and (is_spent or isinstance(error, TimeoutError))
                 if shared.is_taken_over or not is_transient or is_late:
                     raise
                 progress.error = str(error)

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import Cluster, at_most
 from raftq.backup.manifest import SavedQueue
 from raftq.backup.placement import Placement
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
@@ -13,6 +13,7 @@ from raftq.wire import operations as ops
 
 _COLOCATION: Final = "colocate_with"
 _FORWARDING: Final = "dead_letter_queue"
+_DELETES_AT_ONCE: Final = 16
 WAITING: Final = ("copying", "standby")
 """The states of a standby that is not promoted."""
 _PROMOTED: Final = (
@@ -112,7 +113,12 @@ class StandbyQueues:
         )
         links: dict[str, Any] = {_COLOCATION: base} if base else {}
         problem = None
-        if other := queue["config"].get(_FORWARDING):
+        other = queue["config"].get(_FORWARDING)
+        if other and self._is_foreign(queue, other):
+            problem = (
+                f"{other!r} is not its standby here, and a renamed copy forwards to no live queue"
+            )
+        elif other:
             try:
                 await self._update(queue, links | {_FORWARDING: self._selection.target_name(other)})
             except InvalidArgument as error:
@@ -125,6 +131,12 @@ class StandbyQueues:
             raise CannotFollow(str(error)) from error
         return problem
 
+    def _is_foreign(self, queue: ops.CatalogQueue, other: str) -> bool:
+        """Whether it is a renamed copy, and the queue `other` is not a standby of the same primary."""
+        own, row = self.rows[self._selection.target_name(queue["name"])], self.rows.get(other)
+        is_standby = row and row["source"] == own["source"] and row["state"] in WAITING
+        return own["name"] != queue["name"] and not is_standby
+
     async def _update(self, queue: ops.CatalogQueue, links: dict[str, Any]) -> None:
         name, config = self._selection.target_name(queue["name"]), _config(queue, links)
         known = self.rows[name]["queue"]
@@ -132,14 +144,22 @@ class StandbyQueues:
             request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=config)
             self.rows[name] = (await self._target.call(request))["standby"]
 
-    async def delete_removed(self, catalog: ops.Catalog) -> None:
-        """Call it once the other queues have what was taken out of these."""
-        for row in self._ours(catalog):
+    async def delete_removed(self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]) -> None:
+        """Call it once the other queues have what was taken out of these.
+
+        They do not have it yet for the queues that `dropped` out of the cut, so those keep a complete copy.
+        """
+        numbers = {each["id"] for each in dropped}
+
+        async def settle(row: ops.StandbyStatus) -> None:
+            is_empty = row["source_queue"] in numbers and not row["generation"]
             if self._is_restored(catalog, row):
                 await self.keep(row)
-            elif _was_deleted(catalog, row):
+            elif is_empty or _was_deleted(catalog, row):
                 with suppress(ProducerFenced):  # It was promoted meanwhile.
                     await self._delete(row)
+
+        await at_most(_DELETES_AT_ONCE, map(settle, self._ours(catalog)))
 
     def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys with partitions that the primary has lost, or created after this catalog."""

@@ -1,14 +1,13 @@
 """One run of a mirror: it claims the standby queues, and gives them one generation after another."""
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.backup.cluster import Cluster, together
-from raftq.backup.cut import Cut, Key, partitions_by_group
-from raftq.errors import Busy, InvalidArgument, ProducerFenced, RaftqError
+from raftq.backup.cluster import Cluster, at_most, renewing, together
+from raftq.backup.cut import Cut, HoldTime, Key, partitions_by_group
+from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound
 from raftq.ids import KEPT_RUN, GroupId
 from raftq.limits import MIB, SECOND
 from raftq.standby.partition import Diverged, FollowedPartition
@@ -22,9 +21,6 @@ STATE_BYTES_PER_SECOND: Final = 2 * MIB
 """Larger states make cuts rarer."""
 _IDLE_COMMIT_MICROS: Final = 3 * SECOND // 4
 _RETRY_MICROS: Final = 5 * SECOND
-_HOLD_MICROS: Final = SECOND
-_HOLD_MICROS_PER_PARTITION: Final = 1_000
-_RENEW_SECONDS: Final = ops.BACKUP_LEASE_MICROS / SECOND / 6
 _PARTITIONS_AT_ONCE: Final = 16
 _REVISIONS_AT_ONCE: Final = 2_000
 _PASSES_MAX: Final = 4
@@ -53,6 +49,7 @@ class Shared:
     diverged: dict[int, str] = field(default_factory=dict)
     """By the standby's id. The evidence disappears as the primary goes on."""
     is_taken_over: bool = False
+    hold: HoldTime = field(default_factory=HoldTime)
 
 
 class Run:
@@ -68,15 +65,17 @@ class Run:
         """By the primary's ids, the queues that have a problem."""
         self._revisions: dict[Key, tuple[int, int]] = {}
         self._target_clock = self._generation = self._committed_at = 0
-        self._attempts = 0
-        """Lengthens the hold after cuts that were lost or slow."""
+        self._missing_since: dict[int, int] = {}
+        """By the primary's ids, the queues that the last cuts have missed."""
+        self._dropped: list[ops.CatalogQueue] = []
+        """Those that were deleted during this step's cut, or not yet created."""
         self._is_saved = False
         """Whether the partitions have saved nothing since the last commit."""
         self.has_ended = False
 
     async def step(self, *, always_cuts: bool) -> int:
         """Bring the standby up to date. Returns the microseconds to wait before the next step."""
-        began = self._now()
+        began, self._dropped = self._now(), []
         catalog, _ = await self._source.catalog()
         queues = await self._list(catalog)
         if queues.ahead_of(catalog):
@@ -94,7 +93,9 @@ class Run:
             if self._followed and self._committed_at + _IDLE_COMMIT_MICROS <= began:
                 await self._commit(began)
         await self._keep_diverged()
-        await queues.delete_removed(catalog)
+        for queue in self._dropped:
+            self._progress.queues.pop(queue["name"], None)
+        await queues.delete_removed(catalog, self._dropped)
         # The primary's retention is paused during a cut, so it gets at least half of the time.
         return max(PAUSE_MICROS, pause, self._now() - began)
 
@@ -146,9 +147,14 @@ class Run:
         self._followed = {key: each for key, each in self._followed.items() if key in numbers}
         self._retry_at = {key: at for key, at in self._retry_at.items() if key in numbers}
         clocks = await self._read_revisions(catalog | {"queues": chosen})
-        for queue in chosen:
-            if self._retry_at.get(queue["id"], 0) <= self._now():
-                await self._guarded(queue, self._claim(queues, catalog, queue))
+        due = [each for each in chosen if self._retry_at.get(each["id"], 0) <= self._now()]
+        # A queue that is placed with others needs their standbys, so it waits for them.
+        for is_tied, most in (False, _PARTITIONS_AT_ONCE), (True, 1):
+            some = [
+                q for q in due if bool(q["family"] or q["config"].get("colocate_with")) == is_tied
+            ]
+            await at_most(most, (self._guarded(q, self._claim(queues, catalog, q)) for q in some))
+        self._followed = dict(sorted(self._followed.items()))
         for each in list(self._followed.values()):
             await self._guarded(each.source, self._configure(queues, each, clocks))
         await self._each(lambda _, partition: partition.begin())
@@ -182,16 +188,29 @@ class Run:
             each.partitions[number].located(group, clocks[group])
 
     async def _guarded(self, queue: ops.CatalogQueue, work: Awaitable[object]) -> None:
-        """Leave the queue out for a while if it cannot be followed."""
+        """Leave the queue out for a while if it cannot be followed, and for good if it was deleted."""
         try:
             await work
+        except QueueNotFound:
+            if not await self._source.has_deleted(queue):
+                raise
+            self._drop(queue)
         except CannotFollow as error:
-            followed = self._followed.pop(queue["id"], None)
-            self._retry_at[queue["id"]] = self._now() + _RETRY_MICROS
-            self._progress.queues[queue["name"]].problem = str(error)
+            followed = self._followed.get(queue["id"])
+            self._leave_out(queue, str(error))
             if followed and isinstance(error, Diverged):
                 self._shared.diverged[followed.row["queue"]["id"]] = str(error)
                 await self._keep_diverged()
+
+    def _leave_out(self, queue: ops.CatalogQueue, problem: str) -> None:
+        self._followed.pop(queue["id"], None)
+        self._retry_at[queue["id"]] = self._now() + _RETRY_MICROS
+        self._progress.queues.setdefault(queue["name"], QueueProgress()).problem = problem
+
+    def _drop(self, queue: ops.CatalogQueue) -> None:
+        """This generation goes on without it."""
+        if self._followed.pop(queue["id"], None):
+            self._dropped.append(queue)
 
     async def _keep_diverged(self) -> None:
         """Record it on the standby, for the mirrors after this one."""
@@ -240,13 +259,12 @@ class Run:
     async def _each(
         self, work: Callable[[_Followed, FollowedPartition], Awaitable[object]]
     ) -> None:
-        async def serve(remaining: Iterable[tuple[_Followed, FollowedPartition]]) -> None:
-            for each, partition in remaining:
-                if each.source["id"] in self._followed:
-                    await self._guarded(each.source, work(each, partition))
-
-        shared = iter(self._partitions())
-        await together(serve(shared) for _ in range(_PARTITIONS_AT_ONCE))
+        steps = (
+            self._guarded(each.source, work(each, partition))
+            for each, partition in self._partitions()
+            if each.source["id"] in self._followed
+        )
+        await at_most(_PARTITIONS_AT_ONCE, steps)
 
     def _is_unchanged(self) -> bool:
         return self._is_saved and all(
@@ -256,12 +274,16 @@ class Run:
 
     async def _copy_ahead(self) -> None:
         """Copy most batches before the cut, while the primary's retention runs."""
-        for passes in range(_PASSES_MAX):
-            began = self._now()
-            await self._each(
-                lambda _, one: one.copy_batches(1 << 62 if passes else self._revisions[one.key][1])  # noqa: B023
-            )
-            if self._now() - began < SECOND:
+
+        async def copy(_: _Followed, one: FollowedPartition) -> None:
+            with suppress(QueueNotFound):  # The cut decides which queues exist.
+                await one.copy_batches(1 << 62 if passes else self._revisions[one.key][1])
+
+        for passes in range(_PASSES_MAX):  # noqa: B007 - `copy` reads it.
+            began, before = self._now(), self._progress.copied_bytes
+            await self._each(copy)
+            # On slow hardware every pass is long, and another one helps only if there is much to copy.
+            if self._now() - began < SECOND or self._progress.copied_bytes - before < MIB:
                 return
 
     async def _cut(self, queues: StandbyQueues, before: ops.Catalog) -> tuple[ops.Catalog, int]:
@@ -272,8 +294,9 @@ class Run:
             nonlocal catalog
             catalog = whole
             chosen = [q for q in self._shared.selection.of(whole) if q["id"] not in self._retry_at]
-            # A move of one of these partitions fails the capture. Other moves do not matter.
-            return whole | {"queues": chosen, "obstacle": ""}
+            narrowed = whole.copy()
+            narrowed["queues"] = chosen
+            return narrowed
 
         async def save(each: _Followed, one: FollowedPartition) -> None:
             nonlocal size
@@ -284,29 +307,38 @@ class Run:
 
         known = {one.key: one.revision for _, one in self._partitions() if one.revision}
         cut, began = Cut(self._source, known), self._now()
-        self._attempts += 1
-        hold = self._attempts * (
-            _HOLD_MICROS + len(self._partitions()) * _HOLD_MICROS_PER_PARTITION
-        )
-        groups = list(partitions_by_group(narrow(before)))
-        renewing = asyncio.ensure_future(_keep_renewing(cut))
         try:
-            taken, _ = await cut.take(groups, min(hold, ops.BACKUP_HOLD_MICROS_MAX), narrow)
-            self._attempts = (self._now() - began) // _HOLD_MICROS
-            if taken["queues"] != [each.source for each in self._followed.values()]:
-                await self._align(queues, catalog)
-            if any(one.key not in cut.partitions for _, one in self._partitions()):
-                raise Busy("a queue can be followed again, and is not in the cut")
-            self._next_generation()
-            self._is_saved = False
-            await self._each(save)
+            with renewing(cut.renew):
+                taken, _ = await cut.take(before, self._shared.hold, narrow)
+                await self._follow_cut(queues, catalog, cut, taken["queues"])
+                self._next_generation()
+                self._is_saved = False
+                await self._each(save)
         finally:
-            renewing.cancel()
             await cut.end()
         for each in self._followed.values():
             each.ends = [cut.partitions[one.key].end for one in each.partitions]
         await self._commit(began)
         return catalog, size
+
+    async def _follow_cut(
+        self, queues: StandbyQueues, catalog: ops.Catalog, cut: Cut, taken: list[ops.CatalogQueue]
+    ) -> None:
+        """Follow exactly the queues that the cut has. Raises: Busy if another cut is needed."""
+        numbers, since = {each["id"] for each in taken}, self._missing_since
+        self._missing_since = {key: at for key, at in since.items() if key not in numbers}
+        missed = [self._missing_since.setdefault(each["id"], self._now()) for each in cut.missing]
+        patience = self._source.client.timeout * SECOND
+        if missed and (not taken or self._now() - max(missed) < patience):
+            raise Busy(f"queue {cut.missing[0]['name']!r} is moving or growing")
+        for queue in cut.missing:
+            self._leave_out(queue, "a partition is not in service; see `raftq queue moves`")
+        if taken != [each.source for each in self._followed.values()]:
+            await self._align(queues, catalog)
+        for each in [each for key, each in self._followed.items() if key not in numbers]:
+            if each.source["id"] not in catalog.get("creating", ()):
+                raise Busy("a queue can be followed again, and is not in the cut")
+            self._drop(each.source)
 
     def _next_generation(self) -> None:
         known = (max(q.row["generation"], one.known_generation) for q, one in self._partitions())
@@ -328,12 +360,3 @@ class Run:
         for each in self._followed.values():
             progress = self._progress.queues[each.source["name"]]
             progress.cut_at, progress.messages = cut_at, 0
-
-
-async def _keep_renewing(cut: Cut) -> None:
-    """A failure is noticed by whatever needs the cut."""
-    while True:
-        await asyncio.sleep(_RENEW_SECONDS)
-        with suppress(RaftqError):
-            if cut.is_taken:
-                await cut.renew()

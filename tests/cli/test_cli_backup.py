@@ -3,11 +3,12 @@
 import asyncio
 import re
 import signal
+from hashlib import sha256
 
 import pytest
 
 from raftq.backup import create, manifest, prune, restore
-from raftq.backup.manifest import Manifest
+from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.repository import Repository
 from raftq.env.directory_store import DirectoryStore
 from raftq.launcher.processes import Processes
@@ -65,6 +66,21 @@ def test_a_restore_continues_with_its_backup_unless_one_is_chosen(
     result = run("backup", "restore", tmp_path, *(("--backup", newest.name) if is_chosen else ()))
     assert result.stdout == f"restored backup {(newest if is_chosen else begun).name}\n"
     assert ("continuing" in result.stderr) != is_chosen
+
+
+@pytest.mark.parametrize(
+    ("complete", "flags", "status"),
+    [(["q"], (), 0), (["q"], ("--strict",), 1), (["__audit"], (), 1)],
+)
+def test_a_backup_that_lacks_a_queue_is_not_called_intact(tmp_path, run, complete, flags, status):
+    store, users = DirectoryStore(tmp_path), sha256(b"").hexdigest()
+    queues = [SavedQueue(1, name, {}, []) for name in complete]
+    partial = Manifest("c", 5, False, {}, users, queues, ["standby"])
+    store.write(f"objects/{users}", b"")
+    store.write(f"backups/{partial.name}", manifest.encode(partial))
+    result = run("backup", "verify", tmp_path, *flags)
+    assert (result.exit_code, "intact" in result.stdout) == (status, False)
+    assert "lacks the messages of standby" in result.stderr
 
 
 def test_a_directory_without_a_manifest_has_no_backup(tmp_path, run, objects):

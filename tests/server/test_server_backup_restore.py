@@ -247,10 +247,11 @@ def test_a_queue_is_shown_as_restoring_until_its_restore_has_finished(monkeypatc
                 assert shown(name) == ({"q": "active", "r": state}, state, {backup}, 0)
 
 
-def test_a_message_sent_before_the_import_begins_is_kept(node, monkeypatch):
+def test_a_message_that_an_older_node_took_before_the_import_is_kept(node, monkeypatch):
     repository, begin = new_repository(), restoring._Run._begin
 
     async def overtaken(self, target):
+        node.nodes["n1"].metadata.closed = frozenset()
         await self._cluster.client.send(target.name, b"early")
         return await begin(self, target)
 
@@ -262,6 +263,74 @@ def test_a_message_sent_before_the_import_begins_is_kept(node, monkeypatch):
 
     monkeypatch.setattr(restoring._Run, "_begin", overtaken)
     assert run(node, scenario) == [b"early"]
+
+
+def test_a_restore_that_dies_after_creating_a_queue_takes_no_message(monkeypatch):
+    repository = new_repository()
+
+    def killed(*_):
+        raise InterruptedError
+
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", b"saved")
+        manifest = await create(client, repository)
+        await client.delete_queue("q", force=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(restoring._Run, "_begin", killed)
+            with pytest.raises(InterruptedError):
+                await restore(client, repository, manifest)
+        for options in {}, {"delay": 1}:
+            with pytest.raises(Busy, match=f"being restored from backup {manifest.name}"):
+                await client.send("q", b"refused", **options)
+        partial = await create(client, repository)
+        waiting = asyncio.create_task(client.send("q", b"waits"))
+        await asyncio.sleep(1)
+        await restore(client, repository, manifest, skip_existing=True)
+        await waiting
+        assert await drain(client, "q") == [b"saved", b"waits"]
+        await client.delete_queue("q")
+        assert (await restore(client, repository, partial)).queues == {}
+        await restore(client, repository, partial, names={"q": "q"})
+        await client.send("q", b"is open")
+
+    with World(groups=2) as world:
+        run(world, scenario)
+
+
+@pytest.mark.parametrize(
+    ("change", "options", "link"),
+    [
+        ("", {}, None),
+        ("", {"names": {"q": "copy", "dead": "dead"}, "skip_existing": True}, None),
+        ("", {"keeps_dead_letter_queue": True}, "dead"),
+        ("redirect", {}, None),
+        ("delete", {}, "dead"),
+    ],
+    ids=["beside", "skipped", "flag", "redirected original", "no original"],
+)
+def test_a_copy_does_not_forward_to_the_live_dead_letter_queue(node, change, options, link):
+    repository = new_repository()
+
+    async def scenario(client):
+        await client.create_queue("dead")
+        await client.create_queue("q", dead_letter_queue="dead")
+        await client.send("q", b"expires", ttl=5)
+        await client.send("q", b"stays")
+        manifest = await create(client, repository)
+        await drain(client, "q")
+        if change == "delete":
+            await client.delete_queue("q")
+        elif change:
+            await client.update_queue("q", dead_letter_queue=None)
+        result = await restore(client, repository, manifest, **{"names": {"q": "copy"}} | options)
+        await asyncio.sleep(6)
+        await client.delete_queue("copy", force=True)
+        return result.warnings, await drain(client, "dead")
+
+    warnings, forwarded = run(node, scenario)
+    assert forwarded == ([b"expires", b"stays"] if link else [])
+    assert ["live 'dead'" in each for each in warnings] == ([] if link else [True])
 
 
 def test_more_queues_than_may_be_imported_at_once(node, monkeypatch):

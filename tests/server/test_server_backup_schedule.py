@@ -6,6 +6,7 @@ import os
 import pytest
 from backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, run
 from server_world import World
+from standby_world import Sites, sync
 
 from raftq.backup import create as creating
 from raftq.backup import restore as restoring
@@ -15,7 +16,7 @@ from raftq.backup.restore import restore
 from raftq.backup.unfinished import interrupted_backup
 from raftq.embedded.metrics import NodeCollector
 from raftq.env.directory_store import DirectoryStore
-from raftq.errors import ClusterMismatch, Corrupted, QueueExists
+from raftq.errors import Busy, ClusterMismatch, Corrupted, QueueExists, QueueNotFound
 from raftq.limits import SECOND
 from raftq.wire import operations as ops
 
@@ -92,6 +93,82 @@ def test_prune_keeps_the_only_copy_of_a_queue_that_is_being_restored(node, monke
     last = back_up(node, repository)
     assert prune(repository, 1, node.client_environment).kept == [last.name]
     assert in_new_cluster(repository, lambda client: drain(client, "q")) == [b"1"]
+
+
+def test_the_last_copies_outlast_the_backups_of_a_standby_site():
+    repository = new_repository()
+
+    def pruned():
+        return prune(repository, 1, sites.east.client_environment).kept
+
+    async def switch_over(east, west, name):
+        await sync(east, west, name)
+        await west.cluster.promote(name)
+        await east.delete_queue(name, force=True)
+        await sync(west, east, name)
+
+    async def scenario(east, west):
+        async def nightly(needs="one"):
+            return await creating.create(east, repository, needs=needs)
+
+        await nightly("all")  # A cluster without queues lacks nothing.
+        for name in "ab":
+            await east.create_queue(name)
+            await east.send(name, name.encode())
+        older = await nightly()
+        await east.send("a", b"later")
+        with_a = await nightly()
+        await switch_over(east, west, "a")
+        with pytest.raises(QueueNotFound, match=r"no backup was made.*messages of a:"):
+            await nightly("all")
+        await nightly()
+        with_b = await nightly()
+        await switch_over(east, west, "b")
+        with pytest.raises(QueueNotFound, match="messages of a, b:"):
+            await nightly()
+        assert repository.backups()[-1] == with_b.name
+        empty = await nightly("none")
+        mark = f"damaged/{with_a.queues[0].partitions[0].state[0]}"
+        repository.store.write(mark, b"")
+        assert pruned() == [older.name, with_a.name, with_b.name, empty.name]
+        repository.store.delete(mark)
+        assert pruned() == [with_a.name, with_b.name, empty.name]
+        await restore(east, repository, with_a, names={"a": "copy"})
+        assert await drain(east, "copy") == [b"a", b"later"]
+        await east.cluster.promote("a")
+        await east.delete_queue("b", force=True)
+        assert [(await nightly("all")).name] == pruned()
+
+    with Sites() as sites:
+        sites.run(scenario)
+
+
+@pytest.mark.parametrize("rival", [None, "running", "finished"])
+def test_prune_needs_no_space(node, monkeypatch, rival):
+    """The store is full of what a failed backup has left, and has no backup to delete."""
+    repository, outside = new_repository(), node.client_environment
+    store, name = repository.store, back_up(node, repository).name
+    before, write = dict(store.files), store.write
+    store.files |= {f"objects/{number:064x}": b"x" for number in range(20)}
+    room = len(store.files) - 3
+
+    def limited(file, data):
+        if len(store.files) >= room:
+            if rival == "finished" and len(store.files) < room + 3:
+                write("backups/29990101T000000.000000Z", b"")
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(file, data)
+
+    monkeypatch.setattr(store, "write", limited)
+    if rival == "running":
+        write("locks/create-1", b"%d" % outside.clock.wall())
+    if rival:
+        with pytest.raises(Busy):
+            prune(repository, 1, outside)
+        assert len(store.files) >= room + 3
+    else:
+        assert prune(repository, 1, outside) == ([name], [], 20)
+        assert store.files == before
 
 
 def test_a_backup_made_on_a_wrong_clock_does_not_stay_the_newest(node):

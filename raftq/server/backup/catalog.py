@@ -25,6 +25,7 @@ from raftq.server.routing.router import Router
 from raftq.wire import operations as ops
 
 _PAGE_BYTES: Final = 512 * KIB
+_VERSIONS_MAX: Final = 8
 
 
 class _User(Struct):
@@ -53,6 +54,8 @@ class BackupCatalog:
         self._proposer = proposer
         self._master_keys = master_keys
         self._calls = Calls(context, router)
+        self._versions: dict[bytes, bytes] = {}
+        """By digest, what is being read in pages. A large catalog may change faster than it is read."""
         operations.register(ops.BACKUP_LEASE, proposer.when_current(self._lease))
         operations.register(ops.BACKUP_CATALOG, proposer.when_current(self._catalog))
         operations.register(ops.BACKUP_USERS, proposer.when_current(self._users))
@@ -76,18 +79,25 @@ class BackupCatalog:
         header = commands.encode(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))
         self._proposer.propose(request, header, answer_map(request, lambda _: {}))
 
-    def _page(self, value: object, position: int) -> ops.CatalogPage:
-        data = msgspec.json.encode(value)
+    def _page(self, current: Callable[[], object], fields: ops.GetCatalog) -> ops.CatalogPage:
+        data = self._versions.pop(fields.get("digest") or b"", b"") or msgspec.json.encode(
+            current()
+        )
+        digest, stop = sha256(data).digest(), fields["position"] + _PAGE_BYTES
+        if stop < len(data):
+            self._versions[digest] = data
+            if len(self._versions) > _VERSIONS_MAX:
+                del self._versions[next(iter(self._versions))]
         return {
-            "data": data[position : position + _PAGE_BYTES],
+            "data": data[fields["position"] : stop],
             "size": len(data),
-            "digest": sha256(data).digest(),
+            "digest": digest,
             "now": self._context.environment.clock.wall(),
         }
 
     def _catalog(self, request: Request[ops.CatalogPage], fields: ops.GetCatalog) -> None:
-        catalog = _catalog_of(self._router.metadata(), self._context.host.identity.cluster)
-        request.answer_map(self._page(catalog, fields["position"]))
+        metadata, cluster = self._router.metadata(), self._context.host.identity.cluster
+        request.answer_map(self._page(lambda: _catalog_of(metadata, cluster), fields))
 
     def _users(self, request: Request[ops.CatalogPage], fields: ops.GetCatalog) -> None:
         async def read() -> ops.CatalogPage:
@@ -112,7 +122,7 @@ class BackupCatalog:
                 for subject, row in sorted(directory.quotas.items())
                 if subject.startswith("queue:")
             }
-            return self._page({"users": users, "queue_quotas": quotas}, fields["position"])
+            return self._page(lambda: {"users": users, "queue_quotas": quotas}, fields)
 
         self._serve(request, read)
 
@@ -182,6 +192,7 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
         "incomplete": incomplete,
         "imported": [each["name"] for each in queues if each["id"] in imported],
         "deleting": [each.queue for each in metadata.queues() if each.state == "deleting"],
+        "creating": [each.queue for each in metadata.queues() if each.state == "creating"],
         "next_queue": metadata.next_queue,
         "settings": {k: v for k, v in asdict(metadata.settings).items() if v != defaults[k]},
     }

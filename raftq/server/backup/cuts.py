@@ -240,7 +240,11 @@ class BackupCuts:
         if not self._share.may_spend():
             self._calls.spawn(self._retry(request))
             return
-        partition = _live(group, fields["queue"], fields["partition"])
+        try:
+            partition = _live(group, fields["queue"], fields["partition"])
+        except QueueNotFound as error:
+            request.fail(error)  # If it were raised, the router would ask group 0 and answer Busy.
+            return
         released, end = partition.released, partition.next_offset
         if fields["cut"] and (cut := self._find(request, fields)):
             captured = _captured(cut, fields)

@@ -42,16 +42,17 @@ class StandbyPartitions:
         operations.register(ops.SAVE_STATE, self._save)
 
     def _lead(self, request: Request, fields: ops.InMove) -> Step | None:
-        """None if the request was forwarded. The group knows which runs have ended.
+        """None if the request was forwarded or answered. The group knows which runs have ended.
 
-        Raises: Busy, InvalidArgument, ProducerFenced, QueueNotFound.
+        Raises: Busy, InvalidArgument, ProducerFenced.
         """
         if (group := self._router.lead_or_forward(request, fields["group"])) is None:
             return None
         metadata, key = self._router.metadata(), (fields["queue"], Partition(fields["partition"]))
         row, host = metadata.standbys.get(key[0]), metadata.group_of(*key)
         if metadata.was_deleted(key[0]):
-            raise QueueNotFound(f"standby queue {key[0]} was deleted")
+            request.fail(QueueNotFound(f"standby queue {key[0]} was deleted"))
+            return None
         if host is None or (row is not None and row.run < fields["move"]):
             raise Busy("this node does not know the mirror's run yet", retry_after=0.02)
         if row is None or host != group.group:

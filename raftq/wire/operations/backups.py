@@ -20,7 +20,7 @@ from raftq.wire.operations.declaration import (
 )
 
 BACKUP_LEASE_MICROS = 30 * SECOND
-BACKUP_HOLD_MICROS_MAX = 10 * SECOND
+BACKUP_HOLD_MICROS_MAX = 60 * SECOND
 BACKUP_CAPTURES_MAX = 100
 
 
@@ -36,7 +36,7 @@ BACKUP_LEASE = Operation(
 """Keeps moves and other backups from starting for 30 seconds, or ends that. `run` is a random number.
 `cut_at` is the time of a backup that is now complete, or 0."""
 
-GetCatalog = TypedDict("GetCatalog", {"position": int})
+GetCatalog = TypedDict("GetCatalog", {"position": int, "digest": NotRequired[bytes | None]})
 CatalogPage = TypedDict("CatalogPage", {"data": bytes, "size": int, "digest": bytes, "now": int})
 
 
@@ -50,11 +50,12 @@ class CatalogQueue(TypedDict):
 
 
 class Catalog(TypedDict):
-    """`obstacle` says why no cut can be taken now. `settings` has those that differ from their defaults.
+    """`obstacle` says why a cut may miss a queue now. `settings` has those that differ from their defaults.
 
     `incomplete` names the queues whose messages have yet to arrive from a backup or another cluster.
     `imported` names those that have arrived, as far as the list of moves goes back.
     The queues in `deleting` may still have messages for their dead-letter queues.
+    Those in `creating` may lack some of their partitions.
     """
 
     cluster: str
@@ -64,6 +65,7 @@ class Catalog(TypedDict):
     incomplete: list[str]
     imported: list[str]
     deleting: list[QueueId]
+    creating: NotRequired[list[QueueId]]
     next_queue: int
     settings: dict[str, Any]
 
@@ -71,7 +73,8 @@ class Catalog(TypedDict):
 BACKUP_CATALOG = Operation(
     "backup_catalog", GetCatalog, CatalogPage, "admin", "metadata leader", audit="first read"
 )
-"""A page of the queue definitions and settings, as JSON. Start again if the `digest` changes."""
+"""A page of the queue definitions and settings, as JSON. With the first page's `digest`, later pages are of the
+same version if the node still has that. Start again if the `digest` changes."""
 
 BACKUP_USERS = Operation("backup_users", GetCatalog, CatalogPage, "admin", "metadata leader")
 """Likewise the users, with their password verifiers, credentials and master keys, and the queues' quotas."""
