@@ -19,6 +19,23 @@ if TYPE_CHECKING:
 
 FAILED = 1
 
+KindsOption = Annotated[
+    list[str] | None,
+    typer.Option("--kind", help="Only faults of this kind, e.g. kill; may be repeated."),
+]
+ProgressOption = Annotated[
+    bool,
+    typer.Option("--progress", help="Make hardware slow, and demand that calls end in time."),
+]
+FixedConditionsOption = Annotated[
+    str | None,
+    typer.Option(help='--progress with only these conditions, e.g. "sync=500ms mbit=10".'),
+]
+BugOption = Annotated[
+    str | None,
+    typer.Option(help="Plant this known bug and run the scenario that detects it."),
+]
+
 
 def simulate(
     seed: Annotated[
@@ -36,28 +53,16 @@ def simulate(
     seconds: Annotated[float, typer.Option(**DURATION, help="Virtual time under load.")] = 30,
     operations: Annotated[int, typer.Option(min=1, help="Client operations.")] = 2_000,
     faults: Annotated[int, typer.Option(min=0, help="Number of faults to inject per seed.")] = 5,
-    kind: Annotated[
-        list[str] | None,
-        typer.Option("--kind", help="Only faults of this kind, e.g. kill; may be repeated."),
-    ] = None,
+    kind: KindsOption = None,
     moves: Annotated[
         bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")
     ] = False,
     limits: Annotated[
         bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
     ] = False,
-    progress: Annotated[
-        bool,
-        typer.Option("--progress", help="Make hardware slow, and demand that calls end in time."),
-    ] = False,
-    conditions: Annotated[
-        str | None,
-        typer.Option(help='--progress with only these conditions, e.g. "sync=500ms mbit=10".'),
-    ] = None,
-    bug: Annotated[
-        str | None,
-        typer.Option(help="Plant this known bug and run the scenario that detects it."),
-    ] = None,
+    progress: ProgressOption = False,
+    conditions: FixedConditionsOption = None,
+    bug: BugOption = None,
     jobs: Annotated[int, typer.Option("--jobs", "-j", min=1, help="Seeds to run in parallel.")] = 1,
     table: Annotated[
         bool, typer.Option("--table", help="Print the events, with one column per node.")

@@ -81,6 +81,13 @@ def enter_mounts() -> None:
     _unshare(CLONE_NEWNS)
 
 
+def enter_network(namespace: str) -> None:
+    """Move this thread into a named network namespace. Raises: MissingError."""
+    with Path("/run/netns", namespace).open("rb") as file:
+        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNET) != 0:
+            raise MissingError(f"setns: {os.strerror(ctypes.get_errno())}")
+
+
 def _unshare(flags: int) -> None:
     library = ctypes.CDLL(None, use_errno=True)
     if library.unshare(flags) != 0:
@@ -127,6 +134,14 @@ def check_filter() -> None:
     )
     if done.returncode:
         raise MissingError(f"nft: {done.stderr.strip().splitlines()[0]}")
+
+
+def check_tunnels() -> None:
+    """Raises: MissingError unless TUN devices can be made."""
+    try:
+        os.close(os.open("/dev/net/tun", os.O_RDWR))
+    except OSError as error:
+        raise MissingError(f"/dev/net/tun is needed: {error.strerror}") from error
 
 
 def check_small_disks(directory: Path) -> None:

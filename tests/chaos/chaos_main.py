@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import chaos_capabilities as capabilities
+import chaos_progress
 from chaos_capabilities import MissingError
 from chaos_disk_faults import DISK_FAULTS
 from chaos_faults import FAULTS, Fault
@@ -32,6 +33,8 @@ from chaos_report import as_object, as_text
 from chaos_run import Run
 
 from raftq.env import loop
+from raftq.errors import InvalidArgument
+from raftq.sim.progress.conditions import Conditions
 
 ALL: dict[str, Fault] = FAULTS | DISK_FAULTS
 AROUND_SECONDS = 60.0
@@ -50,12 +53,22 @@ examples:
   tools/chaos --seconds 90 --faults kill_leader     how long does a killed leader hurt?
   tools/chaos --seconds 60 --nodes 5 --faults partial,bridge,split
   tools/chaos --seconds 60 --keep /var/tmp/look     keep data, logs and histories to look at
+  tools/chaos --progress --seed 7                   slow hardware, as in raftq simulate --progress
+  tools/chaos --conditions "sync=500ms onset=3"     the same with these conditions
+  tools/chaos --benchmark                           how much of a slow disk or link is used?
 
 The table says for each fault how many messages were acknowledged, lost and stored twice, and for how
 long a partition accepted nothing: from one successful publish to the next, with one publish every ten
 milliseconds. Exit status 0 only without any violation. It needs root, and says what else is missing:
 nft for partitions, cc for disk and clock faults, mkfs.ext4 and loop devices for full disks.
 """
+
+
+def _conditions(text: str) -> Conditions:
+    try:
+        return Conditions.parse(text)
+    except InvalidArgument as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 def arguments_of(words: list[str]) -> argparse.Namespace:
@@ -67,8 +80,14 @@ def arguments_of(words: list[str]) -> argparse.Namespace:
         epilog=EPILOG.format(faults=faults),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument(
-        "--seconds", type=float, required=True, help="how long to inject faults; 0 runs each once"
+    mode = parser.add_mutually_exclusive_group(required=True)
+    mode.add_argument("--seconds", type=float, help="how long to inject faults; 0 runs each once")
+    mode.add_argument(
+        "--progress", action="store_true", help="make hardware slow; calls must end in time"
+    )
+    mode.add_argument("--conditions", type=_conditions, help="--progress with these conditions")
+    mode.add_argument(
+        "--benchmark", action="store_true", help="measure throughput on slow disks and links"
     )
     parser.add_argument("--seed", type=int, help="seed of the fault schedule; random by default")
     parser.add_argument("--faults", help="comma-separated fault names; see below")
@@ -77,7 +96,10 @@ def arguments_of(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep everything there")
     parser.add_argument("--inside", help=argparse.SUPPRESS)
     found = parser.parse_args(words)
-    if not 0 <= found.seconds <= 86_400:
+    if found.seconds is None:
+        if found.faults or found.nodes != 3:
+            parser.error("--faults and --nodes need --seconds")
+    elif not 0 <= found.seconds <= 86_400:
         parser.error("--seconds is 1 to 86400, or 0: each fault once")
     names = found.faults.split(",") if found.faults else list(ALL)
     for name in names:
@@ -167,6 +189,8 @@ def run_inside(wanted: argparse.Namespace) -> int:
     place = Path(wanted.inside)
     capabilities.enter_mounts()
     subprocess.run(["mount", "-t", "proc", "proc", "/proc"], check=True)
+    if wanted.seconds is None:
+        return _run_slow(wanted, place)
     faults, missing, layer = usable(wanted.names, place)
     if not faults:
         skip("; ".join(sorted(set(missing.values()))), as_json=wanted.json)
@@ -190,6 +214,33 @@ def run_inside(wanted: argparse.Namespace) -> int:
     return 1 if report["violations"] else 0
 
 
+def _run_slow(wanted: argparse.Namespace, place: Path) -> int:
+    try:
+        capabilities.check_tunnels()
+        layer = capabilities.build_layer(place)
+    except MissingError as error:
+        skip(str(error), as_json=wanted.json)
+
+    async def run() -> dict[str, Any]:
+        _cancel_on_signals()
+        if wanted.benchmark:
+            return await chaos_progress.benchmark(place, layer)
+        return await chaos_progress.check(wanted.seed, wanted.conditions, place, layer)
+
+    report = loop.run(run())
+    report["status"] = "failed" if report["violations"] else "passed"
+    report["kept"] = str(place) if report["violations"] or wanted.keep is not None else ""
+    print(json.dumps(report) if wanted.json else chaos_progress.as_text(report), flush=True)
+    return 1 if report["violations"] else 0
+
+
+def _cancel_on_signals() -> None:
+    running, this = asyncio.get_running_loop(), asyncio.current_task()
+    assert this is not None
+    for number in (signal.SIGINT, signal.SIGTERM):
+        running.add_signal_handler(number, this.cancel)
+
+
 async def _run(
     wanted: argparse.Namespace,
     faults: dict[str, Fault],
@@ -198,10 +249,7 @@ async def _run(
     network: Network,
     place: Path,
 ) -> dict[str, Any]:
-    running, this = asyncio.get_running_loop(), asyncio.current_task()
-    assert this is not None
-    for number in (signal.SIGINT, signal.SIGTERM):
-        running.add_signal_handler(number, this.cancel)
+    _cancel_on_signals()
     progress = lambda text: print(text, file=sys.stderr, flush=True)  # noqa: E731 - one line.
     progress(
         f"tools/chaos: seed {wanted.seed}, {wanted.nodes} nodes, {wanted.seconds:g} s of "

@@ -22,7 +22,7 @@ Cut = tuple[str, str]
 """(from, to): packets of the first do not reach the second."""
 
 
-def _ip(*words: str) -> None:
+def ip(*words: str) -> None:
     subprocess.run(["ip", *words], check=True, stdin=subprocess.DEVNULL)
 
 
@@ -38,18 +38,18 @@ class Network:
     def build(self) -> None:
         Path("/run/netns").mkdir(parents=True, exist_ok=True)
         subprocess.run(["mount", "-t", "tmpfs", "none", "/run/netns"], check=True)
-        _ip("link", "set", "lo", "up")
-        _ip("link", "add", "chaos", "type", "bridge")
-        _ip("addr", "add", f"{OBSERVER}/24", "dev", "chaos")
-        _ip("link", "set", "chaos", "up")
+        ip("link", "set", "lo", "up")
+        ip("link", "add", "chaos", "type", "bridge")
+        ip("addr", "add", f"{OBSERVER}/24", "dev", "chaos")
+        ip("link", "set", "chaos", "up")
         for name, address in self.addresses.items():
             space, port = self._prefix + name, f"to-{name}"
-            _ip("netns", "add", space)
-            _ip("link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", space)
-            _ip("link", "set", port, "master", "chaos", "up")
-            _ip("-n", space, "addr", "add", f"{address}/24", "dev", "eth0")
-            _ip("-n", space, "link", "set", "eth0", "up")
-            _ip("-n", space, "link", "set", "lo", "up")
+            ip("netns", "add", space)
+            ip("link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", space)
+            ip("link", "set", port, "master", "chaos", "up")
+            ip("-n", space, "addr", "add", f"{address}/24", "dev", "eth0")
+            ip("-n", space, "link", "set", "eth0", "up")
+            ip("-n", space, "link", "set", "lo", "up")
         if self.can_filter:
             for name in self.addresses:
                 self._filter(
@@ -60,6 +60,9 @@ class Network:
 
     can_filter = True
     """Without packet filters there is no cutting; nobody asks for it then."""
+
+    def namespace(self, name: str) -> str:
+        return self._prefix + name
 
     def inside(self, name: str) -> list[str]:
         """What to put before a command so that it runs on that machine."""

@@ -38,6 +38,7 @@ _FIELDS = (
     "sync_errors_given",
     "syncs",
     "spares",
+    "sync_delay",
 )
 _FIELD = struct.Struct("<q")
 
@@ -75,9 +76,16 @@ class Nodes(Processes):
     """A cluster of node processes, each on its own machine of the network."""
 
     def __init__(
-        self, count: int, *, data: Path, network: Network, layer: Path | None, recording: bool
+        self,
+        count: int,
+        *,
+        data: Path,
+        network: Network,
+        layer: Path | None,
+        recording: bool = False,
+        groups: int = 0,
     ) -> None:
-        super().__init__(count, data=data)
+        super().__init__(count, data=data, groups=groups)
         self._network = network
         self._library = layer
         self._lives: collections.Counter[str] = collections.Counter()
@@ -87,13 +95,13 @@ class Nodes(Processes):
             self.layers[name] = Layer(data / f"{name}.control")
             self.layers[name].set(recording=recording)
             self.boot_path(name).write_text(str(uuid.uuid4()))
-
-    async def _choose_addresses(self, founders: object) -> None:
-        for name in self.names:
-            address = self._network.addresses[name]
+            address = network.addresses[name]
             self.addresses[name] = NodeAddresses(
                 f"{address}:{_PORT_CLIENTS}", f"{address}:{_PORT_PEERS}", f"{address}:{_PORT_ADMIN}"
             )
+
+    async def _choose_addresses(self, founders: object) -> None:
+        """They are fixed."""
 
     def undo_path(self, name: str) -> Path:
         """The node's undo log since its last power loss."""

@@ -65,16 +65,7 @@ def as_text(report: dict[str, Any]) -> str:
         for row in report["faults"]
     ]
     totals = ["all", "", *(str(report[key]) for key in ("acked", "lost", "duplicated")), "", ""]
-    table = [list(_COLUMNS), *rows, totals]
-    widths = [max(len(row[column]) for row in table) for column in range(len(_COLUMNS))]
-    lines = [
-        "  ".join(
-            cell.ljust(width) if not column else cell.rjust(width)
-            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ).rstrip()
-        for row in table
-    ]
-    lines.insert(1, "  ".join("-" * width for width in widths))
+    lines = table_lines([list(_COLUMNS), *rows, totals])
     lines += [f"skipped {name}: {reason}" for name, reason in report["skipped"].items()]
     if report["damaged"]:
         lines.append(f"damaged on purpose: {report['damaged']}")
@@ -86,3 +77,17 @@ def as_text(report: dict[str, Any]) -> str:
         f"{report['delivered']} deliveries; again with: {report['repeat']}"
     )
     return "\n".join(lines)
+
+
+def table_lines(table: list[list[str]]) -> list[str]:
+    """Aligned rows, of which the first is the heading."""
+    widths = [max(len(row[column]) for row in table) for column in range(len(table[0]))]
+    lines = [
+        "  ".join(
+            cell.ljust(width) if not column else cell.rjust(width)
+            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
+        ).rstrip()
+        for row in table
+    ]
+    lines.insert(1, "  ".join("-" * width for width in widths))
+    return lines

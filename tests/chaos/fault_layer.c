@@ -1,7 +1,7 @@
 /* The disk and the wall clock of one node, as a library that is preloaded into its process.
  *
  * What it does is said by a control block (a file that the harness maps, too), at any time:
- * syncs or writes that fail with EIO, syncs or writes that stall, a wall clock that is off. With
+ * syncs or writes that fail with EIO, syncs or writes that stall, slow syncs, a wall clock that is off. With
  * `recording` it also keeps an undo log, from which the harness makes the state after a power loss:
  *
  *   before a file below the root is changed, a record says how to take the change back;
@@ -47,6 +47,7 @@ struct control {
     volatile int64_t sync_errors_given; /* counted for the harness */
     volatile int64_t syncs;
     volatile int64_t spares;            /* errors hit files that are being prepared, not those in use */
+    volatile int64_t sync_delay;        /* nanoseconds that every sync takes longer */
 };
 
 #define REAL(name) ({ if (!real_##name) real_##name = dlsym(RTLD_NEXT, #name); real_##name; })
@@ -109,6 +110,12 @@ static void stall(volatile int64_t *until) {
     struct timespec step = {0, 2000000};
     while (now() < *until) nanosleep(&step, NULL);
     errno = kept;
+}
+
+static void hold_sync(void) {
+    int64_t until = now() + control->sync_delay;
+    stall(&until);
+    stall(&control->sync_stall_until);
 }
 
 /* One of so many errors is taken; 0 when none is left. */
@@ -198,7 +205,7 @@ static int sync_with(int fd, int (*real)(int)) {
     if (!is_ours(fd)) return real(fd);
     int is_directory = 0;
     uint64_t inode = inode_of(fd, &is_directory), through = sequence;
-    stall(&control->sync_stall_until);
+    hold_sync();
     if (fails(fd, &control->sync_errors)) {
         __atomic_add_fetch(&control->sync_errors_given, 1, __ATOMIC_SEQ_CST);
         errno = EIO;
@@ -218,7 +225,7 @@ struct later { aio_context_t context; struct iocb request; int fd; };
 static void *submit_later(void *given) {
     struct later *later = given;
     struct iocb *list[1] = {&later->request};
-    stall(&control->sync_stall_until);
+    hold_sync();
     REAL(syscall)(SYS_io_submit, later->context, 1L, list);
     close(later->fd);
     free(later);
@@ -240,7 +247,7 @@ static long submit(aio_context_t context, struct iocb **list) {
             break;
         }
     pthread_mutex_unlock(&lock);
-    if (now() >= control->sync_stall_until) return REAL(syscall)(SYS_io_submit, context, 1L, list);
+    if (!control->sync_delay && now() >= control->sync_stall_until) return REAL(syscall)(SYS_io_submit, context, 1L, list);
     /* A slow disk takes the request at once and answers late: it waits on a thread of its own. */
     struct later *later = malloc(sizeof *later);
     pthread_t thread;

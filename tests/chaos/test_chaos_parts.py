@@ -17,6 +17,7 @@ from chaos_history import Probes
 from chaos_judge import Times, Verdict, judge_histories, judge_sizes
 from chaos_network import CLIENTS, between, is_served
 from chaos_power import Image, read_undo
+from chaos_relay import Link, Schedule
 
 # --- Judge -------------------------------------------------------------------------------------
 
@@ -237,3 +238,11 @@ def test_help_names_every_fault(capsys):
         chaos_main.main(["--help"])
     text = capsys.readouterr().out
     assert all(name in text for name in FAULTS)
+
+
+def test_the_relay_delays_and_paces_packets_and_drops_what_it_cannot_queue():
+    schedule = Schedule([Link([("a", "b"), ("a", "c")], delay=0.1, bytes_per_second=10_000)])
+    arrivals = [schedule.arrival("a", target, 1_000, now=5.0) for target in "bcbc"]
+    assert arrivals == [pytest.approx(5.2), pytest.approx(5.3), pytest.approx(5.4), None]
+    assert schedule.arrival("a", "b", 1_000, now=9.0) == pytest.approx(9.2)
+    assert schedule.arrival("b", "a", 1_000, now=9.0) is None

@@ -43,6 +43,23 @@ def test_a_kill_and_a_partition_lose_and_double_nothing():
 
 
 @needs_namespaces
+@pytest.mark.soak
+@pytest.mark.timeout(300)
+def test_slow_conditions_take_effect_and_calls_end_in_time():
+    conditions = "groups=1 sync=50ms client_round_trip=100ms mbit=8 message=300KB onset=1"
+    done = subprocess.run(
+        [sys.executable, MAIN, "--seed", "1", "--conditions", conditions, "--json"],
+        capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
+    )  # fmt: skip
+    report = json.loads(done.stdout.splitlines()[-1])
+    if report["status"] == "skipped":
+        pytest.skip(report["reason"])
+    assert (done.returncode, report["violations"]) == (0, [])
+    seconds = {row["call"]: row["seconds"] for row in report["rows"]}
+    assert seconds["large send"] >= 0.05 + 0.1 + 0.3
+
+
+@needs_namespaces
 def test_a_run_that_is_stopped_leaves_nothing():
     words = ["--seconds", "60", "--seed", "1", "--faults", "disk_full,pause_node"]
     with subprocess.Popen(

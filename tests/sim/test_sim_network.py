@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftq.ids import Micros
+from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import SimLoop, SimulationError
 from raftq.sim.environment.network import Fabric, Latency
 from raftq.sim.environment.process import Process
@@ -414,3 +415,57 @@ def test_a_cancelled_connect_leaves_no_end_behind():
         loop.run_for(SECOND)
         assert task.cancelled()
         assert world.fabric._ends == {}
+
+
+def slow_down(world, *, bytes_per_second=100_000, delay=0, buffer=64_000):
+    for hosts in (("n1", "n2"), ("n2", "n1")):
+        world.fabric.lines[hosts] = Line(
+            delay_micros=delay, bytes_per_second=bytes_per_second, buffer_bytes=buffer
+        )
+
+
+def test_a_slow_line_delivers_gradually_and_holds_the_sender_back(world):
+    near, far = world.connect(buffer_bytes=100_000)
+    slow_down(world)
+    data = bytes(range(250)) * 2_000
+    sent(world, near, data)
+    assert near.transport.get_write_buffer_size() == len(data) - 64_000
+    assert near.events == ["made", "pause"]
+    for second in (1, 2, 3):
+        world.loop.run_for(SECOND)
+        assert len(far.received) == pytest.approx(second * 100_000, abs=5_000)
+        assert near.transport.get_write_buffer_size() == len(data) - 64_000 - len(far.received)
+    world.processes["n1"].call(near.transport.close)
+    world.loop.run_for(3 * SECOND)
+    assert far.received == data
+    assert near.events == ["made", "pause", "resume", "lost"]
+    assert far.events == ["made", "eof", "lost"]
+
+
+def test_connections_share_a_slow_line_equally(world):
+    slow_down(world)
+    pairs = [world.connect(buffer_bytes=100_000) for _ in range(2)]
+    for near, _ in pairs:
+        sent(world, near, bytes(500_000))
+    world.loop.run_for(2 * SECOND)
+    assert [len(far.received) for _, far in pairs] == pytest.approx([100_000] * 2, abs=5_000)
+
+
+def test_a_distant_peer_gets_one_buffer_per_round_trip(world):
+    slow_down(world, bytes_per_second=10**9, delay=SECOND // 2)
+    near, far = world.connect(buffer_bytes=100_000)
+    assert world.loop.time() == pytest.approx(1, abs=0.05)
+    sent(world, near, bytes(500_000))
+    for buffers in (1, 2, 3):
+        world.loop.run_for(SECOND)
+        assert len(far.received) == buffers * 64_000
+
+
+def test_the_kernel_sends_what_a_killed_process_left_in_the_socket(world):
+    slow_down(world)
+    near, far = world.connect(buffer_bytes=100_000)
+    sent(world, near, bytes(100_000))
+    world.processes["n1"].kill()
+    world.fabric.process_killed(world.processes["n1"])
+    world.loop.run_for(2 * SECOND)
+    assert (len(far.received), far.events) == (64_000, ["made", "eof", "lost"])

@@ -44,7 +44,7 @@ class Calls:
         self.ended: list[Call] = []
         self.queues: list[str] = []
         """The queues that have been created."""
-        self._clock = clock
+        self.clock = clock
         self._excused_until = 0.0
         self._numbers = itertools.count(1)
 
@@ -57,7 +57,7 @@ class Calls:
         self.excuse(self._elections_seconds)
 
     def excuse(self, seconds: float) -> None:
-        self._excused_until = max(self._excused_until, self._clock() + seconds)
+        self._excused_until = max(self._excused_until, self.clock() + seconds)
 
     @property
     def _elections_seconds(self) -> float:
@@ -65,12 +65,12 @@ class Calls:
 
     async def timed(self, name: str, cost: Cost, call: Awaitable[Outcome]) -> Outcome:
         """Await a call. Raises: ViolationError if it fails or outlasts its bound."""
-        began, need, bound = self._clock(), self.conditions.need(cost), self.conditions.bound(cost)
+        began, need, bound = self.clock(), self.conditions.need(cost), self.conditions.bound(cost)
         task = asyncio.ensure_future(call)
         try:
             while not task.done():
                 allowed = max(self._excused_until - began, 0) + bound
-                left = began + allowed - self._clock()
+                left = began + allowed - self.clock()
                 if left <= 0:
                     raise ViolationError(
                         f"{name}, begun at {began:.3f} s, did not end within its bound of "
@@ -80,13 +80,13 @@ class Calls:
             return task.result()
         except RaftqError as error:
             raise ViolationError(
-                f"{name}, begun at {began:.3f} s, failed after {self._clock() - began:.1f} s; it "
+                f"{name}, begun at {began:.3f} s, failed after {self.clock() - began:.1f} s; it "
                 f"needs {need:.2f} s, and its bound is {bound:.1f} s: {type(error).__name__}: {error}"
             ) from None
         finally:
             task.cancel()
             bound += max(self._excused_until - began, 0)
-            self.ended.append(Call(name, began, self._clock() - began, need, bound))
+            self.ended.append(Call(name, began, self.clock() - began, need, bound))
 
     def body(self, queue: str, size: int) -> bytes:
         """A unique body of `size` bytes, which the ledger expects in this queue."""
@@ -104,7 +104,7 @@ class Calls:
             self.ledger.delivered(delivery := delivery_of(message))
             if message.delivery_count > 1:
                 raise ViolationError(
-                    f"{delivery.payload} was redelivered at {self._clock():.3f} s (delivery "
+                    f"{delivery.payload} was redelivered at {self.clock():.3f} s (delivery "
                     f"{message.delivery_count}), although no consumer failed"
                 )
 

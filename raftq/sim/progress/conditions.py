@@ -1,13 +1,13 @@
 """The lasting conditions of a run, and the time that a call needs and may take under them."""
 
 import math
-import random
 from dataclasses import dataclass, fields, replace
 from typing import Any, Final, NamedTuple, Self
 
 from raftq.errors import InvalidArgument
 from raftq.limits import KIB, MAX_MESSAGE_BYTES, MIB
 from raftq.parsing import parse_choice, parse_duration, parse_size
+from raftq.sim.environment.entropy import generator
 
 MULTIPLE: Final = 4
 SLACK_SECONDS: Final = 2.0
@@ -171,8 +171,9 @@ def _throughput(mbit: float, round_trip: float) -> float:
     return min(bytes_per_second(mbit), SOCKET_BUFFER_BYTES_MAX / round_trip)
 
 
-def draw_conditions(choose: random.Random) -> Conditions:
+def draw_conditions(seed: int) -> Conditions:
     """Draw one kind of slowness in half of the runs, and several in the others."""
+    choose = generator(seed, "conditions")
     nodes = choose.choice((3, 3, 3, 3, 5))
 
     def between(low: float, high: float) -> float:

@@ -1,0 +1,120 @@
+"""A simulated cluster whose links, disks and processes can be made slow."""
+
+import asyncio
+import collections
+import itertools
+from collections.abc import Coroutine
+from typing import Any
+
+from raftq.client.client import AsyncClient
+from raftq.ids import Micros
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.line import Line
+from raftq.sim.environment.loop import MICROS, SimLoop
+from raftq.sim.environment.throttle import Throttle
+from raftq.sim.progress.conditions import Conditions, bytes_per_second
+from raftq.sim.progress.phases import FAILURE_SECONDS, Outcome, Terms
+
+STALLED_SYNCS = 1_000
+
+
+class SimTestbed:
+    """The `Testbed` of the simulator."""
+
+    def __init__(self, loop: SimLoop, seed: int, conditions: Conditions) -> None:
+        self.cluster = cluster = SimCluster(
+            loop, seed, nodes=conditions.nodes, clients=2, groups=conditions.groups
+        )
+        self._conditions = conditions
+        self._choose = generator(seed, "slowness")
+        self._throttles = {node: Throttle(loop, cluster.machine(node)) for node in cluster.nodes}
+        self._hosts = {host: cluster.start_client(host) for host in cluster.clients}
+
+    def start(self) -> None:
+        self.cluster.start()
+
+    def new_client(self, host: str, timeout: float) -> AsyncClient:
+        process, environment = self._hosts[host]
+        return process.call(AsyncClient, self.cluster.url, outside=environment, timeout=timeout)
+
+    def spawn(self, host: str, work: Coroutine[Any, Any, Outcome]) -> "asyncio.Future[Outcome]":
+        return self._hosts[host][0].spawn(work)
+
+    async def leaders(self) -> dict[int, str]:
+        groups = self.cluster.monitor.highest_term
+        return {group: node for group in groups if (node := self.cluster.leader(group))}
+
+    async def terms(self) -> dict[int, Terms]:
+        highest, handed_over = self.cluster.monitor.highest_term, self.cluster.monitor.handed_over
+        transfers = collections.Counter(
+            group for group, term in handed_over if term < highest[group]
+        )
+        return {
+            group: Terms(term - transfers[group], transfers[group])
+            for group, term in highest.items()
+        }
+
+    def fail(self, node: str, failure: str) -> None:
+        cluster, micros = self.cluster, Micros(FAILURE_SECONDS * MICROS)
+        cluster.loop.trace.event(cluster.loop.now, node, failure)
+        if failure == "kill":
+            cluster.kill(node)
+        elif failure == "freeze":
+            self._throttles[node].block(micros)
+        elif failure == "cut":
+            cluster.fabric.partition([node], [other for other in cluster.nodes if other != node])
+        else:
+            cluster.machine(node).disk.stall(micros, times=STALLED_SYNCS)
+
+    def heal(self) -> None:
+        self.cluster.fabric.heal()
+        self.cluster.end_stalls()
+        for node in self.cluster.nodes:
+            if not self.cluster.machine(node).is_up:
+                self.cluster.restart(node)
+
+    def slow_down(self) -> None:
+        cluster, nodes, conditions = self.cluster, self.cluster.nodes, self._conditions
+        cluster.loop.trace.event(cluster.loop.now, "", f"slow: {conditions}")
+        self._set_lines(conditions)
+        if conditions.sync:
+            for node in nodes[: conditions.slow_disks or None]:
+                delay = Micros(round(conditions.sync * MICROS))
+                cluster.machine(node).disk.slow_down(delay, self._throttles[node].block)
+        if gap := round(conditions.gap * MICROS):
+            period = round(conditions.cpu_period * MICROS)
+            for node in nodes[: conditions.starved or None]:
+                self._throttles[node].start_bursts(
+                    burst_micros=period - gap,
+                    gap_micros=gap,
+                    after_micros=self._choose.randrange(period),
+                )
+
+    def speed_up(self) -> None:
+        cluster = self.cluster
+        cluster.loop.trace.event(cluster.loop.now, "", "fast again")
+        self._set_lines(Conditions())
+        for node, throttle in self._throttles.items():
+            cluster.machine(node).disk.slow_down(Micros(0), throttle.block)
+            throttle.end_bursts()
+
+    def _set_lines(self, conditions: Conditions) -> None:
+        """Each pair of nodes has a link of its own. A client has one for all nodes."""
+        nodes, lines = self.cluster.nodes, self.cluster.fabric.lines
+
+        def line(mbit: float, round_trip: float) -> Line:
+            return Line(
+                delay_micros=round(round_trip * MICROS / 2),
+                bytes_per_second=bytes_per_second(mbit),
+                buffer_bytes=conditions.buffer_bytes(mbit, round_trip),
+            )
+
+        for source, target in itertools.permutations(nodes, 2):
+            lines[source, target] = line(conditions.mbit, conditions.round_trip)
+        for client in self.cluster.clients:
+            up, down = (
+                line(conditions.client_mbit, conditions.client_round_trip) for _ in range(2)
+            )
+            for node in nodes:
+                lines[client, node], lines[node, client] = up, down
