@@ -100,10 +100,10 @@ class Browser:
     ) -> Page:
         """Up to `limit` matching messages, by partition and offset. Raises: RaftqError."""
         router, page = self._router, self._page
-        info = await router.queue(self._queue, _REQUEST_SECONDS, refresh=True)
+        info = await router.queue(self._queue, self._seconds, refresh=True)
         if router.keyring.may_decrypt(info):
             self._open = await router.keyring.opener(
-                info, lambda request: router.call(request, _REQUEST_SECONDS)
+                info, lambda request: router.call(request, self._seconds)
             )
         now = router.outside.clock.monotonic
         deadline = now() + MAX_SECONDS * SECOND_US
@@ -123,6 +123,10 @@ class Browser:
                 page.examined += 1
                 page.unreadable += bool(peeked.problem)
         return page
+
+    @property
+    def _seconds(self) -> float:
+        return self._router.allow(_REQUEST_SECONDS)
 
     async def _scan(
         self, info: QueueInfo, start: Position, last_partition: int, states: Container[str]
@@ -151,7 +155,7 @@ class Browser:
             name=self._queue, subscription=self._subscription, partition=partition, start=start
         )
         try:
-            reply = await self._router.call(request, _REQUEST_SECONDS, group=info.groups[partition])
+            reply = await self._router.call(request, self._seconds, group=info.groups[partition])
         except ProtocolError:
             return [_Range(start, OFFSET_MAX, UNKNOWN)], None
         ranges = []
@@ -169,7 +173,7 @@ class Browser:
         while pending:
             offset = Offset(pending[0].start)
             yield Position(partition, offset), None
-            reply = await fetch(self._router, info, partition, offset, _REQUEST_SECONDS)
+            reply = await fetch(self._router, info, partition, offset, self._seconds)
             if not reply.batches:
                 return
             for stored in reply.batches:

@@ -267,7 +267,9 @@ class ExactMove:
     async def _send(self, member: Member, request: ops.Call[Any]) -> Any:
         if not self._is_fencing:
             return await member.call_group(request, member.timeout)
-        return await member.run(member.call_group(request, min(member.timeout, _FENCED_SECONDS)))
+        return await member.run(
+            member.call_group(request, min(member.timeout, member.allow(_FENCED_SECONDS)))
+        )
 
     async def _yield_to_others(self, partition: int) -> None:
         """Two movers that send a partition's state at once make each other start again."""

@@ -86,7 +86,7 @@ async def _status(registry: Registry, name: str) -> ClusterStatus:
     record, member = registry.cluster(name), registry.member(name)
     row = ClusterStatus(name, record.id, record.url, record.draining)
     try:
-        await member.probe(min(_PROBE_SECONDS, registry.timeout))
+        await member.probe(min(member.allow(_PROBE_SECONDS), registry.timeout))
         member.problem = None
         nodes, queues = (await member.status())["nodes"], await member.queue_stats()
     except (AuthenticationFailed, AccessDenied) as error:

@@ -43,7 +43,7 @@ log = logging.getLogger("raftq.federation")
 
 PROBE_INTERVAL_SECONDS: Final = 0.4
 PROBE_SECONDS: Final = 1.0
-"""A cluster is down after two probes in a row have failed."""
+"""A cluster is down after two probes in a row have failed. One that has been slow gets longer."""
 
 Result = TypeVar("Result")
 
@@ -80,6 +80,10 @@ class ClusterClient(PartitionClient):
     def public_url(self) -> str:
         """The URL without credentials."""
         return parse_url(self._url).public_url
+
+    def allow(self, seconds: float) -> float:
+        """The limit for a request that takes at most `seconds` while this cluster is fast."""
+        return self._router.allow(seconds)
 
     def pin(self, cluster_id: str) -> None:
         """Refuse every other cluster. Call before connecting."""
@@ -173,7 +177,7 @@ class Member(ClusterClient):
         failures = 0
         while not router.is_closed:
             try:
-                await _probe(router, PROBE_SECONDS)
+                await _probe(router, router.allow(PROBE_SECONDS))
             except RaftqError as error:
                 failures += 1
                 if failures < 2 or router.is_closed:
@@ -364,7 +368,7 @@ async def _arrival(reference: "weakref.ref[Member]", name: str, queue: QueueId) 
 
 
 async def _probe(router: Router, seconds: float) -> None:
-    await router.call(ops.METADATA(fresh=True), seconds)
+    await router.call(ops.METADATA(fresh=True), seconds, is_patient=True)
 
 
 class _ConsumerSettler:

@@ -30,7 +30,7 @@ async def release_moved(members: list[Member], *, goodbye: bool) -> None:
 
 async def _release(member: Member, name: str, queue: QueueId, *, goodbye: bool) -> None:
     with suppress(RaftqError, TimeoutError):
-        async with asyncio.timeout(min(member.timeout, _SECONDS_MAX)):
+        async with asyncio.timeout(min(member.timeout, member.allow(_SECONDS_MAX))):
             while True:
                 with suppress(Busy, QueueNotFound):  # It is moving again.
                     if await _attempt(member, name, queue, goodbye=goodbye):
@@ -66,5 +66,7 @@ async def _attempt(member: Member, name: str, queue: QueueId, *, goodbye: bool) 
     ]  # fmt: skip
     if info.id != number:
         return await holder.moved_to(name, number) is None
-    replies = await gather(holder.run(holder.call_group(each, _SECONDS_MAX)) for each in requests)
+    replies = await gather(
+        holder.run(holder.call_group(each, holder.allow(_SECONDS_MAX))) for each in requests
+    )
     return sum(each["partitions"] for each in replies) >= len(info.groups)

@@ -76,7 +76,7 @@ def _probes(clients: Clients) -> list[Route]:
     @alru_cache(ttl=0.5)
     async def has_leader() -> bool:
         try:
-            async with asyncio.timeout(_PROBE_SECONDS):
+            async with asyncio.timeout(clients.allow(_PROBE_SECONDS)):
                 # A quorum read. A node's status can still name a leader that is gone.
                 await clients.own.get_queue("readiness-probe")
         except QueueNotFound:

@@ -42,6 +42,10 @@ class Clients:
         """A new client with the gateway's options, which the caller must close."""
         return AsyncClient(**self._options(**overrides))
 
+    def allow(self, seconds: float) -> float:
+        """The limit for a request that takes at most `seconds` while the cluster is fast."""
+        return self.own._router.allow(seconds)  # noqa: SLF001
+
     def _options(self, **overrides: Any) -> dict[str, Any]:
         settings = self._settings
         options: dict[str, Any] = {"url": settings.url, "encryption_keys": self._keys}

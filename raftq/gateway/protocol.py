@@ -14,7 +14,7 @@ from raftq.env.descriptors import open_file_limit
 from raftq.env.tls.stream import TlsAcceptor, TlsPolicy
 from raftq.errors import TlsError
 from raftq.gateway.sqs import replies
-from raftq.limits import KIB, MIB
+from raftq.limits import CLIENT_BYTES_PER_SECOND_MIN, KIB, MIB
 from raftq.observability.admin_port import encode_answer, json_answer
 from raftq.pending import PendingConnections, Stage
 
@@ -28,9 +28,8 @@ MAX_CONNECTIONS: Final = 4_000
 """Per worker. Each may hold a long poll, which uses one of a node connection's 4,096 streams."""
 
 REQUEST_SECONDS: Final = 10.0
-MIN_BYTES_PER_SECOND: Final = 32 * KIB
-"""A request may take longer than `REQUEST_SECONDS` while its body arrives at this rate."""
 RESPONSE_SECONDS: Final = 30.0
+"""A request and a response may take longer than these while they keep up the minimum rate."""
 _LINGER_SECONDS: Final = 2.0
 
 
@@ -151,9 +150,20 @@ class LimitedProtocol(HttpToolsProtocol):
         super().on_message_complete()
 
     def pause_writing(self) -> None:
-        self._write_timer = self.loop.call_later(RESPONSE_SECONDS, self.transport.abort)
+        self._watch_response()
         self._pending.add(self, self.client, Stage.ANSWERED)
         super().pause_writing()
+
+    def _watch_response(self) -> None:
+        unsent = self.transport.get_write_buffer_size()
+        self._write_timer = self.loop.call_later(RESPONSE_SECONDS, self._check_response, unsent)
+
+    def _check_response(self, unsent_before: int) -> None:
+        sent = unsent_before - self.transport.get_write_buffer_size()
+        if sent >= CLIENT_BYTES_PER_SECOND_MIN * RESPONSE_SECONDS:
+            self._watch_response()
+        else:
+            self.transport.abort()
 
     def resume_writing(self) -> None:
         if self._write_timer is not None:
@@ -192,7 +202,7 @@ class LimitedProtocol(HttpToolsProtocol):
 
     def _check_progress(self, before: int) -> None:
         received = self._body_bytes
-        if received - before >= MIN_BYTES_PER_SECOND * REQUEST_SECONDS:
+        if received - before >= CLIENT_BYTES_PER_SECOND_MIN * REQUEST_SECONDS:
             self._read_timer = self.loop.call_later(REQUEST_SECONDS, self._check_progress, received)
         else:
             self._refuse(408, "The request did not arrive in time.")

@@ -66,6 +66,14 @@ _REPORT_MICROS: Final = 50_000
 """The least time between two unasked PONGs; well below a client's shortest tick."""
 _UPLOAD_BYTES: Final = 16 * 1024
 """A read of this size is likely to have more behind it, even if it ends with a frame."""
+_DOWNLOADS: Final = frozenset({FrameKind.DELIVERED, FrameKind.BATCHES})
+_DOWNLOAD_BYTES_MAX: Final = CONNECTION_WRITE_BUFFER_MAX * 3 // 4
+"""Unread bytes above which a client is told to ask again for messages, instead of being disconnected."""
+_LINK_IS_FULL: Final = errors.encode_error(
+    Busy("this client has a slow link, and earlier responses still wait for it", outcome="unknown")
+)
+_RECONNECT_ROUND_TRIPS: Final = 10
+"""To notice the loss, connect with TLS and a login, find the leader and attach a session."""
 _OLD_QUEUES_MAX: Final = 1_000
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
 _SESSION_OPERATION_BYTES_MAX = 512
@@ -283,6 +291,8 @@ class ClientConnection(BufferedProtocol):
         self._challenges = 0
         self._takes_reports = False
         self._next_report_at = 0
+        self._round_trip_millis = 0
+        """What a client on a slow link stated in its last PING."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("Transport", transport)
@@ -394,6 +404,7 @@ class ClientConnection(BufferedProtocol):
         elif kind == FrameKind.HELLO:
             self._handle_hello(frame)
         elif kind == FrameKind.PING:
+            self._round_trip_millis = stream if self._takes_reports else 0
             self._send([PONG])
             if self._wire.streams:
                 self._report(is_upload=False)
@@ -571,6 +582,8 @@ class ClientConnection(BufferedProtocol):
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
             self._requests.pop(stream, None)
+            if kind in _DOWNLOADS and self._takes_reports and self._would_overflow(parts):
+                kind, parts = FrameKind.ERROR, (_LINK_IS_FULL,)
             if hides_moves:
                 parts = homes.hide_moves(kind, parts)
             if kind == FrameKind.ERROR:
@@ -678,6 +691,12 @@ class ClientConnection(BufferedProtocol):
         if self._transport.get_write_buffer_size() > CONNECTION_WRITE_BUFFER_MAX:
             self._abort_slow_client()
 
+    def _would_overflow(self, parts: tuple[Buffer, ...]) -> bool:
+        unread = self._out_bytes + (
+            self._transport.get_write_buffer_size() if self._transport else 0
+        )
+        return bool(unread) and unread + sum(map(len, parts)) > _DOWNLOAD_BYTES_MAX
+
     def _abort_slow_client(self) -> None:
         self._out = []
         if self._transport is not None and not self._transport.is_closing():
@@ -741,4 +760,7 @@ class ClientConnection(BufferedProtocol):
         if self._goodbye:
             self._release()
         else:
-            self._disconnect_handler.later(RELEASE_DELAY_MICROS / 1_000_000, self._release)
+            reconnect = _RECONNECT_ROUND_TRIPS * min(self._round_trip_millis * 1_000, 2 * SECOND)
+            self._disconnect_handler.later(
+                (RELEASE_DELAY_MICROS + reconnect) / SECOND, self._release
+            )

@@ -4,6 +4,8 @@
 
 `received` counts all bytes that the node has read from the connection, after TLS. `slow` holds
 sentences about slow disks, slow links and starved processes in the cluster. Unknown fields are ignored.
+
+In turn, a client on a slow link puts its round trip, in milliseconds, in the `stream` field of its PINGs.
 """
 
 from typing import Final, NamedTuple
@@ -25,6 +27,10 @@ class Progress(NamedTuple):
 def progress_frame(progress: Progress) -> bytes:
     body = cbor.encode({"received": progress.received, "slow": list(progress.slow[:SENTENCES_MAX])})
     return b"".join(encode_frame(FrameKind.PONG, 0, body))
+
+
+def ping_frame(round_trip_millis: int) -> bytes:
+    return b"".join(encode_frame(FrameKind.PING, round_trip_millis))
 
 
 def decode_progress(body: memoryview | bytes) -> Progress:

@@ -403,6 +403,11 @@ def decode_settle(body: memoryview) -> Settle:
     )  # fmt: skip
 
 
+def item_of_receive(number: int) -> Item:
+    """As the only item of an EXTEND, it stands for what the session's receive `number` delivered."""
+    return Item(Partition(0), 0, Offset(number), Offset(number + 1))
+
+
 def encode_settled(reply: Settled) -> list[Buffer]:
     return [_COUNT.pack(len(reply.stale)) + pack_items(reply.stale)]
 

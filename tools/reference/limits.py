@@ -105,8 +105,11 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "unread responses, before the node closes the connection": _size(
             limits.CONNECTION_WRITE_BUFFER_MAX
         ),
-        "time to log in": _time(limits.HANDSHAKE_MICROS),
+        "time for each step of a login": _time(limits.HANDSHAKE_MICROS),
         "time to finish sending a frame": _time(limits.FRAME_MICROS),
+        "rate at which a frame, or a gateway's request or response, may take longer": (
+            f"{_size(limits.CLIENT_BYTES_PER_SECOND_MIN)} per second"
+        ),
         "connections of a gateway worker": http.MAX_CONNECTIONS,
         "body of a request to a gateway": _size(http.MAX_BODY_BYTES),
     },

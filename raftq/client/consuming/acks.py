@@ -178,7 +178,7 @@ class GroupAcks:
 
     def _request(self, runs: Runs) -> Awaitable[None]:
         if self._waiters or len(self._requests) >= REQUESTS_MAX:
-            return self._settling.settle(runs, ACK)
+            return self._settling.settle(runs, ACK, is_patient=True)
         return self._settling.ack_lazily(runs)
 
     async def close(self) -> None:

@@ -250,13 +250,13 @@ async def fetch(
     seconds: float,
     wait_us: int = 0,
 ) -> Batches:
-    """One READ from the partition's leader, retried for up to `seconds`."""
+    """One READ from the partition's leader, retried for up to `seconds`. A slow download takes longer."""
     group = router.latest(info).groups[partition]
 
     async def attempt(deadline: RetryDeadline) -> Batches:
         connection = await router.to_leader(group, deadline.left())
         parts = reading.encode_read(Read(info.id, partition, offset, READ_BYTES, wait_us))
-        frame = await connection.request(FrameKind.READ, parts, deadline.left())
+        frame = await connection.request(FrameKind.READ, parts, deadline.left(), is_patient=True)
         if frame.was_forwarded:
             router.find_leader_later(group)
             router.suspect_move(info.name, QUEUE_CACHE_US)

@@ -194,7 +194,7 @@ class Receiver(Generic[AnyMessage]):
                 await self._follow_queue(min(seconds / 2, GROUP_RETRY_SECONDS))
             if self._info is not info:
                 return None
-            deadline = self._router.deadline(seconds)
+            deadline = self._router.deadline(seconds, is_patient=prefetch)
             try:
                 return await self._take_from(
                     group,
@@ -332,7 +332,7 @@ class Receiver(Generic[AnyMessage]):
         Raises: RaftqError.
         """
         clock = self._router.outside.clock
-        deadline = self._router.deadline(seconds)
+        deadline = self._router.deadline(seconds, is_patient=prefetch)
         await self._follow_queue(min(seconds / 2, GROUP_RETRY_SECONDS))
         found: list[AnyMessage] = []
         has_response = False
@@ -516,7 +516,9 @@ class Receiver(Generic[AnyMessage]):
         credit: Credit | None,
         /,
     ) -> tuple[SessionId, requests.Delivered]:
-        return await self._sessions.of(group).receive(request, deadline, credit)
+        return await self._sessions.of(group).receive(
+            request, deadline, credit, visibility_us=self._info.visibility_us
+        )
 
     async def _opener(self, sealed: list[AnyMessage], deadline: RetryDeadline) -> Open:
         def call(request: ops.Call[ops.Sources]) -> Awaitable[ops.Sources]:

@@ -187,7 +187,9 @@ class Settling:
         may_hold = self._lazy_requests < LAZY_REQUESTS_MAX and len(runs) == 1
         self._lazy_requests += 1
         try:
-            await self.settle(runs, ACK, time_us=LAZY_ACK_MICROS if may_hold else 0)
+            await self.settle(
+                runs, ACK, time_us=LAZY_ACK_MICROS if may_hold else 0, is_patient=True
+            )
         finally:
             self._lazy_requests -= 1
 
@@ -257,12 +259,17 @@ class Settling:
         reason: str = "",
         reject: bool = False,
         seconds: float | None = None,
+        is_patient: bool = False,
     ) -> None:
         """Settle all runs concurrently within `seconds`, and raise only when all have finished.
 
+        `is_patient` is for a consumer's own requests, whose responses queue behind its prefetching.
+
         Raises: StaleReceipt with `failed`, RaftqError.
         """
-        deadline = self._sessions.deadline(self._seconds if seconds is None else seconds)
+        deadline = self._sessions.deadline(
+            self._seconds if seconds is None else seconds, is_patient=is_patient
+        )
         how = Action(action, time_us, count, reason, reject)
         calls = [self.send(deadline, target, items, how) for target, items in runs.items()]
         # Without a task of its own, a consumer's ack is written together with its next receive.

@@ -52,6 +52,7 @@ from raftq.errors import (
     ConnectionFailed,
     ProducerFenced,
     ProtocolError,
+    QueueFull,
     QueueNotFound,
     RaftqError,
     SequenceGap,
@@ -362,6 +363,7 @@ class Outbox:
                 generation = self._generation
                 if self._error is not None:
                     await self._pause()
+                self._fail_late()
                 self._drop_expired()
                 if self.is_dead:
                     self._divert()
@@ -405,7 +407,10 @@ class Outbox:
 
     def _left_us(self) -> int:
         """Microseconds until the earliest batch deadline."""
-        first = min((batch.until for batch in (*self._outstanding, *self._queued)), default=0)
+        first = min(
+            (each.until for each in (*self._outstanding, *self._queued) if not each.is_done),
+            default=0,
+        )
         return max(first - self._clock.monotonic(), 0)
 
     def _left_seconds(self) -> float:
@@ -470,6 +475,16 @@ class Outbox:
                 if not batch.is_done:
                     self._fail(batch, self._final(batch))
 
+    def _fail_late(self) -> None:
+        """Fail the batches whose time is up, also behind one whose deadline was postponed."""
+        now = self._clock.monotonic()
+        late = [each for each in (*self._outstanding, *self._queued) if each.until <= now]
+        for batch in late:
+            if batch in self._queued:
+                self._queued.remove(batch)
+            if not batch.is_done:
+                self._fail(batch, self._final(batch))
+
     def _final(self, batch: OutgoingBatch) -> RaftqError:
         # A batch that awaits its response may have been applied too.
         return final_error(
@@ -490,6 +505,8 @@ class Outbox:
         self._sweep_timer = None
         if self._recovery is not None or not self._outstanding:
             return
+        self._postpone()
+        self._fail_late()
         self._drop_expired()
         if self._outstanding:
             first = self._outstanding[0]
@@ -503,6 +520,17 @@ class Outbox:
         if self._queued or self._to_resend:
             self._pump()
         self._watch()
+
+    def _postpone(self) -> None:
+        """Restart the timeouts that no call fixes from the last progress."""
+        now, advanced_at = self._clock.monotonic(), self._acknowledged_at
+        if self._connection is not None:
+            ago = asyncio.get_running_loop().time() - self._connection.watchdog.transferred_at
+            advanced_at = max(advanced_at, now - int(min(ago, self._seconds) * SECOND_US))
+        is_refused = isinstance(self._reason, QueueFull | Throttled)
+        for batch in (*self._outstanding, *self._queued):
+            if not (batch.is_bounded or is_refused):
+                batch.until = max(batch.until, advanced_at + int(self._seconds * SECOND_US))
 
     def _is_stalled(self, first: OutgoingBatch) -> bool:
         """Whether to send the batches again: they are not with the leader, and nothing advances."""

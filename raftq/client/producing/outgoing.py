@@ -77,9 +77,9 @@ class OutgoingBatch:
 
     __slots__ = (
         "_waiters", "bodies", "count", "data", "dedup", "due", "epoch", "error", "expire", "full",
-        "generation", "headers", "is_answered", "is_done", "is_plain", "is_unknown", "keys",
-        "priorities", "producer", "published", "sent_us", "sequence", "shared", "size", "submitted",
-        "time", "times", "until",
+        "generation", "headers", "is_answered", "is_bounded", "is_done", "is_plain", "is_unknown",
+        "keys", "priorities", "producer", "published", "sent_us", "sequence", "shared", "size",
+        "submitted", "time", "times", "until",
     )  # fmt: skip
 
     def __init__(
@@ -104,6 +104,8 @@ class OutgoingBatch:
         """The producer time of messages without their own; set when the batch is sealed."""
         self.until = until
         """The deadline, on the monotonic clock."""
+        self.is_bounded = False
+        """Whether a call's timeout fixes the deadline. Otherwise progress postpones it."""
         self.producer = ProducerId(0)
         self.epoch = 0
         self.sequence = -1

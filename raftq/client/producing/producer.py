@@ -244,6 +244,7 @@ class Producer:
         if self._buffered >= BUFFER_BYTES:
             await self._wait_for_space()
         batch, position = self._add(body, key, headers, options)
+        batch.is_bounded = True
         await batch.wait(self._loop)
         return receipt_of(batch.result(), position)
 
@@ -257,7 +258,8 @@ class Producer:
     ) -> PendingReceipt:
         """Publish one message, waiting only for buffer space.
 
-        A later failure is raised by `flush` and by the returned receipt.
+        A later failure is raised by `flush` and by the returned receipt. The client's timeout starts
+        again whenever the upload advances.
 
         Args:
             body: The message body.
@@ -442,6 +444,7 @@ class Producer:
             else:
                 self._sticky += 1
             batch = self._batch(plan.shared)
+            batch.is_bounded = True
             batch.fill(plan.messages)
             batch.time = self._times.now()
             self._buffered += batch.size

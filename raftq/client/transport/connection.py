@@ -33,9 +33,9 @@ from raftq.security.scram import ClientExchange
 from raftq.wire import cbor, handshake
 from raftq.wire import operations as ops
 from raftq.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientConnection
-from raftq.wire.errors import NotLeader, WireError, decode_error
+from raftq.wire.errors import Moved, NotLeader, WireError, decode_error
 from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.progress import decode_progress
+from raftq.wire.progress import decode_progress, ping_frame
 
 Callback = Callable[[Frame | WireError], None]
 """Called once with the response frame, or with the error of an ERROR frame or a broken connection."""
@@ -132,6 +132,8 @@ class Connection(asyncio.BufferedProtocol):
         self._closed = closed
         self.on_alert: Callable[[], None] = lambda: None
         """Called when the node pings."""
+        self.on_slow_download: Callable[[Connection], None] = lambda _: None
+        """Called at each tick at which a response is still arriving."""
         self._is_probing = False
         self._reason: RaftqError | None = None
         self._has_received = False
@@ -204,7 +206,12 @@ class Connection(asyncio.BufferedProtocol):
             self._write(vectors)
 
     async def request(
-        self, kind: int, parts: list[Buffer] | tuple[Buffer, ...], seconds: float
+        self,
+        kind: int,
+        parts: list[Buffer] | tuple[Buffer, ...],
+        seconds: float,
+        *,
+        is_patient: bool = False,
     ) -> Frame:
         """Send one request and wait for its reply, for at most `seconds` (rule 5).
 
@@ -222,7 +229,8 @@ class Connection(asyncio.BufferedProtocol):
 
         stream = self.send(kind, parts, callback)
         try:
-            return await Attempt(self, future, seconds).response(is_timed=kind != FrameKind.READ)
+            attempt = Attempt(self, future, seconds, is_patient=is_patient)
+            return await attempt.response(is_timed=kind != FrameKind.READ)
         except TimeoutError as error:
             if isinstance(error, RaftqError):
                 raise  # The node's own Timeout, which is a TimeoutError as well.
@@ -231,9 +239,13 @@ class Connection(asyncio.BufferedProtocol):
             if stream in self._callbacks:
                 self.cancel(stream)
 
-    async def control(self, values: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
+    async def control(
+        self, values: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False
+    ) -> ops.Reply:
         """One CONTROL operation; raises as `request` does."""
-        frame = await self.request(FrameKind.CONTROL, [cbor.encode(values)], seconds)
+        frame = await self.request(
+            FrameKind.CONTROL, [cbor.encode(values)], seconds, is_patient=is_patient
+        )
         return cast("ops.Reply", cbor.decode(frame.body, max_bytes=MAX_ANSWER_BYTES))
 
     async def greet(self, hello: handshake.Hello, secret: str | None = None) -> None:
@@ -379,8 +391,10 @@ class Connection(asyncio.BufferedProtocol):
             self.watchdog.ponged(self._loop.time())
 
     def _ping(self) -> None:
-        self.watchdog.pinged(self._loop.time())
-        self._write([PING])
+        now = self._loop.time()
+        self.watchdog.pinged(now)
+        seconds = self.patience.slow_round_trip(now) if handshake.PROGRESS in self.features else 0
+        self._write([ping_frame(int(min(seconds, 60) * 1_000)) if seconds else PING])
 
     def _uncork(self) -> None:
         if self._corked and self.is_open:
@@ -418,14 +432,14 @@ class Connection(asyncio.BufferedProtocol):
             self.abort()
             return
         missing = self._wire.reader.missing_bytes
-        watchdog.follow_transfers(
-            now, sent=self._sent_bytes, received=self._received_bytes, missing=missing
-        )
+        watchdog.follow_upload(now, sent=self._sent_bytes)
+        if watchdog.follow_download(now, received=self._received_bytes, missing=missing):
+            self.on_slow_download(self)
         streams = self._wire.streams
         self._due.intersection_update(streams)
-        is_due = self._is_probing or bool(self._due)
+        is_due = self._is_probing or bool(self._due or missing)
         is_waiting = is_due or not CANCELLABLE.issuperset(streams.values())
-        if not has_received or ((is_waiting or missing) and watchdog.is_ping_due(now)):
+        if not has_received or (is_waiting and watchdog.is_ping_due(now)):
             self._ping()
         self._arm(is_waiting=is_waiting)
 
@@ -455,16 +469,33 @@ class Attempt:
 
     That is when `ATTEMPT_SECONDS`, or more if responses have been slow, pass without an excuse: a
     transfer that advances, or the node's report that something is slow. The clock starts after
-    `wait` seconds, for which the node may hold the request on purpose.
+    `wait` seconds, for which the node may hold the request on purpose. If it `is_patient`, `seconds`
+    also start again while a transfer advances.
     """
 
-    __slots__ = ("_allowed", "_began", "_connection", "_future", "_loop", "_seconds", "_timer")
+    __slots__ = (
+        "_allowed",
+        "_began",
+        "_connection",
+        "_future",
+        "_is_patient",
+        "_loop",
+        "_seconds",
+        "_timer",
+    )
 
     def __init__(
-        self, connection: Connection, future: asyncio.Future[Frame], seconds: float, wait: float = 0
+        self,
+        connection: Connection,
+        future: asyncio.Future[Frame],
+        seconds: float,
+        *,
+        wait: float = 0,
+        is_patient: bool = False,
     ) -> None:
         self._connection = connection
         self._future = future
+        self._is_patient = is_patient
         self._loop = future.get_loop()
         self._seconds = seconds
         now = self._loop.time()
@@ -477,6 +508,12 @@ class Attempt:
             self._timer.cancel()
             self._start(self._loop.time())
 
+    def uncounted(self) -> float:
+        """The seconds so far that do not count towards the limit."""
+        if not self._is_patient:
+            return 0.0
+        return max(self._connection.watchdog.transferred_at - self._began, 0.0)
+
     def _start(self, began: float) -> None:
         self._began = began
         due = began + min(self._seconds, self._allowed)
@@ -484,7 +521,7 @@ class Attempt:
 
     def _check(self, now: float) -> None:
         excused_at = max(self._began, self._connection.watchdog.excused_at)
-        due = min(self._began + self._seconds, excused_at + self._allowed)
+        due = min(self._began + self.uncounted() + self._seconds, excused_at + self._allowed)
         if due > now:
             self._timer = self._loop.call_at(due, self._check, due)
         elif not self._future.done():
@@ -497,6 +534,9 @@ class Attempt:
         """
         try:
             return await self._future
+        except (RaftqError, NotLeader, Moved):
+            is_timed = False
+            raise
         finally:
             self._timer.cancel()
             if is_timed and self._connection.is_open:

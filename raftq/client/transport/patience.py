@@ -142,6 +142,11 @@ class Patience:
             return wanted
         return max(min(wanted, int(bytes_per_second * _DOWNLOAD_SECONDS)), 1)
 
+    def slow_round_trip(self, now: float) -> float:
+        """The round trip of this client's link if that is slow, otherwise 0."""
+        seconds = self._best_round_trip(now)
+        return seconds if seconds >= _SLOW_ROUND_TRIP_SECONDS else 0.0
+
     def _best_round_trip(self, now: float) -> float:
         """That of the nearest node, which says the most about this client's own link."""
         recent = (took for at, took in self._round_trips.values() if now - at < MEMORY_SECONDS)
@@ -154,8 +159,7 @@ class Patience:
         news = {
             subject: text for subject, (at, text) in self._news.items() if now - at < _NEWS_SECONDS
         }
-        round_trip = self._best_round_trip(now)
-        if round_trip >= _SLOW_ROUND_TRIP_SECONDS and not news:
+        if not news and (round_trip := self.slow_round_trip(now)):
             return f"this client has a slow link (a round trip takes {round_trip:.1f} s)"
         return "; ".join(dict.fromkeys(news.values()))
 

@@ -77,6 +77,7 @@ class ConnectionPool(ABC):
         """Makes the error for a call after the router was closed."""
         self.on_first_use: Callable[[], None] = lambda: None
         self.on_connection_lost: Callable[[], None] = lambda: None
+        self.on_slow_download: Callable[[Connection], None] = lambda _: None
         self.cluster = ClusterId(0)
         """The pinned cluster id; 0 until a node has named one."""
         self._agreement: asyncio.Task[None] | None = None
@@ -127,9 +128,9 @@ class ConnectionPool(ABC):
         """The first node of the URL, which names the cluster in traces."""
         return next(iter(self._servers.addresses), None)
 
-    def deadline(self, seconds: float) -> RetryDeadline:
+    def deadline(self, seconds: float, *, is_patient: bool = False) -> RetryDeadline:
         """The deadline of a call that begins now."""
-        return RetryDeadline(self.outside, seconds, self.explain)
+        return RetryDeadline(self.outside, seconds, self.explain, is_patient=is_patient)
 
     def explain(self) -> str:
         """What has been slow in the last seconds; empty if nothing has."""
@@ -362,6 +363,7 @@ class ConnectionPool(ABC):
         self._avoid_until.pop(address, None)
         self._connections[address] = connection
         connection.on_alert = self._probe
+        connection.on_slow_download = self.on_slow_download
         # Prefer the address that worked to an advertised one, which may be behind a firewall.
         self._addresses[connection.node] = address
         self._connected()

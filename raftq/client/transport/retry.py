@@ -47,12 +47,22 @@ class RetryDeadline:
 
     __slots__ = (
         "_call_until", "_expired_certificate", "_explain", "_outside", "_seconds", "_tries",
-        "before_retry", "full", "unknown", "until",
+        "_whole", "before_retry", "full", "is_patient", "unknown", "until",
     )  # fmt: skip
 
-    def __init__(self, outside: Outside, seconds: float, explain: Callable[[], str] = str) -> None:
+    def __init__(
+        self,
+        outside: Outside,
+        seconds: float,
+        explain: Callable[[], str] = str,
+        *,
+        is_patient: bool = False,
+    ) -> None:
         self._outside = outside
         self._explain = explain
+        self.is_patient = is_patient
+        """For work that no call's timeout bounds: the time of a slow transfer does not count."""
+        self._whole: RetryDeadline | None = None
         self._seconds = seconds
         self._tries = 0
         self._expired_certificate: CertificateExpired | None = None
@@ -73,7 +83,10 @@ class RetryDeadline:
         It allows retries for at most `seconds`. Its error names the whole call's timeout, which is
         the one that the user set.
         """
-        part = RetryDeadline(self._outside, self._seconds, self._explain)
+        part = RetryDeadline(
+            self._outside, self._seconds, self._explain, is_patient=self.is_patient
+        )
+        part._whole = self
         part.until = min(self._outside.clock.monotonic() + int(seconds * SECOND_US), self.until)
         part._call_until = self._call_until
         return part
@@ -82,6 +95,8 @@ class RetryDeadline:
         """Do not count this much time, in which the call waited on purpose."""
         self.until += micros
         self._call_until += micros
+        if self._whole is not None:
+            self._whole.postpone(micros)
 
     def left(self) -> float:
         """Seconds until the call must end; never negative."""

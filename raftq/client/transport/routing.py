@@ -181,9 +181,14 @@ class Router(ConnectionPool):
             self._discover_in(DISCOVERY_SECONDS)
 
     async def _control(
-        self, connection: Connection, request: ops.Call[ops.Reply], seconds: float
+        self,
+        connection: Connection,
+        request: ops.Call[ops.Reply],
+        seconds: float,
+        *,
+        is_patient: bool = False,
     ) -> ops.Reply:
-        reply = await connection.control(request, seconds)
+        reply = await connection.control(request, seconds, is_patient=is_patient)
         if not connection.cluster and request["do"] != ops.STATUS.name:
             # The node has joined a cluster since the handshake; the next handshake names it.
             self._drain(connection)
@@ -290,8 +295,14 @@ class Router(ConnectionPool):
         *,
         group: GroupId | None = None,
         no_retry: tuple[type[RaftqError], ...] = (),
+        is_patient: bool = False,
     ) -> ops.Reply:
-        """Run a repeatable CONTROL operation, and retry it for up to `seconds`. Raises: RaftqError."""
+        """Run a repeatable CONTROL operation, and retry it for up to `seconds`.
+
+        If it `is_patient`, an attempt that is queued behind a slow transfer may take longer.
+
+        Raises: RaftqError.
+        """
         assert ops.OPERATIONS[request["do"]].repeatable, "the caller must handle its retries"
 
         async def attempt(deadline: RetryDeadline) -> ops.Reply:
@@ -299,7 +310,7 @@ class Router(ConnectionPool):
             connection = await (
                 self.to_any(seconds) if group is None else self.to_leader(group, seconds)
             )
-            return await self._control(connection, request, deadline.left())
+            return await self._control(connection, request, deadline.left(), is_patient=is_patient)
 
         return await self.with_retries(attempt, seconds, group=group, no_retry=no_retry)
 

@@ -23,6 +23,7 @@ Rules:
 6. A session that has received messages attaches again as soon as its connection breaks. The next
    command may come too late to prevent the requeue.
 7. A receive that gets Moved is not retried here: its caller must look the queue's groups up again.
+8. While a receive's response is held up on a slow link, its deliveries are extended (`in_transit.py`).
 """
 
 import asyncio
@@ -33,6 +34,7 @@ from typing import Any, Final, TypeVar
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.connection import Attempt, Connection
 from raftq.client.transport.credit import Credit, Credits
+from raftq.client.transport.in_transit import InTransit
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.env import Buffer
@@ -45,7 +47,7 @@ from raftq.errors import (
     TransactionAborted,
 )
 from raftq.ids import GroupId, QueueId, SessionId
-from raftq.limits import MAX_ACK_RANGES, SESSION_REPLIES
+from raftq.limits import MAX_ACK_RANGES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
 from raftq.wire import operations as ops
 from raftq.wire import requests
 from raftq.wire.errors import Moved, NotLeader, WireError
@@ -61,6 +63,7 @@ ANY_SESSION: Final = SessionId(-1)
 """Settles deliveries that this client received in another cluster, before their queue moved."""
 
 REQUEUE_SECONDS: Final = 10.0
+_EXTEND_SECONDS: Final = 1.0
 _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
 """An outdated attachment also gets SessionExpired, so attach again once before believing it."""
@@ -100,6 +103,8 @@ class GroupSession:
         self._outstanding: dict[int, int] = {}
         """Each number that awaits a response, ascending, with the highest delivery id seen before it."""
         self._abandoned: list[int] = []
+        self._in_transit: dict[int, InTransit] = {}
+        """The receives among them."""
         self._room: list[asyncio.Future[None]] = []
         self._highest = 0
         self._seen: dict[int, None] = {}
@@ -123,11 +128,13 @@ class GroupSession:
         wanted: Callable[[CommandHeader], requests.Receive],
         deadline: RetryDeadline,
         credit: Credit | None = None,
+        *,
+        visibility_us: int,
     ) -> tuple[SessionId, Delivered]:
         """Receive, waiting only with `credit`. Returns the session's id and the deliveries.
 
         The time spent waiting does not count against the deadline. If the caller is cancelled,
-        deliveries that arrive later are requeued.
+        deliveries that arrive later are requeued. `visibility_us` is the queue's timeout.
 
         Raises: Moved, RaftqError.
         """
@@ -139,6 +146,11 @@ class GroupSession:
             request = wanted(header)
             if self._connection is None or PREFETCH not in self._connection.features:
                 request = request._replace(prefetch=False)
+            if header.number not in self._in_transit:
+                micros = request.visibility_us or visibility_us
+                self._in_transit[header.number] = InTransit(
+                    request.queue, request.subscription, micros
+                )
             now = asyncio.get_running_loop().time()
             max_bytes = self._router.patience.download_bytes(now, request.max_bytes)
             if max_bytes < request.max_bytes:
@@ -160,6 +172,27 @@ class GroupSession:
                 raise
             else:
                 return session, reply
+
+    def extend_in_transit(self, connection: Connection) -> None:
+        """A response is held up on this connection, and others may be queued behind it (rule 8)."""
+        if connection is not self._connection:
+            return
+        now = self._router.outside.clock.monotonic()
+        for number, receive in self._in_transit.items():
+            if micros := receive.extension_us(now):
+                self._in_background(self._extend(number, receive, micros))
+
+    async def _extend(self, number: int, receive: InTransit, micros: int) -> None:
+        with suppress(RaftqError):  # Its response queues behind the download, and is not needed.
+            await self.settle(
+                self._router.deadline(_EXTEND_SECONDS),
+                session=self.id,
+                queue=receive.queue,
+                subscription=receive.subscription,
+                action=requests.EXTEND,
+                items=[requests.item_of_receive(number)],
+                time_us=min(micros, VISIBILITY_MICROS_MAX),
+            )
 
     def _delivered(self, frame: Frame) -> Delivered:
         reply = requests.decode_delivered(frame.body)
@@ -294,13 +327,16 @@ class GroupSession:
                 future.set_exception(reply)
 
         stream = connection.send(kind, parts, callback)
-        seconds = deadline.left()
+        wait = credit.wait_us / SECOND_US if credit is not None else 0
+        attempt = Attempt(
+            connection, future, deadline.left(), wait=wait, is_patient=deadline.is_patient
+        )
         try:
-            if credit is not None and credit.wait_us:
-                return await self._stand(future, connection, stream, deadline, credit)
+            if credit is not None and wait:
+                return await self._stand(attempt, connection, stream, deadline, credit)
             if kind == FrameKind.RECEIVE:
                 connection.expect_promptly(stream)
-            return await Attempt(connection, future, seconds).response()
+            return await attempt.response()
         except TimeoutError as error:
             if isinstance(error, RaftqError):
                 raise
@@ -313,10 +349,13 @@ class GroupSession:
                 # The response came in the same loop iteration as the cancellation.
                 self._on_late_response(number, future.result(), late)
             raise
+        finally:
+            if uncounted := attempt.uncounted():
+                deadline.postpone(int(uncounted * SECOND_US))
 
     async def _stand(
         self,
-        response: asyncio.Future[Frame],
+        attempt: Attempt,
         connection: Connection,
         stream: int,
         deadline: RetryDeadline,
@@ -325,7 +364,6 @@ class GroupSession:
         """Await the response to a waiting receive. The deadline runs again once it stops waiting."""
         clock = self._router.outside.clock
         sent_at = clock.monotonic()
-        attempt = Attempt(connection, response, deadline.left(), credit.wait_us / SECOND_US)
 
         def revoked() -> None:
             deadline.postpone(clock.monotonic() - sent_at)
@@ -422,6 +460,7 @@ class GroupSession:
             self.id = SessionId(0)
             self._connection = None
             self._outstanding.clear()
+            self._in_transit.clear()
             self._abandoned.clear()
             self._orphans.clear()
             # Numbers are not reset, so that a request in flight is not mistaken for a new one.
@@ -451,6 +490,7 @@ class GroupSession:
 
     def _finished(self, number: int) -> None:
         self._outstanding.pop(number, None)
+        self._in_transit.pop(number, None)
         floor = min(self._outstanding.values(), default=self._highest)
         if not self._attaching.locked():  # An attach in flight may list recent deliveries.
             self._seen = {each: None for each in self._seen if each > floor}
@@ -570,6 +610,7 @@ class Sessions:
         """Called after a reconnect, in which a session may have lost deliveries."""
         self.deadline, self.allow = router.deadline, router.allow
         router.on_connection_lost = self._recover
+        router.on_slow_download = self._extend_in_transit
 
     def of(self, group: GroupId) -> GroupSession:
         session = self.by_group.get(group)
@@ -587,6 +628,10 @@ class Sessions:
     def _recover(self) -> None:
         for session in self.by_group.values():
             session.recover()
+
+    def _extend_in_transit(self, connection: Connection) -> None:
+        for session in self.by_group.values():
+            session.extend_in_transit(connection)
 
     def _notify_reattached(self) -> None:
         for call in self.reattached:

@@ -84,17 +84,23 @@ class Watchdog:
         self._silences.gave_up(now, self._unanswered)
         return True
 
-    def follow_transfers(self, now: float, *, sent: int, received: int, missing: int) -> None:
-        """At each tick, with the connection's byte totals and what the incoming frame still lacks."""
+    def follow_upload(self, now: float, *, sent: int) -> None:
+        """At each tick, with the bytes that were written to the connection in total."""
         is_silent = bool(self.silent_ticks)
         if self._upload.tick(now, arrived=self._uploaded, expected=sent, is_silent=is_silent):
             self._advanced(now, self._upload, "upload")
-        if self._download.tick(
+
+    def follow_download(self, now: float, *, received: int, missing: int) -> bool:
+        """Likewise, with what the incoming frame still lacks. Returns whether that frame is held up."""
+        download, is_silent = self._download, bool(self.silent_ticks)
+        if not download.tick(
             now, arrived=received, expected=received + missing, is_silent=is_silent
         ):
-            self._advanced(now, self._download, "download")
-            if self._download.seconds >= _SLOW_TRANSFER_SECONDS:
-                self._patience.downloading(now, self._download.bytes_per_second)
+            return False
+        self._advanced(now, download, "download")
+        if download.seconds >= _SLOW_TRANSFER_SECONDS:
+            self._patience.downloading(now, download.bytes_per_second)
+        return True
 
     def _advanced(self, now: float, transfer: Transfer, direction: str) -> None:
         self.transferred_at = self.excused_at = now

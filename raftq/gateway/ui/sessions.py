@@ -102,7 +102,7 @@ class Sessions:
 
     async def _is_open(self) -> bool:
         try:
-            async with asyncio.timeout(_TIMEOUT_SECONDS):
+            async with asyncio.timeout(self._clients.allow(_TIMEOUT_SECONDS)):
                 return await self._clients.is_open()
         except TimeoutError:
             raise Timeout(

@@ -2,7 +2,9 @@
 
 from raftq.host import Group, LogPosition
 from raftq.ids import Offset, Partition
+from raftq.limits import MAX_ACK_RANGES
 from raftq.queue import commands
+from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import PartlySettled, Settled
 from raftq.server.handlers.lazy_acks import hold_micros
 from raftq.server.handlers.relay.sending import Relay
@@ -30,6 +32,11 @@ class SettleHandler:
         if group is None:
             self._router.forward(request, settle.group)
             return
+        if settle.action == requests.EXTEND and _names_a_receive(settle):
+            settle = settle._replace(items=_received(group, settle))
+            if not settle.items:
+                request.answer(FrameKind.SETTLED, *requests.encode_settled(requests.Settled(())))
+                return
 
         def settled(reply: object, _position: LogPosition) -> None:
             assert isinstance(reply, Settled | PartlySettled)
@@ -80,6 +87,22 @@ class SettleHandler:
             settled[partition] -= stop - start
         for partition, messages in settled.items():
             self._stats.counts.settled(settle.queue, partition, settle.subscription, messages)
+
+
+def _names_a_receive(settle: requests.Settle) -> bool:
+    return len(settle.items) == 1 and not settle.items[0].delivery
+
+
+def _received(group: Group, settle: requests.Settle) -> tuple[requests.Item, ...]:
+    """One range of each delivery of that receive, which is enough to extend the delivery."""
+    assert isinstance(group.machine, QueueMachine)
+    return tuple(
+        requests.Item(
+            each.partition, each.delivery, Offset(each.ranges[0].start), Offset(each.ranges[0].stop)
+        )
+        for each in group.machine.received(settle.session, settle.items[0].start)
+        if (each.queue, each.subscription) == (settle.queue, settle.subscription)
+    )[:MAX_ACK_RANGES]
 
 
 def command_of(settle: requests.Settle) -> bytes:

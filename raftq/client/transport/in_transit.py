@@ -1,0 +1,36 @@
+"""Decides when to extend deliveries whose response is still crossing a slow link.
+
+Their visibility timeout runs from the commit, and the client knows their ids only once the response
+has arrived. So it names the receive's number, and the leader extends what that receive delivered.
+
+Each extension is as long as the wait so far, so that a long download uses few command numbers.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftq.ids import QueueId
+
+_EXTENSIONS_PER_TIMEOUT: Final = 4
+"""More than a consumer's keep-alive makes, so a delivery arrives with enough time left for that."""
+
+
+@dataclass(slots=True)
+class InTransit:
+    """One receive that awaits its response. Times are in microseconds."""
+
+    queue: QueueId
+    subscription: str
+    visibility_us: int
+    held_since: int | None = None
+    due: int = 0
+
+    def extension_us(self, now: int) -> int:
+        """Call this while a download is held up. Returns 0 unless an extension is due."""
+        if self.held_since is None:
+            self.held_since = now
+        elif now < self.due:
+            return 0
+        micros = max(self.visibility_us, now - self.held_since)
+        self.due = now + micros // _EXTENSIONS_PER_TIMEOUT
+        return micros if now > self.held_since else 0

@@ -1,0 +1,74 @@
+"""Slow nodes and a starved client. The fake nodes report no progress, like released ones."""
+
+import pytest
+from fake_server import K, run
+
+from raftq.client.transport.patience import MEMORY_SECONDS, Patience, Peak
+from raftq.errors import ProtocolError
+from raftq.sim.environment.line import Line
+from raftq.wire import cbor
+from raftq.wire.progress import decode_progress
+
+
+def test_a_slow_commit_is_not_uploaded_again():
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        cluster.n1.delay[K.PUBLISH] = 20
+        async with cluster.client() as client:
+            await client.send("orders", b"x")
+        assert cluster.n1.heard.count(K.PUBLISH) == 1
+
+    run(scenario)
+
+
+def test_the_wait_for_a_response_grows_after_an_attempt_that_did_not_help():
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        async with cluster.client() as client:
+            await client.send_many("orders", [b"x"] * 3)
+            cluster.n1.delay[K.RECEIVE] = 8
+            for _ in range(3):
+                assert len(await client.receive("orders", max_messages=1)) == 1
+        assert cluster.n1.heard.count(K.RECEIVE) == 4, "only the first attempt was given up"
+
+    run(scenario)
+
+
+def test_an_upload_reaches_nodes_that_report_no_progress():
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        line = Line(delay_micros=1_000, bytes_per_second=500_000, buffer_bytes=16_384)
+        for node in cluster.nodes:
+            cluster.fabric.lines["client1", node] = line
+        async with cluster.client() as client:
+            await client.send("orders", bytes(1_000_000))
+            began = cluster.loop.time()
+            await client.send("orders", bytes(1_000_000))
+            assert cluster.loop.time() - began < 2.2, "the second is not interrupted"
+        assert len(cluster.bodies("orders")) == 2
+
+    run(scenario, nodes=3)
+
+
+def test_a_peak_falls_as_its_values_are_forgotten():
+    peak = Peak()
+    for now, value in [(0, 2.0), (1, 5.0), (10, 3.0)]:
+        peak.add(now, value)
+    assert [peak.get(MEMORY_SECONDS + late) for late in (0, 1, 10)] == [5.0, 3.0, 0.0]
+
+
+@pytest.mark.parametrize(("late", "is_starved"), [(0.002, False), (0.09, True), (2.0, True)])
+def test_late_timers_show_a_starved_process(late, is_starved):
+    patience = Patience()
+    for tick in range(10):
+        patience.ticked(tick, 0.12, late=late)
+    assert ("this client's process is starved" in patience.explain(10)) == is_starved
+    assert patience.explain(20) == ""
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"received": "1", "slow": []}, {"received": 1, "slow": [1]}]
+)
+def test_a_malformed_progress_report_is_refused(fields):
+    with pytest.raises(ProtocolError, match="progress report"):
+        decode_progress(cbor.encode(fields))
