@@ -2,7 +2,7 @@
 
 Each bug breaks one rule of a correct implementation. `faults/mutations.py` injects it on all nodes.
 Most need several events in a particular order, which the scenario arranges; the seed varies their
-timing.
+timing. A bug that takes slow for dead needs no scenario, only the conditions of a progress run.
 """
 
 from typing import Final, NamedTuple
@@ -12,6 +12,8 @@ from raftq.host.tuning import Tuning
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
 from raftq.sim.faults.mutations import planted
+from raftq.sim.progress.conditions import Conditions
+from raftq.sim.progress.run import run_progress
 from raftq.sim.run import MESSAGE_BYTES, TERMS_PER_SCENARIO, Plan, Result, run_plan
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.storage.sizes import Sizes
@@ -34,6 +36,13 @@ class SeededBug(NamedTuple):
     tuning: Tuning | None = None
     moves: bool = False
     limits: bool = False
+
+
+class ProgressBug(NamedTuple):
+    """A mutation, with the lasting conditions that expose it."""
+
+    mutation: str
+    conditions: str
 
 
 async def power_fails_everywhere(driver: ScenarioDriver) -> None:
@@ -289,7 +298,7 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
     await driver.pause(8.0, 10.0)
 
 
-BUGS: Final[dict[str, SeededBug]] = {
+BUGS: Final[dict[str, SeededBug | ProgressBug]] = {
     "ack-before-fsync": SeededBug("ack_before_fsync", power_fails_everywhere),
     "vote-not-synced": SeededBug("vote_unsynced", voter_forgets),
     "recovered-tail-not-synced": SeededBug(
@@ -341,13 +350,23 @@ BUGS: Final[dict[str, SeededBug]] = {
         "refill_on_election", leaders_take_turns, operations=2_000, limits=True
     ),
     "slot-not-counted": SeededBug("slot_not_counted", nothing_fails, limits=True),
+    "fixed-silence-limit": ProgressBug("fixed_silence_limit", "client_round_trip=700ms"),
+    "upload-not-reported": ProgressBug("upload_not_reported", "client_mbit=4 message=400KB"),
+    "fixed-attempt-limit": ProgressBug("fixed_attempt_limit", "client_mbit=4 message=4MB"),
 }
 
 
 def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -> Result:
     """Run a bug's scenario. With `inject=False` the bug is left out, and the run must be clean."""
     bug = BUGS[name]
-    plan = Plan(
+    with planted(bug.mutation) if inject else planted():
+        if isinstance(bug, ProgressBug):
+            return run_progress(seed, Conditions.parse(f"groups=1 {bug.conditions}"), table=table)
+        return run_plan(seed, _plan_of(bug), table=table)
+
+
+def _plan_of(bug: SeededBug) -> Plan:
+    return Plan(
         nodes=bug.nodes,
         seconds=SECONDS,
         operations=bug.operations,
@@ -358,5 +377,3 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
         moves=bug.moves,
         limits=bug.limits,
     )
-    with planted(bug.mutation) if inject else planted():
-        return run_plan(seed, plan, table=table)

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
+from raftq.client.transport.patience import Patience
+from raftq.client.transport.watchdog import Watchdog
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
@@ -28,6 +30,7 @@ from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
 from raftq.server.controller.partition_moves import PartitionMover
+from raftq.server.listener import ClientConnection
 from raftq.storage import recovery
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
@@ -254,6 +257,18 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "refill_on_election": [Wrap(tick, "leader_changed", _refill_all)],
     # One of a key's messages in flight does not count against its limit.
     "slot_not_counted": [Wrap(FairQueue, "_room", _one_more_slot)],
+    # A client drops a node after half a second of silence, whatever it has measured.
+    "fixed_silence_limit": [Wrap(Patience, "silence_allowed", _returns(0.0))],
+    # And a node is silent while an upload arrives.
+    "upload_not_reported": [
+        Wrap(Patience, "silence_allowed", _returns(0.0)),
+        Wrap(ClientConnection, "_report", _returns(None)),
+    ],
+    # A client retries after five seconds, even while its request or the response is under way.
+    "fixed_attempt_limit": [
+        Wrap(Patience, "for_response", lambda _original, _self, _now, seconds: seconds),
+        Wrap(Watchdog, "_advanced", _returns(None)),
+    ],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

@@ -84,6 +84,19 @@ class Exercise:
         self.calls.settled(messages)
         return len(messages)
 
+    async def consume(self, count: int) -> None:
+        """Acknowledge this many messages through a new consumer."""
+        messages: list[Message] = []
+        async with self.client.consumer(self.queue) as consumer:
+            async for message in consumer:
+                self.calls.delivered([message])
+                await message.ack()
+                messages.append(message)
+                if len(messages) == count:
+                    break
+            await consumer.flush()
+        self.calls.settled(messages)
+
 
 class Small(Exercise):
     """Small messages, one at a time."""
@@ -127,19 +140,7 @@ class Backlog(Exercise):
         receipts = await calls.timed("send_many", cost, self.client.send_many(self.queue, bodies))
         for receipt, body in zip(receipts, bodies, strict=True):
             calls.acknowledged(self.queue, receipt, body)
-        await calls.timed("consumer", self.longest(), self._consume(len(bodies)))
-
-    async def _consume(self, count: int) -> None:
-        messages: list[Message] = []
-        async with self.client.consumer(self.queue) as consumer:
-            async for message in consumer:
-                self.calls.delivered([message])
-                await message.ack()
-                messages.append(message)
-                if len(messages) == count:
-                    break
-            await consumer.flush()
-        self.calls.settled(messages)
+        await calls.timed("consumer", self.longest(), self.consume(len(bodies)))
 
 
 class Transacting(Exercise):
