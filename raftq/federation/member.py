@@ -176,10 +176,12 @@ class Member(ClusterClient):
         """Holds the member weakly, so that an unclosed client can be garbage collected."""
         failures = 0
         while not router.is_closed:
+            seconds = router.allow(PROBE_SECONDS)
             try:
-                await _probe(router, router.allow(PROBE_SECONDS))
+                await _probe(router, seconds)
             except RaftqError as error:
-                failures += 1
+                # A first handshake may have shown meanwhile that the link needs far longer.
+                failures = 0 if router.allow_network(0) > 1.5 * seconds else failures + 1
                 if failures < 2 or router.is_closed:
                     continue
                 if member := reference():

@@ -103,6 +103,7 @@ class PartProducer(Producer):
         if self._buffered >= BUFFER_BYTES:
             await self._wait_for_space()
         batch, position = self._add(body, key, headers, options)
+        batch.is_bounded = True
         await batch.wait(self._loop)
         if batch.error is None or (result := await self._confirm(batch)) is batch.error:
             return Receipts([batch.result()]), position

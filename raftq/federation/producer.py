@@ -292,7 +292,7 @@ class FederatedProducer:
             call = self._call = self._call or self._sender.prepare(
                 self.queue, bodies, keys, headers, columns, self._window
             )
-            call.is_resumable = True
+            call.is_resumable, call.is_bounded = True, any(are_awaited)
             receipts = await self._finish(call, messages[-1].until)
         except RaftqError as error:
             if isinstance(error, MessageTooLarge):

@@ -96,6 +96,8 @@ class Call:
         self.window = window
         self.is_resumable = False
         """Set it to allow another `Sender.finish` after a cancelled one."""
+        self.is_bounded = True
+        """Clear it if no caller waits, so that the timeout starts again while the upload advances."""
         self.in_flight: list[_Sent] = []
         self.done: list[tuple[_Share, Sequence[Receipt]]] = []
         self.left: list[int] = []
@@ -214,7 +216,9 @@ class Sender:
                 receipts, at = await producer.send_one(*message, cast("MessageOptions", one))
                 call.done.append((_stored(share, positions, receipts), [receipts[at]]))
                 return
-            sent = _Sent(member, share, key, producer.try_send_many(**columns))
+            sent = _Sent(
+                member, share, key, producer.try_send_many(**columns, is_bounded=call.is_bounded)
+            )
         except RaftqError as error:
             failed: Results = [(range(len(positions)), error)]
             self._record(call, member, share, key, failed, was_sent=producer is not None)

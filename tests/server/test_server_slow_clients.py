@@ -4,6 +4,7 @@ import asyncio
 import random
 
 import pytest
+from secured_world import SecuredWorld
 from server_world import World
 
 from raftq.errors import Timeout
@@ -62,6 +63,13 @@ def test_a_round_trip_of_a_second_costs_no_connection(world):
     shape(world, round_trip=1.0)
     world.carry_out(scenario)
     assert connections_made(world) == 1
+
+
+def test_a_login_may_take_longer_than_any_of_its_steps():
+    with SecuredWorld("n1") as world:
+        shape(world, round_trip=1.5)
+        assert world.call(lambda client: client.whoami()).name == "admin"
+        assert connections_made(world) == 1
 
 
 def test_an_upload_is_sent_once_however_long_it_takes(world):

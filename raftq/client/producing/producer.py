@@ -316,13 +316,19 @@ class Producer:
         bodies: Sequence[bytes],
         keys: Sequence[bytes | None] | bytes | None,
         headers: Sequence[Headers | None] | Headers | None,
+        *,
+        is_bounded: bool = True,
         **options: Unpack[ManyOptions],
     ) -> Callable[[], Awaitable[Results]]:
         """Internal: start `send_many`, and return a function that waits for the results.
 
-        The function may be called again if its caller was cancelled.
+        The function may be called again if its caller was cancelled. Unless it `is_bounded`, the
+        timeout is that of `submit`.
         """
-        return partial(self._results, *self._submit_many(bodies, keys, headers, options))
+        batches, positions = self._submit_many(bodies, keys, headers, options)
+        for batch in batches:
+            batch.is_bounded = is_bounded
+        return partial(self._results, batches, positions)
 
     async def _results(
         self, batches: list[OutgoingBatch], positions: list[list[int]] | None

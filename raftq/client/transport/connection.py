@@ -16,8 +16,8 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable
-from typing import Any, Final, cast
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar, cast
 
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.url import Address
@@ -36,6 +36,8 @@ from raftq.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, Client
 from raftq.wire.errors import Moved, NotLeader, WireError, decode_error
 from raftq.wire.frames import Frame, FrameKind
 from raftq.wire.progress import decode_progress, ping_frame
+
+Result = TypeVar("Result")
 
 Callback = Callable[[Frame | WireError], None]
 """Called once with the response frame, or with the error of an ERROR frame or a broken connection."""
@@ -87,8 +89,7 @@ async def open_connection(
     """
     connection = Connection(address, closed, patience or Patience())
     try:
-        async with asyncio.timeout(HANDSHAKE_SECONDS):
-            await network.connect(address.host, address.port, lambda: connection)
+        await connection.step(network.connect(address.host, address.port, lambda: connection))
         await connection.greet(hello, secret)
         verify(connection.cluster)
     except TimeoutError as error:
@@ -138,7 +139,7 @@ class Connection(asyncio.BufferedProtocol):
         self._reason: RaftqError | None = None
         self._has_received = False
         self._sent_bytes = self._received_bytes = 0
-        self._hello_seconds = 0.0
+        self._step_seconds = 0.0
         self._tick_seconds = self._tick_due = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.close_when_idle = False
@@ -267,11 +268,12 @@ class Connection(asyncio.BufferedProtocol):
         self.cluster = welcome.cluster
         self.features = welcome.features
         reports_progress = handshake.PROGRESS in welcome.features
-        self.watchdog = Watchdog(self.patience, self.node, reports_progress=reports_progress)
-        self.patience.round_trip(self._loop.time(), self.node, self._hello_seconds)
+        self.watchdog = Watchdog(
+            self.patience, str(self.address), self.node, reports_progress=reports_progress
+        )
         self._wire.welcomed(takes_reports=reports_progress)
         self.is_open = True
-        if self._hello_seconds > WAITING_TICK_SECONDS:
+        if self._step_seconds > WAITING_TICK_SECONDS:
             self._ping()  # The node may only have been paused, or busy with the login.
         self._tick()
 
@@ -293,11 +295,17 @@ class Connection(asyncio.BufferedProtocol):
         stream, vectors = self._wire.request(FrameKind.HELLO, handshake.encode_hello(hello))
         self._callbacks[stream] = callback
         self._write(vectors)
+        return await self.step(future)
+
+    async def step(self, work: Awaitable[Result]) -> Result:
+        """Await one step of the handshake, which also measures the round trip. Raises: TimeoutError."""
         began = self._loop.time()
         async with asyncio.timeout(self.patience.for_network(began, HANDSHAKE_SECONDS)):
-            reply = await future
-        self._hello_seconds = self._loop.time() - began
-        return reply
+            result = await work
+        now = self._loop.time()
+        self._step_seconds = now - began
+        self.patience.round_trip(now, str(self.address), self._step_seconds)
+        return result
 
     def close(self, *, goodbye: bool = True) -> None:
         """Close. After a goodbye, the client's messages are requeued at once without counting a failure."""

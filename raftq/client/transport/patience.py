@@ -83,17 +83,17 @@ class Patience:
 
     # --- Measurements ------------------------------------------------------------------------
 
-    def silences(self, node: str, *, reports_progress: bool) -> Silences:
+    def silences(self, address: str, *, reports_progress: bool) -> Silences:
         """Nodes that report no progress share one record: an upload silences any of them."""
-        return self._silences.setdefault(node if reports_progress else "", Silences())
+        return self._silences.setdefault(address if reports_progress else "", Silences())
 
     def round_trip(
-        self, now: float, node: str, seconds: float, *, was_queued: bool = False
+        self, now: float, address: str, seconds: float, *, was_queued: bool = False
     ) -> None:
         """A ping that `was_queued` behind a transfer only shows that the round trip is no longer."""
         if was_queued:
-            seconds = min(seconds, self._round_trips[node][1])
-        self._round_trips[node] = (now, seconds)
+            seconds = min(seconds, self._round_trips[address][1])
+        self._round_trips[address] = (now, seconds)
 
     def waited(self, now: float, seconds: float) -> None:
         """A request got its response, or was given up, after this long."""
@@ -121,9 +121,9 @@ class Patience:
 
     # --- Limits ------------------------------------------------------------------------------
 
-    def silence_allowed(self, now: float, node: str, silences: Silences) -> float:
+    def silence_allowed(self, now: float, address: str, silences: Silences) -> float:
         """How long the node may leave a ping unanswered, if that is above the minimum."""
-        at, round_trip = self._round_trips.get(node, (NEVER, 0.0))
+        at, round_trip = self._round_trips.get(address, (NEVER, 0.0))
         round_trip = min(round_trip, QUEUEING_SECONDS_MAX) if now - at < MEMORY_SECONDS else 0.0
         return min(FACTOR * max(round_trip, silences.longest.get(now)), SILENCE_SECONDS_MAX)
 

@@ -143,8 +143,9 @@ class ConnectionPool(ABC):
         now = self._loop.time()
         return self.patience.for_response(now, self.patience.for_network(now, seconds))
 
-    def _slow_dial_seconds(self) -> float:
-        return self.patience.for_network(asyncio.get_running_loop().time(), SLOW_SECONDS)
+    def allow_network(self, seconds: float) -> float:
+        """The same for a step that waits for nothing but the network."""
+        return self.patience.for_network(asyncio.get_running_loop().time(), seconds)
 
     def use_addresses(self, addresses: tuple[Address, ...]) -> None:
         """Replace the URL's addresses. Connections to dropped ones stay open for their sessions."""
@@ -224,7 +225,7 @@ class ConnectionPool(ABC):
         is_connected = any(connection.is_open for connection in self._connections.values())
         if is_connected:
             # A node that just failed a request is still better than none.
-            seconds = min(seconds, self._slow_dial_seconds())
+            seconds = min(seconds, self.allow_network(SLOW_SECONDS))
         found, failures = await self._dial_first(self._shuffled(candidates), seconds)
         if found is None:
             found = next((each for each in self._connections.values() if each.is_open), None)
@@ -251,7 +252,9 @@ class ConnectionPool(ABC):
         """
         waiting = list(dict.fromkeys(self._servers.addresses))
         while waiting and not self.cluster:
-            found, _ = await self._dial_first(waiting, min(seconds, self._slow_dial_seconds()))
+            found, _ = await self._dial_first(
+                waiting, min(seconds, self.allow_network(SLOW_SECONDS))
+            )
             if found is None:
                 break
             waiting.remove(found.address)

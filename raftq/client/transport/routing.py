@@ -18,7 +18,7 @@ from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.connection import Connection, call_in_slot
 from raftq.client.transport.leaders import Leaders
-from raftq.client.transport.pool import ConnectionPool
+from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, queue_info
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.url import Address, Servers
@@ -127,10 +127,12 @@ class Router(ConnectionPool):
             return connection
         until = self.outside.clock.monotonic() + int(seconds * SECOND_US)
         if group not in self._leaders:
-            await self._refresh(min(seconds, self._lookup_limit()))
+            await self._refresh(min(seconds, self.allow_network(REFRESH_SECONDS)))
         address = self._addresses.get(self._leaders.of(group))
         if address is not None and not self._is_avoided(address):
-            found, _ = await self._dial_first([address], min(seconds, self._slow_dial_seconds()))
+            found, _ = await self._dial_first(
+                [address], min(seconds, self.allow_network(SLOW_SECONDS))
+            )
             if found is not None:
                 return found
             if address in self._opening:
@@ -274,7 +276,9 @@ class Router(ConnectionPool):
         if self.is_closed:
             raise self.closed_error()
         if refresh and name in self._queues:
-            await self._refresh_queue(name, self._queues[name], min(seconds, self._lookup_limit()))
+            await self._refresh_queue(
+                name, self._queues[name], min(seconds, self.allow_network(REFRESH_SECONDS))
+            )
         known = self._queues.get(name)
         if known is not None:
             if self.outside.clock.monotonic() - self._queues_checked.get(name, 0) > QUEUE_CACHE_US:
@@ -338,10 +342,6 @@ class Router(ConnectionPool):
                     self._mark_leaderless(self._last_used)
                 await deadline.after(error)
 
-    def _lookup_limit(self) -> float:
-        """How long a caller waits for metadata that it can do without."""
-        return self.patience.for_network(asyncio.get_running_loop().time(), REFRESH_SECONDS)
-
     async def _refresh(self, seconds: float) -> None:
         """Refresh the cached leaders, at most once per `REFRESH_PAUSE_US`."""
         now = self.outside.clock.monotonic()
@@ -359,7 +359,7 @@ class Router(ConnectionPool):
     async def _fetch_metadata(self, connection: Connection | None) -> None:
         """Fetch metadata over this connection, or from any node."""
         try:
-            asked = connection or await self.to_any(self._lookup_limit())
+            asked = connection or await self.to_any(self.allow_network(REFRESH_SECONDS))
             self._learn(await self._control(asked, ops.METADATA(), self.allow(REFRESH_SECONDS)))
         except (RaftqError, NotLeader, Moved):
             self._mark_leaderless(self._last_used if connection is None else connection.address)

@@ -29,7 +29,9 @@ _THIN_BYTES_PER_SECOND: Final = 4_000_000
 class Watchdog:
     """The measurements of one open connection."""
 
-    def __init__(self, patience: Patience, node: str, *, reports_progress: bool) -> None:
+    def __init__(
+        self, patience: Patience, address: str, node: str, *, reports_progress: bool
+    ) -> None:
         self.silent_ticks = 0
         self.transferred_at = NEVER
         """When data that responses may be queued behind was last seen to advance."""
@@ -38,8 +40,9 @@ class Watchdog:
         it answered no ping either.
         """
         self._patience = patience
+        self._address = address
         self._node = node
-        self._silences = patience.silences(node, reports_progress=reports_progress)
+        self._silences = patience.silences(address, reports_progress=reports_progress)
         self._unanswered = self._allowed = 0.0
         self._pings: deque[float] = deque()
         self._pinged_at = NEVER
@@ -54,7 +57,7 @@ class Watchdog:
         if self._pings:
             sent_at = self._pings.popleft()
             was_queued = self.transferred_at > sent_at
-            self._patience.round_trip(now, self._node, now - sent_at, was_queued=was_queued)
+            self._patience.round_trip(now, self._address, now - sent_at, was_queued=was_queued)
 
     def is_ping_due(self, now: float) -> bool:
         return now - self._pinged_at >= PING_SECONDS
@@ -77,7 +80,7 @@ class Watchdog:
             self._unanswered += seconds
             self.excused_at = now
         else:
-            self._allowed = self._patience.silence_allowed(now, self._node, self._silences)
+            self._allowed = self._patience.silence_allowed(now, self._address, self._silences)
         self.silent_ticks += 1
         if self.silent_ticks < SILENT_TICKS_MAX or self._unanswered < self._allowed:
             return False
