@@ -7,8 +7,9 @@ import pytest
 from secured_world import SecuredWorld
 from server_world import World
 
-from raftq.errors import Timeout
+from raftq.errors import NoQuorum, Timeout
 from raftq.limits import CLIENT_BYTES_PER_SECOND_MIN, MIB
+from raftq.server.listener import ConnectionRegistry
 from raftq.sim.environment.line import Line
 from raftq.wire import handshake
 from raftq.wire.connection import PING
@@ -197,6 +198,26 @@ def test_a_distant_consumer_has_time_to_reconnect_before_its_messages_are_requeu
     shape(world, round_trip=1.0)
     world.carry_out(scenario)
     assert connections_made(world) == 2
+
+
+@pytest.mark.parametrize("error", [Timeout, NoQuorum])
+def test_a_call_that_runs_out_of_time_repeats_what_the_node_finds_slow(monkeypatch, error):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", b"x")
+        monkeypatch.setattr(ConnectionRegistry, "slowness", lambda _: ("node n2 has a slow disk",))
+        if error is Timeout:
+            for node in world.nodes.values():
+                monkeypatch.setattr(node.listener._router, "handle", lambda _: None)
+        else:
+            for name in world.names:
+                world.isolate(name)
+            await asyncio.sleep(2)
+        with pytest.raises(error, match="within 8 s: node n2 has a slow disk; raise `timeout`"):
+            await client.create_queue("other")
+
+    with World() as world:
+        world.carry_out(scenario, timeout=8)
 
 
 def greeted(world, *features):
