@@ -140,6 +140,14 @@ ELECTION_MICROS_MIN = 300_000
 """The shortest election timeout, in microseconds."""
 ELECTION_MICROS_MAX = 600_000
 """The longest election timeout, in microseconds."""
+SLOW_MICROS = 100_000
+"""Microseconds from which a sync, a round trip or a peer's pause counts as slow, and stretches timeouts."""
+SLOW_MEMORY_MICROS = 25 * SECOND
+"""Microseconds for which a slow sync, round trip or pause stretches timeouts."""
+DELAY_MEASURED_MICROS_MAX = 5 * SECOND
+"""The longest sync, round trip or pause that timeouts allow for, in microseconds."""
+STEADY_LAG_MICROS_MAX = 10 * SECOND
+"""Microseconds by which a slow replica may steadily lag, and still become a voter."""
 DEFERRAL_MICROS = 10_000
 """Microseconds by which new entries may be deferred for a follower that the quorum does not need."""
 REBALANCE_DELAY_MICROS = 10 * SECOND

@@ -65,7 +65,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Group {{ $labels.group }} keeps changing leader. Check the load, or raise election_timeout."
+          summary: "Group {{ $labels.group }} keeps changing leader. Run raftq cluster status."
 
       - alert: RaftqDiskLow
         expr: raftq_disk_free_bytes < 2^30 or predict_linear(raftq_disk_free_bytes[1h], 4 * 3600) < 0
@@ -89,7 +89,24 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "More than 1% of the disk syncs on {{ $labels.instance }} take over 200 ms."
+          summary: "{{ $labels.instance }} has a slow disk: more than 1% of its syncs take over 200 ms."
+
+      # Averaged, because a link is slow only while it has something to carry.
+      - alert: RaftqSlowLink
+        expr: avg_over_time(raftq_node_slow_seconds{kind="link"}[5m]) > 0.2
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has a slow link to {{ $labels.peer }}. Check the network between them."
+
+      - alert: RaftqProcessStarved
+        expr: avg_over_time(raftq_node_slow_seconds{kind="process"}[5m]) > 0.02
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is a starved process. Raise its CPU limit, or move other work off its machine."
 
       - alert: RaftqSlowCommits
         expr: histogram_quantile(0.99, rate(raftq_commit_duration_seconds_bucket[5m])) > 0.5

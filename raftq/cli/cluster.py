@@ -122,6 +122,8 @@ def _show_status(found: ops.Status) -> None:
         print_text(f"problem: {found['problem']}")
     for warning in found.get("warnings", ()):
         print_text(f"warning: {warning}")
+    for slow in found.get("slow", ()):
+        print_text(f"slow: {slow['text']}")
     print_table(
         ("node", "clients", "peers", "up", "state", "rack"),
         [

@@ -95,6 +95,7 @@ class NodeCollector(Collector):
             "1 while the node refuses publishes for lack of space.",
             value=any(group.log.is_full for group in node.host.groups.values()),
         )
+        yield self._slowness()
         yield from self._groups()
         yield self._dead_groups()
         yield from self._moves()
@@ -102,6 +103,20 @@ class NodeCollector(Collector):
         yield self._standby_lag()
         yield self._refused_requests()
         yield from self._latencies()
+
+    def _slowness(self) -> Metric:
+        family = GaugeMetricFamily(
+            "raftq_node_slow_seconds",
+            "While a sync (disk), a round trip to a peer (link) or this node's timers (process) "
+            "are slow, how long they take; otherwise 0.",
+            labels=["kind", "peer"],
+        )
+        host = self._node.host
+        found = {(str(each.kind), each.peer or ""): each.micros for each in host.slowness()}
+        peers = [each.name for each in host.identity.members if each.name != host.identity.name]
+        for kind, peer in [("disk", ""), ("process", ""), *(("link", peer) for peer in peers)]:
+            family.add_metric([kind, peer], found.get((kind, peer), 0) / SECOND)
+        return family
 
     def _refused_requests(self) -> Metric:
         family = CounterMetricFamily(

@@ -34,7 +34,7 @@ from raftq.observability.admin_port import AdminPort, health_pages
 from raftq.observability.logs import logger
 from raftq.parsing import Duration
 from raftq.pending import small_port_limit
-from raftq.server import SEED_SECONDS, Address, Member, NodeConfig, read_tuning
+from raftq.server import Address, Member, NodeConfig, read_tuning
 from raftq.server import Node as ServerNode
 from raftq.wire import operations as ops
 
@@ -266,11 +266,11 @@ class LoopRuntime:
         async with self._admin_client(self._options.join, seconds) as client:
             return await client.cluster.join(request)
 
-    def _seed_client(self, host: str) -> AsyncClient:
+    def _seed_client(self, host: str, seconds: float) -> AsyncClient:
         """All nodes have the same settings, so a seed's client port is like this node's."""
         has_tls = self._tls is not None and self._tls.is_expected_of_others
         address = format_address(Address(host, self._config.listen.port))
-        return self._admin_client(f"{'raftqs' if has_tls else 'raftq'}://{address}", SEED_SECONDS)
+        return self._admin_client(f"{'raftqs' if has_tls else 'raftq'}://{address}", seconds)
 
     def _admin_client(self, url: str, seconds: float) -> AsyncClient:
         tls_ca = self._options.tls_ca if parse_url(url).tls else None

@@ -15,8 +15,9 @@ simulator (`raftq.sim`). The modules here are the real implementations:
 
 Rules
 
-1. All calls and callbacks run on one event-loop thread. Callers may use asyncio's `call_soon`,
-   `call_later`, `create_future`, `create_task` and `timeout`, but none of its I/O.
+1. All calls and callbacks run on one event-loop thread, except the work of `Disk.in_background`.
+   Callers may use asyncio's `call_soon`, `call_later`, `create_future`, `create_task` and `timeout`,
+   but none of its I/O.
 2. Paths are relative to the data directory and use "/".
 3. `write` returns once the data is in the page cache. The data is durable only when a later `sync`
    of *the same file* has completed. A new name is durable only after `sync_directory`.
@@ -137,7 +138,18 @@ class Disk(Protocol):
         """Remove a large file: its name at once, its blocks in the background."""
         ...
 
-    def sync_directory(self, path: str) -> None: ...
+    def sync_directory(self, path: str) -> None:
+        """Blocks for as long as a sync takes. A node that is serving uses `in_background`."""
+        ...
+
+    def in_background(
+        self, work: Callable[[], object], done: Callable[[OSError | None], None]
+    ) -> None:
+        """Run `work`, which blocks on this disk, off the event loop. `done` is called later, on the loop.
+
+        `work` may not call `sync`, `prepare` or `discard`, or change what the loop is using.
+        """
+        ...
 
     def free_bytes(self) -> int: ...
 

@@ -36,7 +36,8 @@ class DescriptorReserve:
     """Placeholder descriptors that storage trades for real ones when the process has run out.
 
     The connection limit normally prevents that, but it does not cover a burst of accepted sockets
-    or the files of an application that embeds a node. Use it from the event loop's thread only.
+    or the files of an application that embeds a node. Threads may share it: if they race, it holds
+    a descriptor too many for a while.
     """
 
     def __init__(self) -> None:
@@ -62,7 +63,8 @@ class DescriptorReserve:
                 except OSError as error:
                     if error.errno not in {errno.EMFILE, errno.ENFILE} or not self._held:
                         raise
-                close_descriptor(self._held.pop())
+                with contextlib.suppress(IndexError):
+                    close_descriptor(self._held.pop())
         finally:
             self.refill()
 

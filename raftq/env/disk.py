@@ -30,7 +30,7 @@ from raftq.env import Buffer, File
 from raftq.env.aio import AioSync, AioUnavailableError
 from raftq.env.clock import monotonic_seconds
 from raftq.env.descriptors import DescriptorReserve
-from raftq.env.disk_threads import DiskThreads, Done
+from raftq.env.disk_threads import DiskThreads, Done, Work
 from raftq.env.owner import owner_of
 from raftq.env.threads import Promise, close_descriptor
 from raftq.errors import InvalidArgument
@@ -275,6 +275,12 @@ class RealDisk:
 
     def sync_directory(self, path: str) -> None:
         self._reserve.call(partial(_sync_directory, self._full(path)))
+
+    def in_background(self, work: Work, done: Done) -> None:
+        if not self._stopping.is_done:
+            self._threads.submit(work, done)
+        else:  # From a completion that `unlock` delivers.
+            done(OSError(errno.ECANCELED, "the data directory is being closed"))
 
     def free_bytes(self) -> int:
         facts = os.statvfs(self._root)

@@ -21,7 +21,7 @@ from raftq.env.threads import RealThread, unpatched
 if TYPE_CHECKING:
     from queue import SimpleQueue
 
-Work = Callable[[], None]
+Work = Callable[[], object]
 Done = Callable[[OSError | None], None]
 
 

@@ -19,6 +19,7 @@ Layout, highest first
     group                            one replica; owns the next row, the proposals and `lag`
     repair/, snapshots/, leader/     see the replica through `view.ReplicaView`
     proposals/, transport/           pending writes and reads; links to other nodes
+    delays/                          measures what is slow, and stretches timeouts to fit
     lag, catch_up, alarms            follower readiness; the catch-up budget; operator warnings
     identity, roster                 the node's identity file and the member list in it
     steady_clock, tuning             a wall clock that delays jumps; settings

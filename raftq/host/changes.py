@@ -43,6 +43,8 @@ def route(group: Group, nodes: ReplicaNodes, up: list[str]) -> None:
     """
     new = {node for replica, node in nodes.items() if replica not in group.nodes}
     group.nodes.update(nodes)
+    if new:
+        group.delays_changed()
     for node in sorted(new):
         if node in up:
             group.link_changed(node, is_up=True)
@@ -72,7 +74,7 @@ def advance(group: Group, *, joining: ReplicaNodes, leaving: ReplicaNodes) -> Pr
     raft = group.raft
     status = raft.status()
     present = status.membership
-    caught_up = [each.replica for each in status.followers if each.caught_up]
+    caught_up = [each.replica for each in status.followers if each.keeps_up]
     following = next_step(present, caught_up, joining=joining, leaving=leaving)
     if following is not None:
         propose(group, following)

@@ -20,6 +20,7 @@ from raftq.env import Environment
 from raftq.errors import Busy, RaftqError, StorageFull
 from raftq.host.alarms import DiskAlarm, LogTimeAlarm, full_text
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
+from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.lag import FollowerLag
 from raftq.host.leader.lead import LeadRecorder
 from raftq.host.leader.ticks import Ticks
@@ -56,6 +57,7 @@ from raftq.observability.logs import logger
 from raftq.raft import Entry, HardState, Message, NotLeader, Raft, Ready, Role
 from raftq.raft.entry import COMMANDS, NOOP, Command, commands, is_whole
 from raftq.raft.messages import REPLIES, Append, Heartbeat
+from raftq.raft.timing import Delays
 from raftq.storage.group_log import GroupLog
 from raftq.wire.repair_messages import RepairMessage
 
@@ -187,6 +189,7 @@ class Group:
         schedule: Callable[["Group"], None],
         observer: Observer[Effect],
         budget: CatchUpBudget,
+        delays: DelayMonitor,
         may_vote: bool = True,
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
@@ -205,7 +208,7 @@ class Group:
         self._schedule = schedule
         self._observer: Observer[Any] = observer  # The signature matches it with `machine`.
         self._hooks = hooks
-        self._timing = tuning.timing
+        self.delays = delays
         self._proposals = Proposals()
         self.held = HeldProposals()
         self._after: deque[tuple[WriteSeq, tuple[Message, ...]]] = deque()
@@ -244,9 +247,10 @@ class Group:
             self, self._clock, tuning, propose=propose, snapshot_soon=snapshot_soon
         )
         self.retention = Retention(self, self._clock, tuning, propose, self.reclaimer)
-        self.lag = FollowerLag()
+        self.lag = FollowerLag(delays)
         self._maintenance = Maintenance(self, self.repair, self.retention, self.transfers)
         self.raft: Raft = self._make_core(log.state, may_vote=may_vote and not log.is_amnesiac)
+        self.delays_changed()
         self.deadline: Micros = self._clock.monotonic()
 
     def _start_snapshots(self, loop: AbstractEventLoop, tuning: Tuning) -> None:
@@ -262,7 +266,7 @@ class Group:
         self.sync_durations = Histogram()
         self.commit_durations = Histogram()
         self._proposed_at: dict[Index, Micros] = {}
-        self.log.on_sync = self.sync_durations.observe
+        self.log.on_sync = self._on_sync
         self.log.on_persisted = self._on_persisted
         self.log.on_failure = self._on_failure
 
@@ -278,7 +282,7 @@ class Group:
             allowance=self.repair.allowance,
             # Every node reads its own copy of the metadata.
             defer_micros=Micros(0 if self.group == METADATA_GROUP else DEFERRAL_MICROS),
-            timing=self._timing,
+            timing=self.delays.timing,
         )
 
     def _replace_core(self) -> None:
@@ -289,6 +293,7 @@ class Group:
         core.applied_index = max(core.applied_index, self.applied_index)
         core.apply_next = Index(core.applied_index + 1)
         self.raft = core
+        self.delays_changed()
         self._observer.applied(self)  # The repair may have loaded a snapshot.
 
     def restore(self) -> None:
@@ -457,6 +462,23 @@ class Group:
                 notify(replica)
                 self.wake_for_maintenance()
 
+    def delays_changed(self) -> None:
+        """Give the core the node's current measurements."""
+        current, nodes = self.delays.current, self.nodes
+        silences = {each: current.silences.get(node, 0) for each, node in nodes.items()}
+        round_trip = max((current.round_trips.get(node, 0) for node in nodes.values()), default=0)
+        self.raft.delays = Delays(silences, round_trip, current.sync)
+
+    def peer_delayed(self, node: str, micros: int) -> None:
+        """For the last `micros`, the messages of `node` were stuck behind data that was arriving."""
+        if self.quarantined or self.stopped:
+            return
+        self._tick_core()
+        for replica, name in self.nodes.items():
+            if name == node and replica != self.replica:
+                self.raft.peer_delayed(replica, micros)
+                self.wake()
+
     def transfer(self, node: str) -> None:
         """Transfer leadership to the replica on `node`, once it has caught up."""
         if self._proposals.lazy_until != NEVER:
@@ -609,6 +631,10 @@ class Group:
             entries >= _APPLY_ENTRIES or self._clock.monotonic() - self.raft.now >= _APPLY_MICROS
         )
 
+    def _on_sync(self, micros: int) -> None:
+        self.sync_durations.observe(micros)
+        self.delays.record(self.delays.syncs, micros)
+
     def _on_persisted(self, seq: WriteSeq) -> None:
         if self.stopped:
             return
@@ -657,7 +683,9 @@ class Group:
         position = LogPosition(entry.index, entry.term, entry.chain, entry.log_time)
         self._proposals.applied(entry, replies, position, self.redirect)
         if (proposed_at := self._proposed_at.pop(entry.index, None)) is not None:
-            self.commit_durations.observe(self._clock.monotonic() - proposed_at)
+            took = self._clock.monotonic() - proposed_at
+            self.commit_durations.observe(took)
+            self.delays.record(self.delays.commits, took)
         self.snapshotter.applied(entry)
         if self._hooks is not None:
             self._hooks.applied(self, entry, replies)

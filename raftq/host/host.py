@@ -16,6 +16,7 @@ from raftq.host.catch_up import CatchUpBudget
 from raftq.host.copies import rival, tracker
 from raftq.host.copies.guard import CopyGuard
 from raftq.host.copies.store import GenerationStore
+from raftq.host.delays import slowness
 from raftq.host.feature_level import ANNOUNCEMENT, LevelAgreement
 from raftq.host.group import Effect, Group, GroupHooks, Observer
 from raftq.host.identity import Identity
@@ -25,7 +26,7 @@ from raftq.host.transport.links import Links
 from raftq.host.transport.peers import Handshake, is_claim
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.ids import ClusterId, GroupId, Micros, ReplicaId
-from raftq.limits import FEATURE_LEVEL
+from raftq.limits import FEATURE_LEVEL, SLOW_MICROS
 from raftq.machine import Machine
 from raftq.raft import Message
 from raftq.storage.group_log import GroupLog
@@ -76,7 +77,9 @@ class Host:
         self.environment = environment
         self.loop = loop
         self.groups: dict[GroupId, Group] = {}
-        self.links = Links(environment, identity, self, loop, supported_level, tuning.slowdown)
+        self.links = Links(environment, identity, self, loop, supported_level, tuning)
+        self.delays = self.links.delays
+        self.delays.on_change = self._delays_changed
         self._tuning = tuning
         self._hooks = hooks
         self.catch_up = CatchUpBudget(environment.clock)
@@ -96,6 +99,8 @@ class Host:
         self._timer: asyncio.TimerHandle | None = None
         self._opening: asyncio.Task[None] | None = None
         self._stopped = False
+        self._slowness: tuple[int, list[slowness.Slowness]] = (0, [])
+        """Cached until that time, because every waiting client asks."""
         self.bootstrap_state = Bootstrap(
             identity,
             save=self._save,
@@ -148,6 +153,7 @@ class Host:
         self._open_links()
 
     def _open_links(self) -> None:
+        self.delays.start()
         self._generations.start()
         self.links.open()
         self.bootstrap_state.begin()
@@ -157,6 +163,20 @@ class Host:
         """Problems with members that do not keep this node from serving."""
         kept = rival.warnings(self.environment.disk, self.identity.name)
         return [*self.bootstrap_state.warnings(), *self.guard.warnings(), *kept]
+
+    def slowness(self) -> list[slowness.Slowness]:
+        """What this node finds slow at present: its disk, its links or its process."""
+        now = self.environment.clock.monotonic()
+        if now >= self._slowness[0]:
+            logs = (group.log for group in self.groups.values() if group.log.shortage is None)
+            sync_age = max((log.sync_age(now) for log in logs), default=0)
+            found = list(slowness.find(self.delays, self.identity.name, sync_age=sync_age))
+            self._slowness = (now + SLOW_MICROS, found)
+        return self._slowness[1]
+
+    def _delays_changed(self) -> None:
+        for group in self.groups.values():
+            group.delays_changed()
 
     def stop(self) -> None:
         """Close every log with its final mark, then the links."""
@@ -170,6 +190,7 @@ class Host:
         if self._opening is not None:
             self._opening.cancel()
         self._generations.stop()
+        self.delays.stop()
         self.links.close()
 
     def add_group(
@@ -198,6 +219,7 @@ class Host:
             schedule=self._schedule,
             observer=observer,
             budget=self.catch_up,
+            delays=self.delays,
             may_vote=may_vote,
             tuning=self._tuning,
             hooks=self._hooks,
@@ -311,6 +333,10 @@ class Host:
         for group in self.groups.values():
             group.link_changed(node, is_up=False)
         self._on_link_lost(node)
+
+    def peer_delayed(self, node: str, micros: int) -> None:
+        for group in self.groups.values():
+            group.peer_delayed(node, micros)
 
     def raft_message(self, node: str, group: GroupId, message: Message) -> None:
         member = self.groups.get(group)

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros
 from raftq.limits import SECOND
@@ -13,12 +14,14 @@ class FollowerLag:
     """Times how long a follower takes to apply what its leader has committed.
 
     Under load a follower is always a few entries behind, so equal indexes cannot be required. It is
-    also caught up while it reaches each sampled commit index within `LAG_MICROS_MAX`.
+    also caught up while it reaches each sampled commit index within `LAG_MICROS_MAX`, which slow
+    disks and links stretch.
     """
 
-    __slots__ = ("_keeps_up", "_sample", "_sampled_at", "leader_commit")
+    __slots__ = ("_delays", "_keeps_up", "_sample", "_sampled_at", "leader_commit")
 
-    def __init__(self) -> None:
+    def __init__(self, delays: DelayMonitor) -> None:
+        self._delays = delays
         self.leader_commit: Index | None = None
         """The commit index that the leader last announced; None before its first message."""
         self._sample = Index(0)
@@ -27,7 +30,10 @@ class FollowerLag:
 
     def observe(self, leader_commit: Index, *, applied: Index, now: Micros) -> None:
         """Record the commit index of an append or a heartbeat from the current leader."""
-        is_recent = self.leader_commit is not None and now - self._sampled_at <= LAG_MICROS_MAX
+        age = now - self._sampled_at
+        is_recent = self.leader_commit is not None and (
+            age <= LAG_MICROS_MAX or age <= self._delays.stretch(LAG_MICROS_MAX)
+        )
         self.leader_commit = leader_commit
         if applied >= self._sample:
             self._keeps_up = is_recent

@@ -58,7 +58,7 @@ def next_step(
 def caught_up(group: Group) -> list[ReplicaId]:
     """The replicas with a complete, current log, as their leader sees them."""
     own = [] if group.repair.health else [group.replica]
-    return own + [each.replica for each in group.raft.status().followers if each.caught_up]
+    return own + [each.replica for each in group.raft.status().followers if each.keeps_up]
 
 
 def committed_membership(group: Group) -> Membership | None:

@@ -6,6 +6,7 @@
 from collections.abc import Mapping
 from typing import Protocol
 
+from raftq.host.delays.monitor import DelayMonitor
 from raftq.ids import GroupId, Index, ReplicaId
 from raftq.machine import Machine
 from raftq.raft import Raft
@@ -28,6 +29,11 @@ class ReplicaView(Protocol):
 
     @property
     def log(self) -> GroupLog: ...
+
+    @property
+    def delays(self) -> DelayMonitor:
+        """The node's measurements, which stretch timeouts."""
+        ...
 
     @property
     def machine(self) -> Machine[object]: ...

@@ -2,6 +2,7 @@
 
     load                                 Load
     trouble/GROUP                        text: what is wrong with the node's replica
+    trouble/slow/KIND[/PEER]             text: its disk, process or link to a peer is slow
     rates/QUEUE/PARTITION                Rates of a partition that it leads
     demand/QUEUE                         number: its intake for an elastic queue, in bytes a second
     backlog/QUEUE                        number: unacknowledged bytes that it leads, if the queue
@@ -22,6 +23,7 @@ NUMBER_MAX: Final = 1 << 56
 
 LOAD: Final = "load"
 TROUBLE: Final = "trouble"
+SLOW: Final = f"{TROUBLE}/slow"
 RATES: Final = "rates"
 DEMAND: Final = "demand"
 BACKLOG: Final = "backlog"
@@ -132,6 +134,14 @@ def rates_in(facts: Facts) -> Iterator[tuple[int, int, Rates]]:
         kind, *numbers = name.split("/")
         if kind == RATES and len(numbers) == 2 and all(map(str.isdecimal, numbers)):
             yield int(numbers[0]), int(numbers[1]), Rates(*value)
+
+
+def slow_in(facts: Facts) -> Iterator[tuple[str, str | None, str]]:
+    """The kind, peer and text of everything that the node finds slow."""
+    for name, text in facts.items():
+        if name.startswith(f"{SLOW}/"):
+            kind, _, peer = name.removeprefix(f"{SLOW}/").partition("/")
+            yield kind, peer or None, text
 
 
 def rounded(value: float) -> float:

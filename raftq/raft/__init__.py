@@ -59,7 +59,8 @@ Rules
     snapshot carries the configuration at its index. All quorums (votes, commits, reads, clocks,
     CheckQuorum) use `Replica.electorate`, and need both majorities during a joint change.
 15. Learners get all entries and count in no quorum. A learner is promoted only when it has what the
-    log held an election timeout ago and reports no damage. A transferee must report no damage too.
+    log held an election timeout ago, or lags steadily by a few seconds at most, and reports no
+    damage. A transferee must report no damage too.
     A change is refused unless a quorum of the new voters is active.
 16. A change of one voter takes one entry. Larger ones go through a joint configuration, which the
     current leader leaves once it is committed. Replica ids ascend and are never reused: the
@@ -70,6 +71,9 @@ Rules
     campaigning. If it never learns of its removal, PreVote and its shorter log keep it harmless.
 18. New entries go at once to as many followers as a quorum needs, and to the others slightly later
     (`deferred.py`).
+19. The configured timeouts are minimums. They grow with the delays that the shell measures
+    (`timing.Delays`), and time in which a peer's data is still arriving is no silence. Neither affects
+    safety: only responses commit entries and confirm reads.
 
 `docs/decisions/raft-divergence.md` explains where and why this departs from the paper.
 """

@@ -10,9 +10,9 @@ Rules:
 
 1. One change at a time: the previous change and the leader's no-op must be committed. Before the
    no-op, a change from an earlier term may be pending, and the two could have disjoint majorities.
-2. A new voter must be a learner that has caught up: it has synced what the log held an election
-   timeout ago, and reports no damage to its log or state machine. A voter with an empty log would
-   delay commits, and one with holes could not lead.
+2. A new voter must be a learner that keeps up: it has synced what the log held an election timeout
+   ago, or lags only by what its hardware needs. It must report no damage to its log or state machine.
+   A voter with an empty log would delay commits, and one with holes could not lead.
 3. A quorum of the new voters must be active, or the group would stall at once.
 4. Replica ids ascend and are never reused. A replica that came back empty under its old id would be
    believed to hold what it had acknowledged.
@@ -21,6 +21,7 @@ Rules:
 from enum import Enum
 
 from raftq.ids import NOBODY, Index
+from raftq.limits import STEADY_LAG_MICROS_MAX
 from raftq.raft import commit
 from raftq.raft.membership import Membership, after
 from raftq.raft.progress import Progress
@@ -127,7 +128,7 @@ def _check_voters(leader: Replica, following: Membership) -> None:
         voter
         for voter in following.voters
         if voter not in leader.log.membership.voters
-        and not has_caught_up(leader, leader.progress[voter])
+        and not keeps_up(leader, leader.progress[voter])
     ]
     if behind:
         raise ChangeRefused(Reason.NOT_CAUGHT_UP, str(behind))
@@ -137,9 +138,24 @@ def _check_voters(leader: Replica, following: Membership) -> None:
 
 def has_caught_up(leader: Replica, progress: Progress) -> bool:
     """Whether a member lags by no more than an election timeout, and reports no damage."""
-    return (
-        not progress.amnesiac
-        and not progress.damaged
-        and leader.now - progress.last_contact <= leader.timing.election_min
-        and progress.match >= leader.recent_ends[0]
-    )
+    return _is_working(leader, progress) and progress.match >= leader.recent_ends[0]
+
+
+def keeps_up(leader: Replica, progress: Progress) -> bool:
+    """Whether a member has caught up, or lags only by what its disk and link need.
+
+    Under a steady load, a slow member is never within an election timeout of the leader. While it works
+    off a backlog, each entry takes less time than the one before. When that stops, it is as close as it gets.
+    """
+    if has_caught_up(leader, progress):
+        return True
+    lag = progress.lag
+    if len(lag.recent) < 2 or not _is_working(leader, progress):
+        return False
+    before, last = lag.recent[-2], lag.recent[-1]
+    waited = 0 if lag.since is None else leader.now - lag.since
+    return before <= 2 * last and waited <= 2 * last and last <= STEADY_LAG_MICROS_MAX
+
+
+def _is_working(leader: Replica, progress: Progress) -> bool:
+    return not progress.amnesiac and not progress.damaged and leader.is_responding(progress)

@@ -37,6 +37,7 @@ def append(leader: Replica, kind: int, commands: Sequence[Command], stamp: Micro
     assert stamp >= log.last_log_time
     if leader.commit_index == log.last_index:
         leader.uncommitted_since = leader.now
+    leader.appended_at = leader.now
     index = Index(log.last_index + 1)
     log.append(
         build(

@@ -191,6 +191,16 @@ class Raft(Replica):
         else:
             election.leader_link_up(self, replica)
 
+    def peer_delayed(self, replica: ReplicaId, micros: int) -> None:
+        """For the last `micros`, data from the node of `replica` was arriving ahead of its heartbeats.
+
+        That time does not count as silence. It confirms nothing: only responses do.
+        """
+        if self.role is Role.LEADER:
+            replication.peer_delayed(self, replica, micros)
+        elif self.diverged is None:
+            election.peer_delayed(self, replica, micros)
+
     # --- Requests -------------------------------------------------------------------------------
 
     def can_propose(self) -> bool:

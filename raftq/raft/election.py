@@ -25,6 +25,12 @@ Rules:
 7. Two pre-candidates whose requests cross both win the pre-vote and split the vote, and a slow network
    repeats that term after term. So one that was a candidate in its current term withdraws when it
    grants a pre-vote to a lower id.
+8. Slow is not dead. A follower waits for its leader as long as that node's recent pauses require. The
+   times in rule 5 and the timeout of a campaign grow by the measured round trip and sync time. A voter's
+   timeout begins when its vote is durable, because only then is the vote sent.
+9. A vote counts however late it comes. A candidate that has timed out, and has since met neither a
+   leader nor a higher term, resumes its candidacy. Its log cannot have changed through a leader of that
+   term, so the vote is as valid as a prompt one. One slow disk thus costs time, but no further term.
 """
 
 from raftq.ids import NEVER, NOBODY, Micros, ReplicaId, Term
@@ -34,8 +40,8 @@ from raftq.limits import (
     FAST_ELECTION_RANK_MICROS,
     PREVOTE_GRANTED_PAUSE_MICROS,
 )
-from raftq.raft import replication
-from raftq.raft.messages import Message, TimeoutNow, VoteReply, VoteRequest
+from raftq.raft import follower, replication
+from raftq.raft.messages import NO_ROUND, Message, TimeoutNow, VoteReply, VoteRequest
 from raftq.raft.replica import LONG_AGO, Replica, Role
 
 
@@ -50,9 +56,35 @@ def tick(voter: Replica) -> None:
     now = voter.now
     if now >= voter.fast_deadline:
         pre_campaign(voter)
-    elif now >= voter.election_deadline:
+    elif now >= voter.election_deadline and not _extends_timeout(voter):
         voter.fast_until = LONG_AGO
         pre_campaign(voter)
+
+
+def _extends_timeout(voter: Replica) -> bool:
+    """Give a leader whose node has been pausing more time. False if it has had that time."""
+    shortest, limit = voter.timing.election_min, voter.silence_limit(voter.leader)
+    until = Micros(voter.contact + voter.election_timeout * limit // shortest)
+    if limit == shortest or until <= voter.now:
+        return False
+    voter.election_deadline = until
+    return True
+
+
+def peer_delayed(voter: Replica, peer: ReplicaId, micros: int) -> None:
+    """Messages of `peer` were stuck behind other data for `micros`: that time was no silence.
+
+    The leader cannot tell a slow link from a dead follower either, so it gets a response. That belongs
+    to no heartbeat round, and so confirms no read.
+    """
+    if peer != (voter.leader or voter.vote):
+        return
+    voter.contact = min(Micros(voter.contact + micros), voter.now)
+    latest = voter.now + voter.election_timeout
+    voter.election_deadline = max(
+        voter.election_deadline, Micros(min(voter.election_deadline + micros, latest))
+    )
+    follower.reply_to_heartbeat(voter, peer, NO_ROUND)
 
 
 def other_voters(voter: Replica) -> list[ReplicaId]:
@@ -64,14 +96,14 @@ def pre_campaign(voter: Replica) -> None:
     """Start a pre-vote."""
     voter.fast_deadline = NEVER
     voter.draw_election_timeout()
-    if voter.role is Role.CANDIDATE and not _is_durable(voter):
-        return
     voter.leader = voter.transferee = NOBODY
-    if voter.may_campaign:
+    if voter.may_campaign and (voter.vote == NOBODY or _is_durable(voter)):
         _begin_pre_vote(voter)
 
 
 def _begin_pre_vote(voter: Replica) -> None:
+    if voter.role is Role.CANDIDATE:
+        voter.earlier_votes = voter.votes
     voter.role = Role.PRE_CANDIDATE
     voter.votes = {voter.replica: True}
     _request_votes(voter, Term(voter.term + 1), pre=True)
@@ -129,7 +161,7 @@ def on_vote_request(voter: Replica, message: VoteRequest) -> None:
     )
     if granted:
         voter.vote = message.sender
-        voter.election_deadline = Micros(voter.now + voter.election_timeout)
+        voter.await_election()
         voter.fast_deadline = NEVER
         voter.fast_until = LONG_AGO
     out = voter.send_now if message.term < voter.term else voter.send_after
@@ -138,6 +170,8 @@ def on_vote_request(voter: Replica, message: VoteRequest) -> None:
 
 def _on_pre_vote_request(voter: Replica, message: VoteRequest) -> None:
     term = message.term
+    if message.sender == voter.leader and term > voter.term:
+        voter.contact = LONG_AGO  # It has stepped down, however much its node still sends.
     granted = (
         voter.role is not Role.LEADER
         and (term > voter.term or (term == voter.term and voter.vote in {NOBODY, message.sender}))
@@ -149,9 +183,8 @@ def _on_pre_vote_request(voter: Replica, message: VoteRequest) -> None:
         is_retrying = voter.role is Role.PRE_CANDIDATE and voter.vote == voter.replica
         if is_retrying and message.sender < voter.replica:
             voter.become_follower(voter.term, NOBODY)
-        voter.yields_until = later = Micros(
-            voter.now + voter.timing.scaled(PREVOTE_GRANTED_PAUSE_MICROS)
-        )
+        pause = voter.timing.scaled(PREVOTE_GRANTED_PAUSE_MICROS) + voter.delays.exchange
+        voter.yields_until = later = Micros(voter.now + pause)
         voter.fast_deadline = max(voter.fast_deadline, later)
         voter.election_deadline = max(voter.election_deadline, later)
     elif voter.role is Role.LEADER:
@@ -164,15 +197,14 @@ def _on_pre_vote_request(voter: Replica, message: VoteRequest) -> None:
 
 
 def _is_without_leader(voter: Replica) -> bool:
-    return voter.now - voter.contact >= voter.timing.election_min
+    return voter.now - voter.contact >= voter.silence_limit(voter.leader)
 
 
 def _campaign_instead(voter: Replica) -> None:
     """The requester cannot win, but this voter may. The rank staggers voters that notice together."""
     if voter.role is Role.FOLLOWER and voter.may_campaign and voter.now >= voter.yields_until:
-        voter.fast_deadline = Micros(
-            voter.now + voter.timing.scaled(FAST_ELECTION_BASE_MICROS) * _rank(voter)
-        )
+        step = voter.timing.scaled(FAST_ELECTION_BASE_MICROS) + voter.delays.round_trip
+        voter.fast_deadline = Micros(voter.now + step * _rank(voter))
 
 
 def _may_grant(voter: Replica, message: VoteRequest) -> bool:
@@ -202,16 +234,29 @@ def on_vote_reply(voter: Replica, message: VoteReply) -> None:
             message.term == voter.term + 1 if message.granted else message.term <= voter.term
         )
     else:
+        if message.granted and message.term == voter.term and voter.earlier_votes:
+            _resume_candidacy(voter)
         counts = voter.role is Role.CANDIDATE and message.term == voter.term
     if counts:
         _count(voter, message.sender, granted=message.granted)
 
 
+def _resume_candidacy(voter: Replica) -> None:
+    assert voter.vote == voter.replica
+    if voter.may_campaign:
+        voter.role = Role.CANDIDATE
+        voter.votes, voter.earlier_votes = voter.earlier_votes, {}
+        voter.fast_deadline = NEVER
+        voter.await_election()
+
+
 def persisted(voter: Replica) -> None:
     """Continue a campaign that was waiting for the term and vote to be synced."""
-    if voter.role is Role.FOLLOWER or not _is_durable(voter):
+    if voter.leader != NOBODY or not _is_durable(voter):
         return
-    if voter.role is Role.CANDIDATE and not voter.votes.get(voter.replica):
+    if voter.role is Role.FOLLOWER and voter.vote != NOBODY:
+        voter.await_election()
+    elif voter.role is Role.CANDIDATE and not voter.votes.get(voter.replica):
         # The vote requests are sent only now, so restart the timeout.
         voter.draw_election_timeout()
         _count(voter, voter.replica, granted=True)
@@ -252,9 +297,10 @@ def _rank(voter: Replica) -> int:
 
 
 def _fast_delay(voter: Replica) -> int:
-    return voter.timing.scaled(
+    rank = _rank(voter)
+    return voter.delays.round_trip * rank + voter.timing.scaled(
         FAST_ELECTION_BASE_MICROS
-        + FAST_ELECTION_RANK_MICROS * _rank(voter)
+        + FAST_ELECTION_RANK_MICROS * rank
         + voter.draw(FAST_ELECTION_JITTER_MICROS)
     )
 
@@ -267,7 +313,7 @@ def leader_link_lost(voter: Replica, replica: ReplicaId) -> None:
     voter.contact = LONG_AGO
     voter.lost_leader = replica
     if voter.may_campaign:
-        voter.fast_until = Micros(voter.now + voter.timing.election_min)
+        voter.fast_until = Micros(voter.now + voter.timing.election_min + voter.delays.exchange)
         voter.fast_deadline = Micros(voter.now + _fast_delay(voter))
 
 

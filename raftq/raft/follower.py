@@ -18,7 +18,7 @@ Rules:
 
 from typing import Final
 
-from raftq.ids import NEVER, NOBODY, Index, Micros, Term
+from raftq.ids import NEVER, NOBODY, Index, Micros, ReplicaId, Term
 from raftq.raft import membership as memberships
 from raftq.raft.entry import Entry, is_whole, verify
 from raftq.raft.messages import (
@@ -194,12 +194,16 @@ def on_heartbeat(follower: Replica, message: Heartbeat) -> None:
     if message.checkpoint_index and message.term == follower.term:
         follower.checkpoint_claim = (message.checkpoint_index, message.checkpoint_digest)
         follower.compare_checkpoints()
+    reply_to_heartbeat(follower, message.sender, message.round)
+
+
+def reply_to_heartbeat(follower: Replica, leader: ReplicaId, round_: int) -> None:
     follower.send_now.append(
         HeartbeatReply(
             follower.replica,
-            message.sender,
+            leader,
             follower.term,
-            message.round,
+            round_,
             follower.log.last_index,
             follower.wall,
             _is_whole(follower),

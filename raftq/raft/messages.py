@@ -11,6 +11,9 @@ from typing import Final, NamedTuple
 from raftq.ids import Index, Micros, ReplicaId, Term
 from raftq.raft.entry import Entry
 
+NO_ROUND: Final = 0
+"""The round of a `HeartbeatReply` that no heartbeat caused. It only shows that the sender is alive."""
+
 
 class VoteRequest(NamedTuple):
     """RequestVote for `term`. With `pre` it is a pre-vote, and `term` is the proposed term.

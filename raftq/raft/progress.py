@@ -15,9 +15,12 @@ Rules:
 
 from collections import deque
 from enum import Enum
+from typing import Final
 
 from raftq.ids import Index, Micros, ReplicaId
 from raftq.limits import MAX_INFLIGHT_APPENDS, MAX_INFLIGHT_BYTES
+
+LAGS_KEPT: Final = 8
 
 
 class Stage(Enum):
@@ -28,17 +31,42 @@ class Stage(Enum):
     SNAPSHOT = "snapshot"
 
 
+class Lag:
+    """Times how long a follower takes to acknowledge an entry, one entry at a time.
+
+    It is sampled at heartbeats, which keeps it off the data path and makes it up to one interval too long.
+    """
+
+    __slots__ = ("_index", "recent", "since")
+
+    def __init__(self) -> None:
+        self.recent: deque[int] = deque(maxlen=LAGS_KEPT)
+        """In microseconds, the newest last."""
+        self.since: Micros | None = None
+        """When the entry that is being timed was appended."""
+        self._index = Index(0)
+
+    def sample(self, match: Index, last_index: Index, appended_at: Micros, now: Micros) -> None:
+        if self.since is None and last_index > self._index:
+            self._index, self.since = last_index, appended_at
+        if self.since is not None and match >= self._index:
+            self.recent.append(now - self.since)
+            self.since = None
+
+
 class Progress:
     """One follower's progress in the current term."""
 
     __slots__ = (
         "amnesiac",
         "chunk_requested",
+        "chunk_round",
         "damaged",
         "deferred_until",
         "inflight",
         "inflight_bytes",
         "is_deferred",
+        "lag",
         "last_contact",
         "late_replies",
         "match",
@@ -80,6 +108,7 @@ class Progress:
         `damaged`; until the first of those, append responses do too.
         """
         self.last_contact = now
+        self.lag = Lag()
         self.inflight: deque[tuple[Index, int]] = deque()
         """Appends in flight: (last index, bytes), ascending."""
         self.inflight_bytes = 0
@@ -95,6 +124,8 @@ class Progress:
         self.snapshot_chain = b""
         self.snapshot_position = 0
         self.chunk_requested = False
+        self.chunk_round = 0
+        """The last heartbeat round before the chunk that is in flight."""
         self.snapshot_restart = False
         """It must discard its partial snapshot, because this leader does not have the rest."""
 
@@ -110,8 +141,8 @@ class Progress:
         """An append with entries up to `last` was sent."""
         if self.stage is Stage.PROBE:
             self.paused = True
-            return
-        self.next = Index(last + 1)
+        else:
+            self.next = Index(last + 1)
         self.inflight.append((last, size))
         self.inflight_bytes += size
 
@@ -136,16 +167,22 @@ class Progress:
         self.deferred_until = Micros(0)
         self.next = next_index
 
-    def begin_replicate(self) -> None:
-        self._clear_inflight()
+    def begin_replicate(self, last_index: Index) -> None:
+        """The logs match up to `match`, and the follower's ends at `last_index`.
+
+        A probe whose entries have arrived there, and only wait for the sync, stays in flight.
+        """
+        if not self.inflight or self.inflight[-1][0] != last_index:
+            self._clear_inflight()
         self.stage = Stage.REPLICATE
-        self.next = Index(self.match + 1)
+        self.next = Index((last_index if self.inflight else self.match) + 1)
 
     def begin_snapshot(
         self, index: Index, chain: bytes, *, position: int = 0, restart: bool = False
     ) -> None:
         self._clear_inflight()
         self.stage = Stage.SNAPSHOT
+        self.chunk_round = 0
         self.snapshot_index = index
         self.snapshot_chain = chain
         self.snapshot_position = position

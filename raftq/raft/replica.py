@@ -17,10 +17,12 @@ from raftq.raft.messages import Message, SnapshotChunk
 from raftq.raft.persistence import Persistence
 from raftq.raft.progress import Progress
 from raftq.raft.ready import Allowance, HardState, LogReader, SnapshotMeta, SnapshotRequest
-from raftq.raft.timing import Timing
+from raftq.raft.timing import NO_DELAYS, Timing
 
 LONG_AGO: Final = Micros(-(1 << 62))
 NO_CHECKPOINT: Final = (Index(0), bytes(16))
+
+_DOUBLINGS_MAX: Final = 3
 
 
 class Role(Enum):
@@ -63,6 +65,8 @@ class Replica:
         self.defer_micros = defer_micros
         """How long a deferred follower may wait for new entries (`deferred.py`)."""
         self.timing = timing
+        self.delays = NO_DELAYS
+        """The shell keeps this current."""
         self.draw = draw
         self.now = monotonic
         self.wall = wall
@@ -133,6 +137,8 @@ class Replica:
         self.lost_leader = NOBODY
         """The leader whose link was lost. Fast failover does not wait for its vote."""
         self.votes: dict[ReplicaId, bool] = {}
+        self.earlier_votes: dict[ReplicaId, bool] = {}
+        """The real votes of a candidacy in the current term that has timed out, but may still win."""
 
         # Leaders (replication.py, snapshots.py, reads.py, commit.py, transfer.py).
         self.clocks = VoterClocks()
@@ -153,6 +159,8 @@ class Replica:
         self.heartbeat_at = NEVER
         self.next_deferred_send = NEVER
         """When the next deferred follower is due to get its entries."""
+        self.appended_at = Micros(0)
+        """When the leader appended its last entry."""
         self.uncommitted_since = Micros(0)
         """When the leader last appended to a log that was committed to its end."""
         self.reads_requested: list[object] = []
@@ -206,15 +214,36 @@ class Replica:
         """Whether this replica knows that its removal is committed. Its node may then delete it."""
         return self.log.membership_at(self.commit_index).has_removed(self.replica)
 
+    def silence_limit(self, peer: ReplicaId) -> int:
+        """The minimum election timeout, as it applies to a silence of `peer`."""
+        return max(self.timing.election_min, self.delays.silences.get(peer, 0))
+
+    def is_responding(self, progress: Progress) -> bool:
+        """Whether a follower has responded within the minimum election timeout."""
+        return self.now - progress.last_contact <= self.silence_limit(progress.replica)
+
+    def await_election(self) -> None:
+        """Restart the election timer, with enough time for a vote that is in progress to finish.
+
+        Each term since the last entry's has produced no leader. Two are no cause for alarm, because
+        votes can split. After that the measurements must be too low, so the timeout doubles.
+        """
+        shortest = self.timing.election_min
+        doublings = min(max(self.term - self.log.last_term - 2, 0), _DOUBLINGS_MAX)
+        limit = max(shortest + self.delays.exchange, shortest << doublings)
+        self.election_deadline = Micros(self.now + self.election_timeout * limit // shortest)
+
     def draw_election_timeout(self) -> None:
         self.election_timeout = self.timing.election_min + self.draw(
             self.timing.election_max - self.timing.election_min
         )
-        self.election_deadline = Micros(self.now + self.election_timeout)
+        self.await_election()
 
     def become_follower(self, term: Term, leader: ReplicaId) -> None:
         """Follow `leader`, which may be NOBODY, in `term`."""
         assert term >= self.term
+        if term > self.term or leader != NOBODY:
+            self.earlier_votes = {}
         if term > self.term:
             self.term = term
             self.vote = NOBODY

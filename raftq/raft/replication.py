@@ -11,6 +11,8 @@ Rules:
    allowance, unless the quorum needs it. Then it gets them as fast as it can take them.
 5. Only the response to the newest heartbeat, compared with the progress when that was sent, can prove
    that a follower lost acknowledged entries. Any other message may have been reordered.
+6. Entries and snapshot chunks are sent again only on evidence that they were lost, never because
+   time has passed. On a slow link a second copy would delay the responses further.
 """
 
 from typing import Final
@@ -28,6 +30,7 @@ from raftq.raft.commit import advance_commit, append, log_time, update_progress
 from raftq.raft.entry import NOOP
 from raftq.raft.membership import Membership
 from raftq.raft.messages import (
+    NO_ROUND,
     Amnesiac,
     Append,
     AppendReply,
@@ -154,11 +157,10 @@ def send_entries(leader: Replica, progress: Progress, like: Append | None) -> Ap
 
 def _has_quorum_without(leader: Replica, progress: Progress) -> bool:
     """Whether the other active replicas form a quorum that has reached the commit index."""
-    oldest = leader.now - leader.timing.election_min
 
     def active(replica: ReplicaId) -> bool:
         known = leader.progress.get(replica)
-        return known is not None and known.last_contact >= oldest
+        return known is not None and leader.is_responding(known)
 
     others = {
         replica: match
@@ -253,7 +255,7 @@ def on_append_reply(leader: Replica, message: AppendReply) -> None:
                     deferred.choose(leader)
     if progress.stage is not Stage.REPLICATE and match >= progress.next - 1:
         # It may still need a snapshot; `send_entries` finds that out.
-        progress.begin_replicate()
+        progress.begin_replicate(message.last_index)
     if leader.transfer_to == message.sender:
         transfer.maybe_send_timeout_now(leader)
 
@@ -279,6 +281,8 @@ def on_heartbeat_reply(leader: Replica, message: HeartbeatReply) -> None:
         return
     progress.last_contact = leader.now
     leader.clocks.observe(message.sender, message.wall - leader.now)
+    if message.round == NO_ROUND:
+        return
     if message.round > progress.round_acked:
         progress.round_acked = message.round
         if leader.reads_waiting:
@@ -286,7 +290,7 @@ def on_heartbeat_reply(leader: Replica, message: HeartbeatReply) -> None:
     if message.round > progress.snapshot_round:
         progress.damaged = not message.whole
     if message.round != progress.sent_round:
-        _on_late_reply(leader, progress, message.last_index)
+        _on_late_reply(leader, progress, message)
         return
     progress.late_replies = 0
     if leader.departing and _knows_of_removal(leader, progress, message.last_index):
@@ -297,12 +301,12 @@ def on_heartbeat_reply(leader: Replica, message: HeartbeatReply) -> None:
         _mark_amnesiac(leader, progress, message.last_index)
         return
     if progress.match < leader.log.last_index or progress.stage is not Stage.REPLICATE:
-        _resend_if_lost(leader, progress, message.last_index)
+        _resend_if_lost(leader, progress, message)
     if leader.transfer_to == message.sender:
         transfer.maybe_send_timeout_now(leader)
 
 
-def _on_late_reply(leader: Replica, progress: Progress, last_index: Index) -> None:
+def _on_late_reply(leader: Replica, progress: Progress, reply: HeartbeatReply) -> None:
     """If the round trip exceeds the heartbeat interval, every response is late, and none shows a loss.
 
     So ask again when a follower has acknowledged nothing for many rounds.
@@ -312,7 +316,7 @@ def _on_late_reply(leader: Replica, progress: Progress, last_index: Index) -> No
         return
     progress.late_replies = 0
     if progress.stage is not Stage.REPLICATE:
-        _resend_if_lost(leader, progress, last_index)
+        _resend_if_lost(leader, progress, reply)
     elif progress.inflight:
         send_empty(leader, progress)
 
@@ -336,9 +340,9 @@ def _mark_amnesiac(leader: Replica, progress: Progress, last_index: Index) -> No
     progress.begin_probe(Index(last_index + 1))
 
 
-def _resend_if_lost(leader: Replica, progress: Progress, last_index: Index) -> None:
+def _resend_if_lost(leader: Replica, progress: Progress, reply: HeartbeatReply) -> None:
     """After a heartbeat response, resend whatever may have been lost in either direction."""
-    stage = progress.stage
+    stage, last_index = progress.stage, reply.last_index
     if stage is Stage.PROBE:
         if progress.paused or progress.next > leader.log.last_index:
             send_empty(leader, progress)
@@ -347,7 +351,8 @@ def _resend_if_lost(leader: Replica, progress: Progress, last_index: Index) -> N
         if progress.chunk_requested:
             # Give the shell one heartbeat round before requesting the chunk again.
             progress.chunk_requested = False
-        else:
+        elif reply.round > progress.chunk_round:
+            # The response to the chunk would have come before that to a later heartbeat.
             request_chunk(leader, progress)
         return
     if last_index < progress.sent_next - 1:
@@ -382,20 +387,33 @@ def heartbeat_due(leader: Replica) -> None:
     for former in [at for at, departure in leader.departing.items() if now >= departure.until]:
         del leader.progress[former]
         del leader.departing[former]
+    for progress in leader.progress.values():
+        progress.lag.sample(progress.match, leader.log.last_index, leader.appended_at, now)
     deferred.choose(leader)
     leader.recent_ends.append(leader.log.last_index)
     broadcast_heartbeat(leader)
 
 
 def has_active_quorum(leader: Replica, membership: Membership) -> bool:
-    """CheckQuorum: whether a quorum has responded within an election timeout."""
-    oldest = leader.now - leader.timing.election_max
+    """CheckQuorum: whether a quorum has responded within the longest election timeout.
+
+    The first response in a term, or on a new link, takes a round trip more.
+    """
+    since = leader.now - leader.delays.round_trip
     active = {
-        progress.replica: progress.last_contact >= oldest and not progress.amnesiac
-        for progress in leader.progress.values()
+        replica: since - progress.last_contact <= 2 * leader.silence_limit(replica)
+        and not progress.amnesiac
+        for replica, progress in leader.progress.items()
     }
     active[leader.replica] = True
     return membership.has_quorum(active)
+
+
+def peer_delayed(leader: Replica, replica: ReplicaId, micros: int) -> None:
+    """The responses of `replica` were stuck behind other data for `micros`."""
+    progress = leader.progress.get(replica)
+    if progress is not None:
+        progress.last_contact = min(Micros(progress.last_contact + micros), leader.now)
 
 
 def link_down(leader: Replica, replica: ReplicaId) -> None:

@@ -44,7 +44,7 @@ def send_chunk(
     if progress.snapshot_chain != meta.chain:
         snapshot_gone(leader, to=to, index=meta.index)
         return
-    progress.chunk_requested = False
+    progress.chunk_requested, progress.chunk_round = False, leader.round
     leader.send_now.append(
         SnapshotChunk(
             leader.replica,

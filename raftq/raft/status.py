@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from raftq.ids import Index, ReplicaId, Term
-from raftq.raft.changes import has_caught_up
+from raftq.raft.changes import has_caught_up, keeps_up
 from raftq.raft.membership import Membership
 from raftq.raft.replica import Replica, Role
 
@@ -21,7 +21,9 @@ class Follower(NamedTuple):
     silent: int
     """Microseconds since its last response."""
     caught_up: bool
-    """Whether it could become a voter now, if it is a learner."""
+    """Whether it lags by no more than an election timeout."""
+    keeps_up: bool
+    """Whether it could become a voter now, if it is a learner. A slow one may lag steadily."""
 
 
 class Status(NamedTuple):
@@ -76,6 +78,7 @@ def describe(replica: Replica) -> Status:
                 progress.damaged,
                 replica.now - progress.last_contact,
                 has_caught_up(replica, progress),
+                keeps_up(replica, progress),
             )
             for progress in replica.progress.values()
         ),

@@ -1,7 +1,9 @@
-"""Heartbeat and election times."""
+"""Heartbeat and election times, and the measured delays that stretch them."""
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from raftq.ids import ReplicaId
 from raftq.limits import ELECTION_MICROS_MAX, ELECTION_MICROS_MIN, HEARTBEAT_MICROS
 
 
@@ -21,3 +23,22 @@ class Timing(NamedTuple):
 
 
 DEFAULT_TIMING: Final = Timing()
+
+
+class Delays(NamedTuple):
+    """What the shell has recently measured, in microseconds. All are 0 while everything is fast."""
+
+    silences: Mapping[ReplicaId, int]
+    """How long each peer may be silent although it works."""
+    round_trip: int = 0
+    """Of the slowest link to a peer."""
+    sync: int = 0
+    """Of this replica's disk. It also stands for those of the peers, which cannot be measured here."""
+
+    @property
+    def exchange(self) -> int:
+        """From a request to the response, if that waits for a sync. One may be running already."""
+        return self.round_trip + 2 * self.sync
+
+
+NO_DELAYS: Final = Delays({})

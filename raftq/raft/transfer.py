@@ -6,8 +6,9 @@ Rules:
    other would not campaign. It is sent TimeoutNow once it has the whole log.
 2. The leader accepts proposals until the transferee has everything that was committed when it was
    chosen. Then proposals are blocked, which leaves about one round trip of entries to send.
-3. A transfer is aborted an election timeout after the first request. Another request changes the
-   transferee but not the deadline; otherwise a removed leader could stay indefinitely.
+3. A transfer is aborted an election timeout after the first request, plus the measured time for the
+   transferee to catch up and campaign. Another request changes the transferee but not the deadline;
+   otherwise a removed leader could stay indefinitely.
 4. A removed leader transfers to the voter with the highest match index, preferring undamaged ones.
    It steps down at the deadline even if the transfer fails.
 """
@@ -30,12 +31,22 @@ def begin(leader: Replica, to: ReplicaId) -> bool:
 
 def _begin(leader: Replica, to: ReplicaId) -> None:
     if leader.transfer_to == NOBODY:
-        leader.transfer_deadline = Micros(leader.now + leader.timing.election_max)
+        leader.transfer_deadline = Micros(
+            leader.now + leader.timing.election_max + _exchanges(leader, to)
+        )
     if leader.transfer_to != to:
         leader.transfer_to = to
         leader.transfer_goal = leader.commit_index
         leader.progress[to].stop_deferring()
     maybe_send_timeout_now(leader)
+
+
+def _exchanges(leader: Replica, to: ReplicaId) -> int:
+    """Three exchanges: the transferee reaches its goal, reaches the end of the log, and asks for votes.
+
+    If it has been quick, this leader's own slow disk does not matter.
+    """
+    return 3 * min(leader.delays.exchange, 2 * max(leader.progress[to].lag.recent, default=NEVER))
 
 
 def blocks_proposals(leader: Replica) -> bool:

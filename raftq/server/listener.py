@@ -14,6 +14,7 @@ clients that accept it, they say how much has arrived and what is slow (`raftq.w
 import asyncio
 from asyncio import BufferedProtocol, TimerHandle
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
@@ -88,7 +89,9 @@ def error_frame(error: RaftqError) -> bytes:
 class ConnectionRegistry:
     """State shared by all client connections: their table, pending flushes and refusal counts."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, slowness: Callable[[], tuple[str, ...]]) -> None:
+        self.slowness = slowness
+        """What is slow in the cluster, as far as this node knows."""
         self._context = context
         self.connections: dict[int, ClientConnection] = {}
         self.pending: PendingConnections[ClientConnection] = PendingConnections()
@@ -108,10 +111,6 @@ class ConnectionRegistry:
         return connection_limit(
             open_files, groups=len(host.groups), members=len(host.identity.members)
         )
-
-    def slowness(self) -> tuple[str, ...]:
-        """What is slow in the cluster, as far as this node knows."""
-        return ()
 
     def register(self, connection: "ClientConnection") -> int:
         number = self._next
@@ -157,6 +156,7 @@ class ClientListener:
         coalescer: PublishCoalescer,
         disconnect_handler: DisconnectHandler,
         access: Services,
+        slowness: Callable[[], tuple[str, ...]],
     ) -> None:
         self._access = access
         self._context = context
@@ -164,7 +164,7 @@ class ClientListener:
         self._coalescer = coalescer
         self._disconnect_handler = disconnect_handler
         self._listener: Listener | None = None
-        self._registry = ConnectionRegistry(context)
+        self._registry = ConnectionRegistry(context, slowness)
         self.connections = self._registry.connections
         self.pending = self._registry.pending
         self.refused_requests = self._registry.refused_requests

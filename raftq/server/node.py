@@ -231,7 +231,12 @@ class Node:
         self._build_moves(context)
 
         self.listener = ClientListener(
-            context, router, self.coalescer, self.disconnect_handler, self.access.services
+            context,
+            router,
+            self.coalescer,
+            self.disconnect_handler,
+            self.access.services,
+            self.stats.slow_texts,
         )
         self.shutdown = GracefulShutdown(context, router, self.listener)
 
@@ -350,7 +355,7 @@ class Node:
 
     def _link_lost(self, name: str) -> None:
         self.router.link_lost(name)
-        if self.host.links.link(name).ended_in_silence:
+        if self.host.links.link(name).silent_since is not None:
             self.listener.alert()
         self.leader_balancer.reset_calm()
 

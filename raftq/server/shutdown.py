@@ -16,6 +16,7 @@ import asyncio
 from typing import Final
 
 from raftq.host import Group
+from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.raft import Role
 from raftq.server.context import NodeContext
@@ -25,6 +26,9 @@ from raftq.server.routing.router import Router
 _log = logger("raftq.server")
 
 TRANSFER_SECONDS: Final = 0.5
+SLOW_TRANSFER_SECONDS: Final = 8.0
+"""The most that slow disks and links add. A supervisor kills a process that takes much longer."""
+
 REDIRECT_SECONDS: Final = 0.05
 """A busy producer sends at least one request in this time, and is redirected."""
 
@@ -76,8 +80,10 @@ class GracefulShutdown:
         ]
         if not self._transferring:
             return bool(linked)
+        limit = self._context.host.delays.stretch(int(TRANSFER_SECONDS * SECOND)) / SECOND
+        configured = TRANSFER_SECONDS * self._context.host.delays.slowdown
         try:
-            async with asyncio.timeout(TRANSFER_SECONDS * self._context.config.tuning.slowdown):
+            async with asyncio.timeout(min(limit, configured + SLOW_TRANSFER_SECONDS)):
                 await self._transferred.wait()
         except TimeoutError:
             if remaining := [group.group for group in self._transferring if group.leading]:

@@ -83,7 +83,7 @@ def save(disk: Disk, path: str, payload: bytes) -> None:
 def save_later(
     disk: Disk, path: str, payload: bytes, done: Callable[[OSError | None], None]
 ) -> None:
-    """Like `save`, but only the directory sync blocks. Calls `done` once, with any error.
+    """Like `save`, but without blocking. Calls `done` once, with any error.
 
     Only one save of a path may be in flight.
     """
@@ -102,10 +102,12 @@ def save_later(
         if error is None:
             try:
                 disk.rename(temporary, path)
-                disk.sync_directory(directory)
             except OSError as problem:
                 error = problem
-        done(error)
+        if error is None:
+            disk.in_background(lambda: disk.sync_directory(directory), done)
+        else:
+            done(error)
 
     try:
         file.write(0, (encode(payload),))

@@ -256,12 +256,17 @@ class SnapshotWriter:
             return
         self._file.close()
         self._file = None
-        try:
-            self._store.adopt(self._meta, self._position)
-        except OSError as problem:
-            self.problem = str(problem)
-            self._failed(problem)
+        self._store.sync_names(self._named)
+
+    def _named(self, error: OSError | None) -> None:
+        """A snapshot that was abandoned meanwhile stays, as after a crash, for the next start to find."""
+        if self._store.closed or self.is_abandoned:
             return
+        if error is not None:
+            self.problem = str(error)
+            self._failed(error)
+            return
+        self._store.adopt(self._meta, self._position)
         self._done()
 
     def abandon(self) -> None:
@@ -368,12 +373,12 @@ class SnapshotStore:
         """
         self._disk.rename(self._path(temporary), self._path(snapshot_name(meta.index)))
 
-    def adopt(self, meta: SnapshotMeta, size: int) -> None:
-        """Make a renamed snapshot durable, start using it, and delete superseded ones.
+    def sync_names(self, done: Callable[[OSError | None], None]) -> None:
+        """Make the renames so far durable."""
+        self._disk.in_background(lambda: self._disk.sync_directory(self._directory), done)
 
-        Raises: OSError if the directory sync fails.
-        """
-        self._disk.sync_directory(self._directory)
+    def adopt(self, meta: SnapshotMeta, size: int) -> None:
+        """Start using a snapshot whose name is durable, and delete superseded ones."""
         self._forget_open()
         self.good = sorted([*(old for old in self.good if old.index != meta.index), meta])
         self.corrupted.discard(meta.index)

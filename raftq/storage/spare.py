@@ -62,14 +62,16 @@ class Spare:
         self._disk.prepare(path, segment_bytes, self._prepared, written=written)
 
     def _prepared(self, error: OSError | None) -> None:
+        if error is None and not self._closed:
+            self._disk.in_background(
+                lambda: self._disk.sync_directory(self._directory), self._named
+            )
+        else:
+            self._named(error)
+
+    def _named(self, error: OSError | None) -> None:
         if self._closed:
             return
-        if error is None:
-            try:
-                # Fast, because the file's own sync has normally persisted its name already.
-                self._disk.sync_directory(self._directory)
-            except OSError as failure:
-                error = failure
         self.error = error
         self._state = _State.READY if error is None else _State.FAILED
         self._settled()

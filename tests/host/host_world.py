@@ -113,7 +113,7 @@ class HostNode:
             loop=world.loop,
             activating=lambda identity: None,
             activated=self.activated,
-            failed=self.failures.append,
+            failed=lambda error: self.failed(None, error),
             forwarded=lambda *frame: self.frames.append(frame),
             presence=lambda *frame: self.frames.append(frame),
             on_link_lost=self.lost_links.append,

@@ -171,6 +171,8 @@ def test_what_is_still_whole_is_sent_as_entries(world):
     leader = world.led()
     other, late = (name for name in world.names if name != leader)
     write(world, leader, 5)
+    world.until(lambda: equal(world, world.names))
+    world.run(0.2)
     world.isolate(late)
     write(world, leader, 3 * EVERY + 5, prefix=b"d")
     world.run(0.5)

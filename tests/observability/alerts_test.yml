@@ -25,6 +25,10 @@ tests:
         values: 1x29 2+1x40
       - series: 'raftq_disk_free_bytes{job="raftq",instance="n1"}'
         values: 1e11x29 1e11-2e9x40
+      - series: 'raftq_node_slow_seconds{job="raftq",instance="n1",kind="link",peer="n2"}'
+        values: 0x29 1x40
+      - series: 'raftq_node_slow_seconds{job="raftq",instance="n1",kind="process"}'
+        values: 0x29 0.05x40
       - series: 'raftq_disk_is_full{job="raftq",instance="n1"}'
         values: 0x29 1x40
       - series: 'raftq_disk_sync_duration_seconds_bucket{job="raftq",instance="n1",le="0.01"}'
@@ -72,6 +76,8 @@ tests:
           - {labels: '{alertname="RaftqDiskLow"}', value: 1}
           - {labels: '{alertname="RaftqDiskFull"}', value: 1}
           - {labels: '{alertname="RaftqSlowDisk"}', value: 1}
+          - {labels: '{alertname="RaftqSlowLink"}', value: 1}
+          - {labels: '{alertname="RaftqProcessStarved"}', value: 1}
           - {labels: '{alertname="RaftqSlowCommits"}', value: 1}
           - {labels: '{alertname="RaftqClockSkew"}', value: 1}
           - {labels: '{alertname="RaftqCertificateExpiring"}', value: 1}

@@ -47,6 +47,8 @@ UNSEEN = frozenset(
         "clocks", "log_clock",
         # It only makes a leader ask again, after more rounds than a run of the model has.
         "late_replies",
+        # They only set timeouts, or allow a promotion that a later moment would allow too.
+        "delays", "lag", "appended_at",
     }
 )  # fmt: skip
 
@@ -414,7 +416,12 @@ def view(node):
         replica=node.replica,
         leads=core.term if core.role is Role.LEADER else 0,
         term=core.term,
-        standing=(node.replica, core.role.value, core.term, platter.term),
+        standing=(
+            node.replica,
+            "candidate" if core.earlier_votes else core.role.value,
+            core.term,
+            platter.term,
+        ),
         commit_index=core.commit_index,
         chains=tuple(core.log.chain(index) for index in indexes),
         terms=tuple(core.log.term(index) for index in indexes),

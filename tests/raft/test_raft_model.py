@@ -13,7 +13,7 @@ from raft_model_configs import ELECTION, PROMOTION, REMOVALS, REPLACEMENT, REPLI
 STATES = {
     "election": (96_263, 549_457, 22),
     "replication": (27_552, 140_490, 22),
-    "promotion": (44_300, 142_969, 23),
+    "promotion": (45_026, 147_521, 23),
     "snapshot": (20_122, 56_079, 27),
 }
 """Of each configuration: states, transitions, depth."""

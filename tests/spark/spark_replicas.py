@@ -91,6 +91,10 @@ class LooplessDisk(RealDisk):
 
     discard = RealDisk.remove
 
+    def in_background(self, work, done):
+        work()
+        self.waiting.append(done)
+
     def prepare(self, path, size, done, *, written):
         self._make(self._full(path), size, written)
         self.waiting.append(done)

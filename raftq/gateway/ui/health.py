@@ -53,6 +53,8 @@ def problems(status: ops.Status) -> Iterator[Problem]:
         yield Problem("bad", f"Problem on {status['node']}", status["problem"])
     for warning in status.get("warnings", ()):
         yield Problem("warn", "Warning", warning)
+    for slow in status.get("slow", ()):
+        yield Problem("warn", f"Slow {slow['kind']}", slow["text"])
 
 
 def _groups(numbers: Sequence[int]) -> str:

@@ -238,7 +238,7 @@ class CopyGuard:
 
     async def _probe(self, member: Member, *, is_needed: bool) -> bool:
         """False if the member's response is needed and did not come."""
-        began, slowdown = self._clock.monotonic(), max(self._links.slowdown, 1.0)
+        began, slowdown = self._clock.monotonic(), self._links.delays.slowdown
         linked_since: int | None = None
         while self._verdict is None and not self._links.is_closed:
             peer = await self._links.probe(member)

@@ -1,8 +1,8 @@
 """Chooses a transferee, and transfers leadership when the leader's disk is in trouble.
 
-A leader whose sync stalls for an election timeout transfers to a follower that keeps up. A leader
-whose disk is full notifies the server, which looks for a node with free space. Both are rate-limited,
-because the next leader may be no better off.
+A leader whose sync stalls for an election timeout transfers to a follower that is demonstrably faster.
+If all disks are slow it stays, because an election would only add syncs. A leader whose disk is full
+notifies the server, which looks for a node with free space. Both are rate-limited.
 """
 
 from collections.abc import Callable, Container
@@ -13,12 +13,16 @@ from raftq.ids import Micros, ReplicaId
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.raft import Raft, Role
+from raftq.raft.progress import LAGS_KEPT
 from raftq.raft.status import Follower
 
 _log = logger("raftq.host")
 
 FULL_RETRY_MICROS: Final = 2 * SECOND
 """How often a full disk is reported again while no other node has space."""
+
+_FASTER: Final = 3
+"""A transferee must need less than the leader's stalled sync divided by this."""
 
 
 def _healthy_voters(leader: Raft) -> list[Follower]:
@@ -28,7 +32,7 @@ def _healthy_voters(leader: Raft) -> list[Follower]:
         each
         for each in leader.status().followers
         if each.replica in voters
-        and each.silent < leader.timing.election_min
+        and each.silent < leader.silence_limit(each.replica)
         and not (each.amnesiac or each.damaged)
     ]
 
@@ -42,10 +46,33 @@ def choose_transferee(
     """
     followers = [each for each in _healthy_voters(leader) if among is None or each.replica in among]
     complete = [each for each in followers if each.caught_up]
+    # In an idle group everyone has caught up, also a replica that took seconds to do so.
+    complete = [each for each in complete if _was_quick(leader, each.replica)] or complete
     if complete:
         return complete[rotation % len(complete)].replica
     best = max(followers, key=lambda follower: follower.match_index, default=None)
     return best.replica if best is not None else None
+
+
+def _was_quick(leader: Raft, follower: ReplicaId) -> bool:
+    lags = leader.progress[follower].lag.recent
+    return not lags or lags[-1] <= leader.timing.election_min
+
+
+def _faster_followers(leader: Raft, sync_age: int, *, was_slow: bool) -> set[ReplicaId]:
+    """Those that have synced more than the leader, in a fraction of the time that it has waited.
+
+    After a sudden stall their last entry is proof enough. But if this disk `was_slow` before, all may be
+    erratic and the follower merely lucky, so it must have been faster many times in a row.
+    """
+    needed = LAGS_KEPT if was_slow else 1
+    return {
+        replica
+        for replica, progress in leader.progress.items()
+        if progress.match > leader.durable_index
+        and len(lags := list(progress.lag.recent)[-needed:]) == needed
+        and _FASTER * max(lags) <= sync_age
+    }
 
 
 class LeadershipTransfer:
@@ -90,9 +117,12 @@ class LeadershipTransfer:
         if group.log.is_full and now >= self._full_again_at:
             self._full_again_at = Micros(now + FULL_RETRY_MICROS)
             self._on_disk_full()
-        if group.log.sync_age(now) < group.raft.timing.election_min or now < self._stalled_again_at:
+        sync_age, shortest = group.log.sync_age(now), group.raft.timing.election_min
+        if sync_age < shortest or now < self._stalled_again_at:
             return
-        best = choose_transferee(group.raft, rotation=group.group)
+        was_slow = group.delays.syncs.recurring(now) >= shortest
+        faster = _faster_followers(group.raft, sync_age, was_slow=was_slow)
+        best = choose_transferee(group.raft, rotation=group.group, among=faster)
         if best is not None and best in group.nodes:
             self._stalled_again_at = Micros(now + group.raft.timing.election_max)
             _log.warning("disk stalled, transferring leadership", group=group.group, to=best)

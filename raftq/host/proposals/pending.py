@@ -203,7 +203,9 @@ class Proposals:
         """When the next entry is built at the latest."""
         if not self.is_pending:
             return self.lazy_until
-        return Micros(max(self.pending_since + HOLD_MICROS, now + 1_000))
+        # Overdue proposals wait for a sync or a commit, which wakes the loop, so polling can slow down.
+        retry = max(1_000, (now - self.pending_since) // 8)
+        return Micros(max(self.pending_since + HOLD_MICROS, now + retry))
 
     def refuse_late(self, now: Micros) -> None:
         """Fail the pending proposals that have timed out."""

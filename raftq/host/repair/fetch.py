@@ -34,6 +34,7 @@ from raftq.limits import (
     REPAIR_PAUSE_MICROS_MAX,
     REPAIR_PAUSE_MICROS_MIN,
     REPAIR_TIMEOUT_MICROS,
+    SLOW_MICROS,
 )
 from raftq.observability.logs import logger
 from raftq.raft import SnapshotMeta
@@ -92,6 +93,7 @@ class RepairFetcher:
         self._is_damaged = False
         """Whether damage was logged. If not, only history from before a snapshot is missing."""
         self._number = 0
+        self._asked_at = 0
         self._awaited_peer: ReplicaId | None = None
         self._lacking: set[ReplicaId] = set()
         """Peers that cannot supply the next chunk."""
@@ -139,12 +141,23 @@ class RepairFetcher:
         if now < self.deadline or self._is_writing:
             return
         if self._awaited_peer is not None:
+            if self._may_be_in_flight(self._awaited_peer, now):
+                self.deadline = Micros(now + REPAIR_PAUSE_MICROS_MIN)
+                return
             self._lacking.add(self._awaited_peer)
             self._awaited_peer = None
         else:
             self._lacking.clear()
             self._stuck.clear()
         self._advance(now)
+
+    def _may_be_in_flight(self, peer: ReplicaId, now: Micros) -> bool:
+        """Whether the response may still be crossing a slow link. Asking again would only delay it."""
+        delays = self._group.delays
+        link = delays.link(self._group.nodes[peer])
+        is_backlogged = link.rate > 0 or link.unanswered > SLOW_MICROS
+        is_early = now - self._asked_at < delays.stretch(REPAIR_TIMEOUT_MICROS)
+        return link.is_up and (is_backlogged or is_early)
 
     @property
     def _lacks_only_history(self) -> bool:
@@ -260,6 +273,7 @@ class RepairFetcher:
     def _begin_request(self, peer: ReplicaId, now: Micros) -> None:
         self._number += 1
         self._awaited_peer = peer
+        self._asked_at = now
         self.deadline = Micros(now + REPAIR_TIMEOUT_MICROS)
 
     def _wait(self, now: Micros) -> None:

@@ -2,6 +2,7 @@
 
 links        listens and dials; the entry point
 connection   one connection: handshake, frame dispatch, keepalive
+liveness     whether a connection's peer is slow or dead
 peers        the table of links, and which nodes may connect
 link         the outgoing frames and forwarded requests for one peer
 probe        a handshake that does not become a link

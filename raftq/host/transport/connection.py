@@ -3,9 +3,9 @@
 Both ends name their cluster, node and incarnation once, in the handshake. After that a frame needs
 only its group and replicas.
 
-TCP takes many seconds to notice a partition. So each end sends something in every tick, a PING if
-it has nothing else, and closes the connection after several ticks without input. A PING gets no
-response: each end sends its own, so keepalive does not wait behind a backlog in the other direction.
+TCP takes many seconds to notice a partition. So each end sends a PING in every tick without heartbeats,
+and closes the connection after several ticks without input (`liveness.py`). A PING gets no response:
+each end sends its own, so keepalive does not wait behind a backlog in the other direction.
 """
 
 import asyncio
@@ -18,23 +18,22 @@ from raftq.env import Buffer, Transport
 from raftq.env.streams import write, write_vectors
 from raftq.env.tls.contexts import covers, peer_hosts
 from raftq.errors import AuthenticationFailed, ClusterMismatch, ProtocolError, RaftqError, TlsError
-from raftq.host.transport.link import Link
+from raftq.host.transport.link import FULL_BYTES, Link
+from raftq.host.transport.liveness import TICK_MICROS, Liveness
 from raftq.host.transport.peers import Handshake, Peers
-from raftq.limits import HANDSHAKE_MICROS, MIB
+from raftq.limits import HANDSHAKE_MICROS, SECOND
 from raftq.pending import Stage
-from raftq.wire import errors, handshake, raft_messages, repair_messages
+from raftq.wire import errors, forwarding, handshake, raft_messages, repair_messages
 from raftq.wire.connection import PING
 from raftq.wire.frames import Frame, FrameKind, FrameReader, encode_frame
 
-TICK_SECONDS = 0.15
-SILENT_TICKS_MAX = 4
-"""After this many silent ticks the peer is considered dead: about the longest election timeout."""
-
-LINK_BUFFER_MAX = 64 * MIB
+LINK_BUFFER_MAX = 2 * FULL_BYTES
 """A peer with a larger backlog is disconnected. The core resends what it needs."""
 
 COPY_BELOW_BYTES = 16 * 1024
 """Smaller frames are copied: a slice kept by the log's window would pin its receive chunk."""
+
+_FORWARDED_PING = b"".join(forwarding.encode_forward(FrameKind.PING))
 
 
 class PeerConnection(BufferedProtocol):
@@ -57,15 +56,15 @@ class PeerConnection(BufferedProtocol):
         self._deadline: asyncio.TimerHandle | None = None
         """The handshake timeout, and after the handshake the next tick."""
         self._held: handshake.PeerHello | None = None
-        self._has_received = False
-        self._has_sent = False
-        self.silent_ticks = 0
+        self._liveness: Liveness
+        """Set with `_link`."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("Transport", transport)
         self._connections[self] = None
         loop = self._peers.loop
-        self._deadline = loop.call_later(HANDSHAKE_MICROS / 1_000_000, self._time_out)
+        limit = HANDSHAKE_MICROS + 2 * self._peers.delays.commit_micros()
+        self._deadline = loop.call_later(limit / SECOND, self._time_out)
         if self._dialled is not None:
             self._send_handshake(FrameKind.PEER_HELLO, self._peers.hello(self._dialled))
             return
@@ -88,7 +87,6 @@ class PeerConnection(BufferedProtocol):
         return self._reader.get_buffer(sizehint)
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._has_received = True
         try:
             if self._link is None:
                 self._peers.pending.advance(self, Stage.REQUEST)
@@ -100,6 +98,8 @@ class PeerConnection(BufferedProtocol):
                     return
             for frame in self._reader.received(nbytes):
                 self._on_frame(frame)
+            if nbytes:
+                self._liveness.received(nbytes, is_mid_frame=self._reader.mid_frame)
         except RaftqError as error:
             self._reject(error)
 
@@ -143,11 +143,16 @@ class PeerConnection(BufferedProtocol):
             group, message = raft_messages.decode_raft(body)
             events.raft_message(node, group, message)
         elif kind == FrameKind.HEARTBEATS:
+            self._liveness.beat = kind
             for group, heartbeat in raft_messages.decode_heartbeats(body):
                 events.raft_message(node, group, heartbeat)
         elif kind == FrameKind.HEARTBEAT_REPLIES:
+            self._liveness.beat = kind
             for group, reply in raft_messages.decode_heartbeat_replies(body):
                 events.raft_message(node, group, reply)
+        elif kind == FrameKind.FORWARD and body == _FORWARDED_PING:
+            pong = forwarding.encode_forward(FrameKind.PONG)
+            self._link.send(FrameKind.FORWARDED, *pong, stream=frame.stream)
         elif kind == FrameKind.FORWARD:
             events.forwarded(self._link, frame.stream, body)
         elif kind == FrameKind.FORWARDED:
@@ -158,7 +163,9 @@ class PeerConnection(BufferedProtocol):
             events.bootstrap(node, body)
         elif kind == FrameKind.PRESENCE:
             events.presence(node, body)
-        elif kind != FrameKind.PING:
+        elif kind == FrameKind.PING:
+            self._liveness.beat = kind
+        else:
             raise ProtocolError(f"frame kind {kind} is not allowed on the peer port")
 
     def _on_handshake(self, frame: Frame) -> None:
@@ -219,8 +226,9 @@ class PeerConnection(BufferedProtocol):
         if link.drop():
             self._peers.events.link_lost(hello.node)
         self._link = link
+        self._liveness = Liveness(link, self._peers.delays, self._peers.events.peer_delayed)
         link.attach(self, hello.lineage.run if hello.lineage else 0)
-        self._deadline = self._peers.loop.call_later(TICK_SECONDS, self._tick)
+        self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
         self._peers.established(hello)
 
     def _check_certificate(self, node: str) -> None:
@@ -241,16 +249,26 @@ class PeerConnection(BufferedProtocol):
             )
 
     def _tick(self) -> None:
-        """Close the connection if the peer is silent, and send a PING if this end was."""
+        """Close the connection if the peer is silent, and send a PING if this end sent no heartbeats."""
         assert self._transport is not None
-        self.silent_ticks = 0 if self._has_received else self.silent_ticks + 1
-        if self.silent_ticks >= SILENT_TICKS_MAX * self._peers.slowdown:
+        assert self._link is not None
+        if not self._liveness.tick():
             self.abort("the peer stopped responding")
             return
-        if not self._has_sent:
+        if not self._link.has_sent_beat:
             write(self._transport, PING)
-        self._has_received = self._has_sent = False
-        self._deadline = self._peers.loop.call_later(TICK_SECONDS, self._tick)
+        self._link.has_sent_beat = False
+        self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
+
+    @property
+    def is_responsive(self) -> bool:
+        return self._liveness.is_responsive
+
+    def unlink(self) -> int | None:
+        """This connection no longer carries the link. If the peer was silent, returns since when."""
+        if self._deadline is not None:
+            self._deadline.cancel()
+        return self._liveness.end()
 
     @property
     def unsent(self) -> int:
@@ -261,8 +279,10 @@ class PeerConnection(BufferedProtocol):
         assert self._transport is not None
         if self._transport.is_closing():
             return  # The link hears of it in a later loop iteration, and uvloop would raise.
-        self._has_sent = True
-        if self._transport.get_write_buffer_size() > LINK_BUFFER_MAX:
+        assert self._link is not None
+        unsent = self._transport.get_write_buffer_size()
+        self._link.is_full = unsent > FULL_BYTES
+        if unsent > LINK_BUFFER_MAX:
             self.abort("the peer reads too slowly")
             return
         write_vectors(self._transport, vectors)

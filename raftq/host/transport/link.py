@@ -5,15 +5,18 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from raftq.env import Buffer
-from raftq.errors import ConnectionFailed, RaftqError
+from raftq.errors import Busy, ConnectionFailed, RaftqError
 from raftq.ids import GroupId
-from raftq.limits import MIB
+from raftq.limits import KIB, MIB
 from raftq.raft import Message
-from raftq.raft.messages import Heartbeat, HeartbeatReply
+from raftq.raft.messages import Append, Heartbeat, HeartbeatReply
 from raftq.wire import forwarding, raft_messages
 from raftq.wire.frames import FrameKind, encode_frame
 
 CONGESTED_BYTES: Final = 16 * MIB
+
+FULL_BYTES: Final = 64 * MIB
+"""With this backlog, a link takes no further entries or large requests, but goes on sending."""
 
 OnResponse = Callable[[int, Buffer | RaftqError], None]
 """Receives the result of a forwarded request: (reply kind, body), or (ERROR, the error)."""
@@ -22,7 +25,8 @@ OnResponse = Callable[[int, Buffer | RaftqError], None]
 class Connection(Protocol):
     """The part of `PeerConnection` that a link uses."""
 
-    silent_ticks: int
+    @property
+    def is_responsive(self) -> bool: ...
 
     @property
     def unsent(self) -> int: ...
@@ -30,6 +34,8 @@ class Connection(Protocol):
     def write(self, vectors: list[Buffer]) -> None: ...
 
     def abort(self, reason: str) -> None: ...
+
+    def unlink(self) -> int | None: ...
 
 
 class Link:
@@ -46,8 +52,12 @@ class Link:
         """Counts connections: a response must use the connection that its request arrived on."""
         self.run = 0
         """The id of the linked process; 0 while there is none, and below feature level 3."""
-        self.ended_in_silence = False
-        """Whether the last connection was lost while the peer was silent."""
+        self.silent_since: int | None = None
+        """If the last connection was lost while the peer was silent: when it was last heard."""
+        self.has_sent_beat = False
+        """Whether heartbeats or their responses were sent since the connection last reset this."""
+        self.is_full = False
+        """Whether the backlog exceeded `FULL_BYTES` at the connection's last write."""
         self._loop = loop
         self._connection: Connection | None = None
         self._out: list[Buffer] = []
@@ -66,7 +76,7 @@ class Link:
     @property
     def is_responsive(self) -> bool:
         """Whether data arrived recently. A partitioned peer's link stays up longer than this."""
-        return self._connection is not None and self._connection.silent_ticks < 2
+        return self._connection is not None and self._connection.is_responsive
 
     @property
     def is_congested(self) -> bool:
@@ -75,8 +85,8 @@ class Link:
         return connection is not None and self._out_bytes + connection.unsent > CONGESTED_BYTES
 
     def add_raft(self, group: GroupId, message: Message) -> None:
-        """Queue a message for the next `flush`, or drop it if the link is down."""
-        if self._connection is None:
+        """Queue a message for the next `flush`. Drop it if the link is down, or has no room for it."""
+        if self._connection is None or (self.is_full and isinstance(message, Append)):
             return
         if isinstance(message, Heartbeat):
             self._heartbeats.append((group, message))
@@ -98,6 +108,10 @@ class Link:
         """Forward a client's request and return its stream number. `callback` runs exactly once."""
         if self._connection is None:
             callback(FrameKind.ERROR, ConnectionFailed(f"node {self.node} cannot be reached"))
+            return 0
+        if self.is_full and len(body) > 64 * KIB:
+            busy = Busy(f"the slow link to node {self.node} has too much to send", retry_after=1.0)
+            callback(FrameKind.ERROR, busy)
             return 0
         stream = self._next_stream
         self._next_stream = stream % 0xFFFF_FFFF + 1
@@ -122,9 +136,11 @@ class Link:
         out, self._out = self._out, []
         self._out_bytes = 0
         if self._heartbeats:
+            self.has_sent_beat = True
             rows, self._heartbeats = self._heartbeats, []
             out += encode_frame(FrameKind.HEARTBEATS, 0, raft_messages.encode_heartbeats(rows))
         if self._heartbeat_replies:
+            self.has_sent_beat = True
             replies, self._heartbeat_replies = self._heartbeat_replies, []
             out += encode_frame(
                 FrameKind.HEARTBEAT_REPLIES, 0, raft_messages.encode_heartbeat_replies(replies)
@@ -150,7 +166,8 @@ class Link:
         """Fail the requests in flight. False if `connection` is not the current one."""
         if self._connection is not connection:
             return False
-        self.ended_in_silence = not self.is_responsive
+        self.silent_since = connection.unlink()
+        self.is_full = False
         self._connection = None
         self.run = 0
         self._out.clear()

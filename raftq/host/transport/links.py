@@ -3,13 +3,14 @@
 import asyncio
 from asyncio import AbstractEventLoop
 
-from raftq.env import Environment, Listener
+from raftq.env import Environment, Listener, ProtocolFactory
 from raftq.errors import RaftqError
 from raftq.host.identity import Identity, Member
 from raftq.host.transport.connection import PeerConnection
 from raftq.host.transport.peers import Events, Handshake, Peers
 from raftq.host.transport.probe import ProbeConnection
-from raftq.limits import FEATURE_LEVEL
+from raftq.host.tuning import DEFAULT_TUNING, Tuning
+from raftq.limits import FEATURE_LEVEL, SECOND
 from raftq.observability.logs import logger
 from raftq.wire import handshake
 
@@ -17,8 +18,9 @@ _log = logger("raftq.host")
 
 REDIAL_SECONDS_MIN = 0.02
 REDIAL_SECONDS_MAX = 1.0
-CONNECT_SECONDS = 1.0
-"""Dialling again is quicker than TCP's backoff after a lost SYN."""
+CONNECT_SECONDS = (1.0, 1.0, 3.0)
+"""The limits of successive attempts, in a cycle. Dialling again is quicker than TCP's backoff after a
+lost SYN, but on a slow link only a longer attempt succeeds."""
 
 PROBE_SECONDS = 2.0
 """How long a starting node waits for a peer that has accepted its connection: it may be busy."""
@@ -38,11 +40,13 @@ class Links(Peers):
         events: Events,
         loop: AbstractEventLoop,
         supported_level: int = FEATURE_LEVEL,
-        slowdown: float = 1.0,
+        tuning: Tuning = DEFAULT_TUNING,
     ) -> None:
-        super().__init__(environment, identity, events, loop, supported_level, slowdown)
+        super().__init__(environment, identity, events, loop, supported_level, tuning)
         self._network = environment.peer_network or environment.network
         self._backoff: dict[str, float] = {}
+        self._timeouts: dict[str, int] = {}
+        """How many attempts to connect to each node have timed out since it was last linked."""
         self._dials: dict[str, asyncio.Task[None]] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._listener: Listener | None = None
@@ -75,9 +79,8 @@ class Links(Peers):
         probe = ProbeConnection(self.hello(member.name, is_probe=True), self.loop)
         self._probes[probe] = None
         try:
-            async with asyncio.timeout(CONNECT_SECONDS * self.slowdown):
-                await self._network.connect(member.host, member.port, lambda: probe)
-            async with asyncio.timeout(PROBE_SECONDS * self.slowdown):
+            await self._open(member, lambda: probe)
+            async with asyncio.timeout(PROBE_SECONDS * self.delays.slowdown):
                 welcome = await probe.welcome
             if welcome is not None and not self.is_closed:
                 self.events.check_self(welcome)
@@ -87,6 +90,22 @@ class Links(Peers):
             del self._probes[probe]
             probe.close()
         return welcome
+
+    async def _open(self, member: Member, factory: ProtocolFactory) -> None:
+        """Raises: OSError, which includes TimeoutError."""
+        timeouts = self._timeouts.get(member.name, 0)
+        round_trip = self.delays.link(member.name).round_trips.expected(
+            self.delays.clock.monotonic()
+        )
+        seconds = CONNECT_SECONDS[timeouts % len(CONNECT_SECONDS)] * self.delays.slowdown
+        seconds = max(seconds, min(2 * round_trip / SECOND, max(CONNECT_SECONDS)))
+        try:
+            async with asyncio.timeout(seconds):
+                await self._network.connect(member.host, member.port, factory)
+        except TimeoutError as error:
+            self._timeouts[member.name] = timeouts + 1
+            reason = str(error) or f"name lookup or connect took more than {seconds:g} s"
+            raise TimeoutError(reason) from error
 
     def _dial_members(self) -> None:
         """Begin dialling the members that are new here."""
@@ -123,6 +142,7 @@ class Links(Peers):
 
     def established(self, hello: Handshake) -> None:
         self._backoff.pop(hello.node, None)
+        self._timeouts.pop(hello.node, None)
         super().established(hello)
 
     def _dial(self, node: str) -> None:
@@ -139,16 +159,9 @@ class Links(Peers):
         if member is None:
             return
         try:
-            async with asyncio.timeout(CONNECT_SECONDS * self.slowdown):
-                await self._network.connect(
-                    member.host, member.port, lambda: self._connection(node)
-                )
-        except OSError as error:  # A TimeoutError is one too.
-            reason = (
-                str(error)
-                or f"name lookup or connect took more than {CONNECT_SECONDS * self.slowdown:g} s"
-            )
-            now = self._environment.clock.monotonic()
+            await self._open(member, lambda: self._connection(node))
+        except OSError as error:
+            reason, now = str(error), self._environment.clock.monotonic()
             if self._refusal_repeats.due((node, type(error).__name__), now=now) is not None:
                 address = f"{member.host}:{member.port}"
                 _log.warning("cannot connect to peer", peer=node, address=address, reason=reason)

@@ -5,9 +5,11 @@ from typing import Any, Protocol
 
 from raftq.env import Environment
 from raftq.errors import ClusterMismatch
+from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.identity import UNKNOWN, Identity
 from raftq.host.roster import removal_text
 from raftq.host.transport.link import Connection, Link
+from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.ids import GroupId, Micros, NodeIncarnation
 from raftq.limits import FEATURE_LEVEL
 from raftq.observability.logs import logger
@@ -37,6 +39,10 @@ class Events(Protocol):
     def link_up(self, node: str) -> None: ...
 
     def link_lost(self, node: str) -> None: ...
+
+    def peer_delayed(self, node: str, micros: int) -> None:
+        """For the last `micros`, the node's heartbeats were stuck behind data that was arriving."""
+        ...
 
     def raft_message(self, node: str, group: GroupId, message: Message) -> None: ...
 
@@ -77,10 +83,9 @@ class Peers:
         events: Events,
         loop: AbstractEventLoop,
         supported_level: int = FEATURE_LEVEL,
-        slowdown: float = 1.0,
+        tuning: Tuning = DEFAULT_TUNING,
     ) -> None:
-        self.slowdown = slowdown
-        """Stretches timeouts. The ping interval stays, because the peer's timeout may be shorter."""
+        self.delays = DelayMonitor(environment.clock, loop, tuning)
         self.identity = identity
         self.supported_level = supported_level
         self.peer_levels: dict[str, int] = {}

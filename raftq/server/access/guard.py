@@ -157,7 +157,7 @@ class Guard:
         if self.user.name is None:
             self._check_anonymous(frame, confirmed)
             return
-        if self._now() >= services.lease.expires_at and not _is_status(frame):
+        if not confirmed and self._now() >= services.lease.expires_at and not _is_status(frame):
             raise NeedsConfirmation if confirmed is None else unconfirmed()
         pending = self._pending[frame.stream] = _Pending()
         try:
@@ -173,7 +173,7 @@ class Guard:
         self.user = NOBODY
         if policy.requires_login:
             raise ConnectionFailed("this connection is no longer authenticated; log in again")
-        if policy.is_open or self._now() < self._services.lease.expires_at:
+        if policy.is_open or confirmed or self._now() < self._services.lease.expires_at:
             self.user = UNRESTRICTED
         elif not _is_status(frame):
             self._services.router.metadata()  # Raises a more specific error if this node has no metadata.

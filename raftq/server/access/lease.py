@@ -3,6 +3,9 @@
 To confirm its copy, a node gets the metadata version by a linearizable read and waits until it has
 applied that version. The lease starts when the read was sent, by the node's own clock, so a revocation
 takes effect within `LEASE_MICROS` everywhere, also on a node that is cut off.
+
+On a slow link a confirmation can take longer than the lease lasts. It still covers the requests that
+arrived before it began, so they are served, and each later request waits for a confirmation of its own.
 """
 
 import asyncio
@@ -11,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftq.errors import Busy
+from raftq.host.delays.monitor import Timeout
 from raftq.ids import METADATA_GROUP
 from raftq.server.admin.fan_out import send_each
 from raftq.server.context import NodeContext
@@ -40,7 +44,7 @@ def unconfirmed() -> Busy:
 class _Round:
     began: int
     waiters: list[Waiter]
-    timer: asyncio.TimerHandle
+    timer: Timeout
     version: int | None = None
 
 
@@ -79,12 +83,15 @@ class MetadataLease:
     def _begin(self) -> None:
         if self._round is not None or not self._waiting or self._context.stopped:
             return
-        timer = self._context.loop.call_later(_TIMEOUT_SECONDS, self._finish, False)
+        delays = self._context.host.delays
+        timer = delays.call_after(_TIMEOUT_SECONDS, lambda: self._finish(False))
         current = self._round = _Round(self._context.now(), self._waiting, timer)
         self._waiting = []
 
         def on_reply(reply: ops.Version | WireError) -> None:
             if self._round is not current:
+                if isinstance(reply, dict):  # Too late, so let the next round wait longer.
+                    delays.record(delays.commits, self._context.now() - current.began)
                 return
             if isinstance(reply, dict):
                 current.version = reply["version"]
@@ -103,7 +110,7 @@ class MetadataLease:
         current, machine = self._round, self._context.metadata.machine
         if current and machine and current.version and machine.version >= current.version:
             self.expires_at = current.began + LEASE_MICROS
-            self._finish(self._context.now() < self.expires_at)
+            self._finish(True)
 
     def _finish(self, is_confirmed: bool) -> None:
         assert self._round is not None

@@ -14,6 +14,7 @@ operator can give it up. An empty node never votes in any case: see `host/bootst
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from itertools import cycle
 from typing import Final, Protocol
 
 from raftq.errors import (
@@ -33,8 +34,11 @@ from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
 
-REQUEST_SECONDS: Final = 3.0
-"""The timeout of the clients that `Connect` returns."""
+REQUEST_SECONDS: Final = 30.0
+"""The timeout of requests to a seed that has just responded."""
+STATUS_SECONDS: Final = (3.0, 3.0, 12.0)
+"""The limits of successive polls, in a cycle. A seed that is down holds a poll up for that long, but
+one behind a slow link answers only the longest."""
 PAUSE_SECONDS_MIN: Final = 0.25
 PAUSE_SECONDS_MAX: Final = 3.0
 
@@ -56,8 +60,8 @@ class AdminClient(Protocol):
     async def replace_node(self, name: str) -> list[int]: ...
 
 
-Connect = Callable[[str], AbstractAsyncContextManager[AdminClient]]
-"""Returns a client of the node on this host."""
+Connect = Callable[[str, float], AbstractAsyncContextManager[AdminClient]]
+"""Returns a client of the node on this host, with this timeout in seconds."""
 
 
 class Discovery:
@@ -81,6 +85,7 @@ class Discovery:
         self._seeds = [each for each in context.config.members if each.name != self._name]
         self._bootstrap = context.host.bootstrap_state
         self._bootstrap.seeds = context.config.members
+        self._limits = cycle(STATUS_SECONDS)
 
     async def run(self) -> None:
         """Poll the seeds until this node is a member and reaches the metadata leader."""
@@ -110,7 +115,7 @@ class Discovery:
         seed = await self._find(self._seeds)
         if seed is None or self._context.host.identity.state != "empty":
             return
-        async with self._connect(seed.host) as client:
+        async with self._connect(seed.host, REQUEST_SECONDS) as client:
             response = await client.cluster.join(self._request())
             if response.get("waiting"):
                 if groups := _groups_that_need(
@@ -128,7 +133,7 @@ class Discovery:
         """The nodes that joined while this one was down may be the only ones that run."""
         identity = self._context.host.identity
         if seed := await self._find([s for s in self._seeds if identity.member(s.name) is None]):
-            async with self._connect(seed.host) as client:
+            async with self._connect(seed.host, REQUEST_SECONDS) as client:
                 self._accept(await client.cluster.join(self._request()))
 
     async def _find(self, seeds: list[Member]) -> Member | None:
@@ -137,7 +142,8 @@ class Discovery:
         Raises: RaftqError if there is none and a seed refuses this node, if there are two clusters,
         or if this node is empty and the cluster has no leader to admit it.
         """
-        results = await asyncio.gather(*map(self._status, seeds))
+        seconds = next(self._limits)
+        results = await asyncio.gather(*(self._status(seed, seconds) for seed in seeds))
         found = {
             seed: result
             for seed, result in zip(seeds, results, strict=True)
@@ -160,9 +166,9 @@ class Discovery:
         self._bootstrap.explanation = None
         return None
 
-    async def _status(self, seed: Member) -> ops.Status | RaftqError:
+    async def _status(self, seed: Member, seconds: float) -> ops.Status | RaftqError:
         try:
-            async with self._connect(seed.host) as client:
+            async with self._connect(seed.host, seconds) as client:
                 status = await client.status()
         except RaftqError as error:
             return error

@@ -7,12 +7,12 @@ A command that affects other groups (create, delete) gets its response once they
 the leader of group 0 waits until the queue's state in the metadata shows that.
 """
 
-from asyncio import TimerHandle
 from collections.abc import Callable
 from functools import partial
 
 from raftq.errors import Busy, ProtocolError, RaftqError
 from raftq.host import Done, Group, LogPosition
+from raftq.host.delays.monitor import Timeout
 from raftq.ids import METADATA_GROUP
 from raftq.metadata import MetadataMachine, QueueReply
 from raftq.metadata.draft import Draft
@@ -24,7 +24,7 @@ from raftq.server.routing.router import Router
 from raftq.wire import operations as ops
 
 _WAIT_SECONDS = 2.0
-"""How long a request waits for its change to take effect before it fails with Busy."""
+"""How long a request waits for its change to take effect before it fails with Busy, at least."""
 
 LEADERLESS = (
     "the change is in progress, but one of its groups has no leader yet; see `raftq cluster "
@@ -96,7 +96,7 @@ class MetadataProposer:
         self._context = context
         self._router = router
         self._filter = ChangeFilter()
-        self._waiters: list[tuple[Request, Waiter, TimerHandle]] = []
+        self._waiters: list[tuple[Request, Waiter, Timeout]] = []
         operations.register(ops.PROPOSE_METADATA, self._propose_metadata)
 
     def _propose_metadata(self, request: Request[ops.Empty], fields: ops.Proposal) -> None:
@@ -167,7 +167,7 @@ class MetadataProposer:
                 self._waiters = [each for each in self._waiters if not each[0].is_answered]
 
         request.on_cancel = give_up
-        timer = self._context.loop.call_later(_WAIT_SECONDS, give_up)
+        timer = self._context.host.delays.call_after(_WAIT_SECONDS, give_up)
         self._waiters.append((request, waiter, timer))
 
     def metadata_changed(self) -> None:

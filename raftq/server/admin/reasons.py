@@ -13,6 +13,7 @@ table, and may be a few seconds old. Each reason has a stable code, advice, and 
     delivering                moving, and key_blocked if a key is hot
     ready but not delivered   key_blocked, handing_out, consumers_unknown, no_consumer, no_credit
     not ready                 in_flight, delayed, empty
+    slows the queue down      slow_disk, slow_link, starved_process
     harmless so far           replica_damaged, if another replica leads
 
 Nothing is guessed: if a node's status is missing, the reason says so.
@@ -40,6 +41,12 @@ _GROWTH_FACTOR: Final = 1.1
 """Rates that differ by less than this are taken to be equal."""
 _GROWTH_MESSAGES_MIN: Final = 3
 _FAILED_DELIVERIES_MIN: Final = 3
+_SLOW: Final = {
+    "disk": ("slow_disk", "check whether its volume is throttled or failing"),
+    "link": ("slow_link", "check the network between them, or send less"),
+    "process": ("starved_process", "raise its CPU limit, or move other work off its machine"),
+}
+"""The code and the advice for each kind of slowness."""
 _RECENTLY: Final = f"in the last {RECENT_MICROS // SECOND} s"
 
 
@@ -109,6 +116,8 @@ class Situation(NamedTuple):
     fenced: Sequence[int] = ()
     """The partitions that a move has taken out of service."""
     config: QueueConfig = QueueConfig()
+    slow: Sequence[ops.Slow] = ()
+    """What is slow on and between the nodes of the queue's groups."""
 
 
 def reasons(state: Situation) -> Iterator[Reason]:
@@ -127,7 +136,13 @@ def reasons(state: Situation) -> Iterator[Reason]:
         if state.status.get("failed_spans", 0) >= MAX_FAILED_SPANS:
             yield _too_many_failed(_Totals(state, state.status))
         yield from _moving_or_not(state, _Totals(state, state.status))
+    yield from map(_slow, state.slow)
     yield from (_damaged(each) for each in state.damages if each.is_led_elsewhere)
+
+
+def _slow(slow: ops.Slow) -> Reason:
+    code, advice = _SLOW.get(slow["kind"], ("slow", "check that node"))
+    return Reason(code, f"{slow['text']}; {advice}", {"node": slow["node"], "peer": slow["peer"]})
 
 
 class _Totals:

@@ -169,6 +169,7 @@ class StatusOperations:
             "feature_level": machine.level if machine is not None else None,
             "state": identity.state,
             "warnings": [*context.host.warnings(), *_fewer_replicas(context)],
+            "slow": self._stats.slowness(),
             "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
             "nodes": [
                 self._node(each, loads[each.name], levels[each.name]) for each in identity.members

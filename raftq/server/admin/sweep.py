@@ -140,7 +140,8 @@ class SweepCall:
             self._failing_since = None
         elif self._failing_since is None:
             self._failing_since = now
-        gives_up = self._failing_since is not None and now >= self._failing_since + _RETRY_MICROS
+        limit = self._context.host.delays.stretch(_RETRY_MICROS)
+        gives_up = self._failing_since is not None and now >= self._failing_since + limit
         if failure is not None and not self._counts and not self._is_closing:
             gives_up = True  # No total can be lost yet, and the client needs the cause in time.
         if self._is_closing and (failure is None or gives_up):

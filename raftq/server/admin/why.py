@@ -149,7 +149,12 @@ class _Collector:
             self.queue.config.get("dead_letter_queue", ""),
             sorted(row["partition"] for row in rows if row.get("moving")),
             QueueConfig.from_map(self.queue.config),
+            self._slow(groups),
         )
+
+    def _slow(self, groups: list[GroupId]) -> list[ops.Slow]:
+        nodes = {None, *(n for group in groups for n in self._context.metadata.nodes_of(group))}
+        return [each for each in self._stats.slowness() if {each["node"], each["peer"]} <= nodes]
 
     def _deletion_target(self) -> str | None:
         if self.queue.state not in {"sealing", "deleting"}:

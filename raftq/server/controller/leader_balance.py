@@ -10,9 +10,9 @@ not urgent, and must not cost more than it gains.
    restarts that period.
 3. The transferee has caught up and has an intact log. Its node reaches every node that the current
    leader reaches.
-4. The transferee's node decides, because it knows its own load and free space. After a disk stall
-   or a lost leadership it declines for `RECOVERY_CALMS` such periods: the cause may recur, and
-   leadership would flap.
+4. The transferee's node decides, because it knows its own load and free space. After anything slow
+   there, or a lost leadership, it declines for `RECOVERY_CALMS` such periods: the cause may recur,
+   and leadership would flap.
 5. The node status table only orders the candidates. Stale data there costs one declined request.
 """
 
@@ -37,9 +37,6 @@ from raftq.wire.frames import FrameKind
 _log = logger("raftq.server")
 
 RECOVERY_CALMS: Final = 6
-
-STALL_MICROS: Final = 200_000
-"""Slightly less than an election timeout, after which a leader with a stalled sync transfers."""
 
 
 class LeaderBalancer:
@@ -87,7 +84,7 @@ class LeaderBalancer:
     def tick(self, now: Micros) -> None:
         """Called several times a second, often enough to notice a sync that stalls for 0.5 s."""
         groups = [each for each in self._context.host.groups.values() if not each.quarantined]
-        if any(group.log.sync_age(now) >= STALL_MICROS for group in groups):
+        if self._context.host.slowness():
             self._decline_offers()
         if any(group.leader_node is None for group in groups):
             self.reset_calm()

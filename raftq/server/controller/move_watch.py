@@ -75,7 +75,7 @@ class MoveWatch:
     def _is_dead_for(self, group: GroupId, micros: int) -> bool:
         now = self._context.now()
         waited = now - self._dead_since.get(group, now)
-        return waited >= micros * self._context.config.tuning.slowdown
+        return waited >= self._context.host.delays.stretch(micros)
 
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""

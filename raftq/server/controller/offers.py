@@ -169,7 +169,7 @@ class RecoveryOffers:
         responded = {context.config.name, *(copy.node for copy in findings.of(record.group))}
         is_missing = any(record.nodes[replica] not in responded for replica in record.created)
         waited = now - self._waiting_since.setdefault(record.group, now)
-        is_early = waited < CONNECT_MICROS * context.config.tuning.slowdown
+        is_early = waited < context.host.delays.stretch(CONNECT_MICROS)
         return bool(findings.nodes) and is_missing and is_early
 
     def _better(self, group: GroupId, findings: Findings) -> Copy | None:
@@ -201,6 +201,8 @@ class RecoveryOffers:
             raise Busy(f"that replica of group {fields['group']} does not run here")
         if running.leading:
             raise Busy(f"group {running.group} has a leader")
+        if self._store.is_busy:
+            raise Busy("this node is creating a replica")
         host.remove_group(running.group)
         self._store.recover(running.group, above=machine.next_replica)
         request.answer_map({})

@@ -132,10 +132,11 @@ class Reconciler:
             if machine is not None:
                 self._members.follow(machine)
                 self._require_level()
-                is_changing = self._offers.advance(machine, self._report)
-                is_changing |= self._replicas.drop_moved(machine)
                 self._register(machine)
-                is_changing |= self._reconcile_replicas(machine)
+                if not self._replicas.is_busy:
+                    is_changing = self._offers.advance(machine, self._report)
+                    is_changing |= self._replicas.drop_moved(machine)
+                    is_changing |= self._reconcile_replicas(machine)
                 self._reconcile_cluster(machine)
                 for group in list(self._context.host.groups.values()):
                     if group.leading:
@@ -212,6 +213,8 @@ class Reconciler:
         identity = self._context.host.identity
         work = machine.work_for_node(identity.name, identity.incarnation)
         for replica in work.create:
+            if self._replicas.is_plain(replica):
+                continue
             first: list[bytes] | None = []
             if replica.generation and self._replicas.is_new(replica):
                 first = self._restarts.first_commands(machine, replica)
@@ -232,10 +235,23 @@ class Reconciler:
         for replica in work.keep:
             if not self._replicas.exists(replica.group):
                 self._report_lost(replica)
+        fresh = []
         for replica in work.run:
-            if not self._replicas.run(replica):
+            if self._replicas.is_fresh(replica):
+                fresh.append(replica)
+            elif not self._replicas.run(replica):
                 self._report_lost(replica)
+        if fresh:
+            self._replicas.run_later(fresh, self._disk_work_ended)
+        elif plain := list(filter(self._replicas.is_plain, work.create)):
+            self._replicas.create_later(plain, self._disk_work_ended)
         return any(replica.generation for replica in work.create)
+
+    def _disk_work_ended(self, error: OSError | None) -> None:
+        if error is None:
+            self.wake()
+        elif not self._context.stopped:
+            _log.error("reconcile step failed", error=str(error))
 
     def _report_lost(self, replica: ReplicaWork) -> None:
         self._report(

@@ -50,7 +50,7 @@ class GroupRestarts:
         del self._findings[work.replica]
         now = self._context.now()
         waited = now - self._since.setdefault(work.replica, now)
-        is_early = waited < ELECTION_MICROS * self._context.config.tuning.slowdown
+        is_early = waited < self._context.host.delays.stretch(ELECTION_MICROS)
         if is_early and not all(map(found.is_led, others)):
             return None
         headers = [encode_activate_level(machine.level)]

@@ -16,10 +16,13 @@ is moved aside intact: damage never causes a deletion.
 
 Checksums are seeded with an incarnation. A group's first directory uses the node's. A later one
 gets its own, so that stale blocks of its predecessor never verify.
+
+Creating and first opening a replica takes over a dozen syncs in a row. On a slow disk that would stop
+the node for many seconds, so it runs in the background. Nothing else may change the store meanwhile.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import replace
 
 from raftq.errors import ClusterMismatch
@@ -76,6 +79,10 @@ class ReplicaStore:
         self._empty: set[ReplicaId] = set()
         """Stopped replicas that never received an entry, and so are not worth keeping."""
         self._is_recovering = False
+        self._fresh: set[ReplicaId] = set()
+        """Replicas that were created in the background, and have not run yet."""
+        self.is_busy = False
+        """Whether work is running in the background."""
 
     @property
     def is_rejoining(self) -> bool:
@@ -126,8 +133,8 @@ class ReplicaStore:
         replica: ReplicaId,
         nodes: dict[ReplicaId, str],
         machine: Machine[Effect | Changed],
+        log: GroupLog,
     ) -> None:
-        log = self._open(group)
         _log.info(
             "replica opened",
             group=group,
@@ -175,7 +182,13 @@ class ReplicaStore:
         machine = MetadataMachine(identity.first_cluster, identity.first_members())
         self._context.metadata.attach(machine)
         replica = identity.metadata_replica()
-        self._run(METADATA_GROUP, replica, identity.metadata_replicas(), machine)
+        self._run(
+            METADATA_GROUP,
+            replica,
+            identity.metadata_replicas(),
+            machine,
+            self._open(METADATA_GROUP),
+        )
 
     # --- Queue groups -------------------------------------------------------------------------
 
@@ -208,6 +221,52 @@ class ReplicaStore:
             # Its log may still be preparing a file, which is finished by the next call.
             self._context.host.remove_group(group)
             return None
+        self._write(work, first_commands)
+        self._forget_problems(group)
+        return True
+
+    def is_plain(self, work: ReplicaWork) -> bool:
+        """Whether `create` would only write an empty log, as `create_later` does."""
+        is_running = work.group in self._context.host.groups
+        return self.is_new(work) and not work.generation and not is_running
+
+    def create_later(
+        self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]
+    ) -> None:
+        """Create plain replicas in the background. After `done`, `create` finds that they exist."""
+        written: list[ReplicaWork] = []
+
+        def write() -> None:
+            for work in works:
+                self._write(work, ())
+                written.append(work)
+
+        def finished(error: OSError | None) -> None:
+            for work in written:
+                self._fresh.add(work.replica)
+                self._forget_problems(work.group)
+            done(error)
+
+        self._in_background(write, finished)
+
+    def _in_background(
+        self, work: Callable[[], None], done: Callable[[OSError | None], None]
+    ) -> None:
+        assert not self.is_busy
+
+        def finished(error: OSError | None) -> None:
+            self.is_busy = False
+            done(error)
+
+        self.is_busy = True
+        self._context.environment.disk.in_background(work, finished)
+
+    def _forget_problems(self, group: GroupId) -> None:
+        self.lost.discard(group)
+        self.void.pop(group, None)
+
+    def _write(self, work: ReplicaWork, first_commands: Sequence[bytes]) -> None:
+        group, entry = work.group, self._manifest.get(work.group, NOTHING)
         incarnation = 0
         if entry.replica != NOBODY or not self.exists(group):
             if entry.replica != NOBODY:
@@ -222,9 +281,6 @@ class ReplicaStore:
         self._save_entry(
             group, ManifestEntry(work.replica, is_finished=True, incarnation=incarnation)
         )
-        self.lost.discard(group)
-        self.void.pop(group, None)
-        return True
 
     def _begin_log(self, work: ReplicaWork, headers: Sequence[bytes]) -> None:
         term, now = Term(work.generation * GENERATION_TERMS), self._context.environment.clock.wall()
@@ -261,8 +317,7 @@ class ReplicaStore:
                     # It was abandoned, not moved, so it may hold the only copy of some entries.
                     self._vacate_directory(group, entry)
                 self._save_entry(group, entry._replace(is_finished=False, is_dropped=True))
-                self.lost.discard(group)
-                self.void.pop(group, None)
+                self._forget_problems(group)
                 _log.info("replica moved away", group=group, replica=entry.replica)
             elif entry.replica < record.since or not host.groups[group].leading:
                 host.remove_group(group)
@@ -286,8 +341,9 @@ class ReplicaStore:
         return True
 
     def _save_entry(self, group: GroupId, entry: ManifestEntry) -> None:
-        manifest.save(self._context.environment.disk, {**self._manifest, group: entry})
-        self._manifest[group] = entry
+        changed = {**self._manifest, group: entry}
+        manifest.save(self._context.environment.disk, changed)
+        self._manifest = changed  # Replaced whole, because the loop may be reading it.
 
     def _vacate_directory(self, group: GroupId, before: ManifestEntry) -> None:
         """Move a previous replica aside, or delete an empty or partly created one."""
@@ -317,9 +373,30 @@ class ReplicaStore:
         if not self.exists(group) or work.replica != entry:
             self._note_lost(group)
             return False
-        machine = QueueMachine()
-        self._run(group, work.replica, work.nodes, machine)
+        self._run(group, work.replica, work.nodes, QueueMachine(), self._open(group))
         return True
+
+    def is_fresh(self, work: ReplicaWork) -> bool:
+        """Whether `run_later` can start this replica."""
+        return work.replica in self._fresh and not self._is_stale(work) and self.exists(work.group)
+
+    def run_later(
+        self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]
+    ) -> None:
+        """Open fresh replicas in the background, and then run them."""
+        logs: list[GroupLog] = []
+
+        def finished(error: OSError | None) -> None:
+            for work, log in zip(works, logs, strict=False):
+                self._fresh.discard(work.replica)
+                if self._context.stopped:
+                    with suppress(OSError):
+                        log.close()
+                else:
+                    self._run(work.group, work.replica, work.nodes, QueueMachine(), log)
+            done(error)
+
+        self._in_background(lambda: logs.extend(self._open(each.group) for each in works), finished)
 
     # --- Recovered replicas -------------------------------------------------------------------
 
@@ -366,8 +443,7 @@ class ReplicaStore:
     def accept(self, group: GroupId) -> None:
         """Group 0 lists the recovered replica: from now on it is like any other. Raises: OSError."""
         self._save_entry(group, self._manifest[group]._replace(former=()))
-        self.void.pop(group, None)
-        self.lost.discard(group)
+        self._forget_problems(group)
 
     def note_void(self, group: GroupId, others: tuple[ReplicaId, ...]) -> None:
         """The group has members that the recovered replica does not know, or works without it."""

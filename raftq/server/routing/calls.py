@@ -5,6 +5,7 @@ from collections.abc import Coroutine
 from typing import Any, Final, cast
 
 from raftq.errors import Busy, RaftqError
+from raftq.host.delays.monitor import DelayMonitor
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import Command, encode
@@ -19,7 +20,10 @@ _TIMEOUT_SECONDS: Final = 3.0
 
 
 class _Response:
-    def __init__(self) -> None:
+    def __init__(self, delays: DelayMonitor) -> None:
+        self._delays = delays
+        self._began = delays.clock.monotonic()
+        self._is_abandoned = False
         self._arrived = asyncio.Event()
         self._body: bytes | errors.WireError = Busy(
             "another node did not respond in time", outcome="unknown"
@@ -32,10 +36,17 @@ class _Response:
             self._body = (
                 errors.decode_error(bytes(body)) if kind == FrameKind.ERROR else bytes(body)
             )
+        if self._is_abandoned and isinstance(self._body, bytes):
+            # The limit was too short, so let the next attempt wait longer.
+            self._delays.record(self._delays.commits, self._delays.clock.monotonic() - self._began)
+        self._arrived.set()
+
+    def _give_up(self) -> None:
+        self._is_abandoned = True
         self._arrived.set()
 
     async def get(self) -> bytes:
-        timer = asyncio.get_running_loop().call_later(_TIMEOUT_SECONDS, self._arrived.set)
+        timer = self._delays.call_after(_TIMEOUT_SECONDS, self._give_up)
         try:
             await self._arrived.wait()
         finally:
@@ -70,7 +81,7 @@ class Calls:
 
     async def request(self, kind: int, *parts: Buffer) -> bytes:
         """Send a request to whichever node leads its group."""
-        response, body = _Response(), memoryview(b"".join(parts))
+        response, body = _Response(self._context.host.delays), memoryview(b"".join(parts))
         self._router.submit_internal(
             Request(kind, body, lambda kind, parts: response.set(kind, b"".join(parts)))
         )
@@ -87,6 +98,7 @@ class Calls:
 
     async def peer(self, node: str, fields: ops.Call[ops.Reply]) -> ops.Reply:
         """Call a node-only operation on one peer."""
-        response, link = _Response(), self._context.host.links.link(node)
+        host = self._context.host
+        response, link = _Response(host.delays), host.links.link(node)
         link.request(FrameKind.CONTROL, 1, cbor.encode(fields), response.set)
         return cast("ops.Reply", cbor.decode(await response.get()))

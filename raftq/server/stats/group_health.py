@@ -96,13 +96,15 @@ class GroupHealth:
     def _conclude(self, overdue: list[GroupId], survey: Survey) -> None:
         self._is_surveying = False
         now, timing = self._context.now(), self._context.config.tuning.timing
-        dead = {}
+        delays, dead = self._context.host.delays, {}
         for group in self._without_leader():
             if group.group not in overdue:
                 continue
             found = survey.quorum(group)
             waited = now - self._leaderless.get(group.group, now)
-            is_stalled = waited >= STALLED_ELECTIONS * timing.election_max
+            is_stalled = waited >= STALLED_ELECTIONS * (
+                timing.election_max + delays.commit_micros()
+            )
             if not found.has_leader and (found.is_lost or is_stalled):
                 dead[group.group] = found
                 if group.group not in self._dead:

@@ -16,6 +16,7 @@ from raftq.presence import TICK_MICROS, Row, StatusReplica, prepare
 from raftq.presence.facts import (
     LOAD,
     RATES,
+    SLOW,
     TEXT_MAX,
     TROUBLE,
     Facts,
@@ -24,6 +25,7 @@ from raftq.presence.facts import (
     load_of,
     rates_in,
     rounded,
+    slow_in,
 )
 from raftq.server.context import NodeContext
 from raftq.server.stats import consumers
@@ -73,6 +75,7 @@ class NodeStats:
         self._due = Micros(0)
         self._sample_at = Micros(0)
         self._late = 0
+        self._slow_texts: tuple[str, ...] | None = None
         self._reported: Facts = {}
         self._leaderless: dict[GroupId, Micros] = {}
         self._restarts = Repeats()
@@ -118,7 +121,7 @@ class NodeStats:
     def _tick(self) -> None:
         now = self._context.now()
         self._late = max(self._late, now - self._due)
-        self._due = Micros(now + TICK_MICROS)
+        self._due, self._slow_texts = Micros(now + TICK_MICROS), None
         self._timer = self._context.loop.call_later(TICK_MICROS / SECOND, self._tick)
         members = tuple(member.name for member in self._context.host.identity.members)
         if self._replica is None or self._replica.members != members:
@@ -186,6 +189,7 @@ class NodeStats:
         troubles = {each.group: each.repair.health for each in context.host.groups.values()}
         return {
             LOAD: list(load),
+            **self._own_slowness(),
             **{key(TROUBLE, group): text[:TEXT_MAX] for group, text in troubles.items() if text},
             **consumers.facts_of(receivers),
             **self.elastic.facts(),
@@ -193,6 +197,12 @@ class NodeStats:
                 key(RATES, *partition): [rounded(value) for value in each]
                 for partition, each in busiest
             },
+        }
+
+    def _own_slowness(self) -> dict[str, str]:
+        return {
+            key(SLOW, each.kind, *filter(None, [each.peer])): str(each)[:TEXT_MAX]
+            for each in self._context.host.slowness()
         }
 
     # --- Reading the table ----------------------------------------------------------------------
@@ -205,6 +215,28 @@ class NodeStats:
         """Whether the node last reported a full disk."""
         load = load_of(self._replica.row(node).facts) if self._replica is not None else None
         return load is not None and bool(load.is_full)
+
+    def slowness(self) -> list[ops.Slow]:
+        """What this node and the nodes that it reaches find slow. A link is named once."""
+        host = self._context.host
+        facts: dict[str, Facts] = {host.identity.name: self._own_slowness()}
+        for name in host.links.up() if self._replica is not None else ():
+            assert self._replica is not None
+            row = self._replica.row(name)
+            if row.age_micros is not None and row.age_micros <= FRESH_MICROS:
+                facts[name] = row.facts
+        found: dict[tuple[str, frozenset[str | None]], ops.Slow] = {}
+        for name, each in facts.items():
+            for kind, peer, text in slow_in(each):
+                slow: ops.Slow = {"kind": kind, "node": name, "peer": peer, "text": text}
+                found.setdefault((kind, frozenset((name, peer))), slow)
+        return sorted(found.values(), key=lambda slow: (slow["kind"], slow["node"]))
+
+    def slow_texts(self) -> tuple[str, ...]:
+        """The texts of `slowness`, up to a tick old, because every waiting client asks for them."""
+        if self._slow_texts is None:
+            self._slow_texts = tuple(each["text"] for each in self.slowness())
+        return self._slow_texts
 
     def total(self, name: str) -> float:
         """The sum of one entry over all members' rows."""

@@ -15,7 +15,7 @@ def is_under_replicated(context: NodeContext, group: Group) -> bool:
     voters = [each for each in status.followers if status.membership.is_voter(each.replica)]
     wanted = min(metadata.settings.replication_factor, len(context.host.identity.members))
     wanted -= wanted % 2 == 0  # The planner keeps an odd number.
-    return len(voters) + 1 < wanted or not all(each.caught_up for each in voters)
+    return len(voters) + 1 < wanted or not all(each.keeps_up for each in voters)
 
 
 def replica_problem(context: NodeContext, group: Group) -> str | None:

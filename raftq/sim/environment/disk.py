@@ -296,6 +296,30 @@ class SimDisk:
                 left.append(change)
         self._changes = left
 
+    def in_background(self, work: Callable[[], object], done: Done) -> None:
+        """`work` runs at once after one sync's time. `done` waits for the rest of its syncs."""
+        epoch = self.epoch
+
+        def run() -> None:
+            if epoch != self.epoch:
+                return
+            waits: list[int] = []
+            block, self._block = self._block, waits.append
+            error = None
+            try:
+                work()
+            except OSError as failure:
+                error = failure
+            finally:
+                self._block = block
+            self.call_later(Micros(sum(waits[1:])), lambda: complete(error))
+
+        def complete(error: OSError | None) -> None:
+            if epoch == self.epoch:
+                done(error)
+
+        self.call_later(Micros(self.sync_delay + self._slow_micros), run)
+
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - self.used_bytes)
 

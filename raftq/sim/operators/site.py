@@ -16,7 +16,7 @@ from raftq.errors import RaftqError
 from raftq.host import Member
 from raftq.host.tuning import Tuning
 from raftq.ids import Micros
-from raftq.server import SEED_SECONDS, Address, Node, NodeConfig
+from raftq.server import Address, Node, NodeConfig
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT, PEER_PORT
 from raftq.sim.environment.hardware import Hardware
@@ -149,8 +149,8 @@ class Site:
             async with AsyncClient(line.join, timeout=seconds, outside=environment) as client:
                 return await client.cluster.join(request)
 
-        def connect(seed: str) -> AsyncClient:
-            return AsyncClient(self.url_of([seed]), timeout=SEED_SECONDS, outside=environment)
+        def connect(seed: str, seconds: float) -> AsyncClient:
+            return AsyncClient(self.url_of([seed]), timeout=seconds, outside=environment)
 
         try:
             node = Node(environment, line.config, on_failure=lambda error: self._exit(host, error))

@@ -159,6 +159,15 @@ class BusyPartition(Rates):
     partition: int
 
 
+class Slow(TypedDict):
+    """`kind` is "disk", "process", or "link" with the `peer` at its other end."""
+
+    kind: str
+    node: str
+    peer: str | None
+    text: str
+
+
 class Status(TypedDict):
     """The cluster as one node sees it. `cluster` is empty until the node has joined one."""
 
@@ -168,6 +177,7 @@ class Status(TypedDict):
     feature_level: NotRequired[int | None]
     state: str
     warnings: NotRequired[list[str]]
+    slow: NotRequired[list[Slow]]
     problem: str | None
     nodes: list[NodeStatus]
     groups: list[GroupStatus]

@@ -1,0 +1,6 @@
+"""Tells slow from dead: measures the disk, the links and this process, and stretches timeouts to fit.
+
+samples    recent durations of one kind, and which of them are likely to recur
+monitor    the node's measurements, and the limits that follow from them
+slowness   names what is slow, for operators and clients
+"""

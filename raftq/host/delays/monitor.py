@@ -1,0 +1,166 @@
+"""Measures how slow a node's disk, links and process are, and derives its timeouts from that.
+
+While everything is fast, all delays are 0 and the configured timeouts apply unchanged. A slow
+measurement takes effect at once, and is forgotten after `SLOW_MEMORY_MICROS`.
+"""
+
+from asyncio import AbstractEventLoop, TimerHandle
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from raftq.env import Clock
+from raftq.host.delays.samples import Samples
+from raftq.host.tuning import DEFAULT_TUNING, Tuning
+from raftq.limits import DELAY_MEASURED_MICROS_MAX, SECOND, SLOW_MICROS
+
+REVIEW_MICROS: Final = 250_000
+"""How often old measurements are dropped. The lateness of this timer shows a starved process."""
+
+_PAUSE_MARGIN: Final = 3
+"""A peer may be silent for this many times its recurring pause."""
+
+_SYNCS_BLOCKING: Final = 2
+"""Replacing a small file blocks a node for this many syncs, and its disk may be as slow as this one."""
+
+_COMMITS_PER_REQUEST: Final = 4
+"""A timer allows for this many commits in a row, as when a queue is created."""
+
+_BACKLOG_MICROS_MAX: Final = 600 * SECOND
+"""A timer waits for a backlog no longer than this, in case a link is never idle."""
+
+
+class LinkDelays:
+    """The measurements of the link to one peer."""
+
+    __slots__ = ("is_up", "pauses", "rate", "round_trips", "unanswered")
+
+    def __init__(self) -> None:
+        self.is_up = False
+        self.pauses = Samples()
+        """How much later than due the peer's next frame came."""
+        self.round_trips = Samples()
+        self.unanswered = 0
+        """For how long the peer has been sending without responding to the probe: one is backlogged."""
+        self.rate = 0
+        """Bytes per second, while the peer's heartbeats are stuck behind other data; otherwise 0."""
+
+
+class NodeDelays(NamedTuple):
+    """What a node's replicas allow for, in microseconds. Peers that are fast are left out."""
+
+    silences: Mapping[str, int]
+    round_trips: Mapping[str, int]
+    sync: int
+
+
+class DelayMonitor:
+    """One node's measurements. `on_change` is called when `current` has changed."""
+
+    def __init__(
+        self, clock: Clock, loop: AbstractEventLoop, tuning: Tuning = DEFAULT_TUNING
+    ) -> None:
+        self.clock = clock
+        self.loop = loop
+        self.timing = tuning.timing
+        self.slowdown = tuning.slowdown
+        self.syncs = Samples()
+        self.commits = Samples()
+        """Of this node's proposals, and of its requests whose responses came too late."""
+        self.links: dict[str, LinkDelays] = {}
+        self.lateness = 0
+        """How late timers have fired on average during the last seconds, in microseconds."""
+        self.backlogged = 0
+        """For how long in all some link has had a backlog, in microseconds."""
+        self.current = NodeDelays({}, {}, 0)
+        self.on_change: Callable[[], None] = lambda: None
+        self._timer: TimerHandle | None = None
+
+    def start(self) -> None:
+        self._arm(self.clock.monotonic())
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def link(self, node: str) -> LinkDelays:
+        return self.links.setdefault(node, LinkDelays())
+
+    def record(self, samples: Samples, micros: int) -> None:
+        """Add a duration that has just ended to one of this monitor's `Samples`."""
+        if micros < SLOW_MICROS:
+            samples.add(micros, 0)
+        else:
+            samples.add(micros, self.clock.monotonic())
+            self.update()
+
+    def update(self) -> None:
+        """Recompute `current`."""
+        now = self.clock.monotonic()
+        sync = self.syncs.expected(now)
+        silences, round_trips = {}, {}
+        for node, link in self.links.items():
+            pause = link.pauses.recurring(now)
+            if silence := max(_PAUSE_MARGIN * pause, _SYNCS_BLOCKING * sync):
+                silences[node] = silence
+            if link.is_up and (round_trip := max(link.round_trips.expected(now), pause)):
+                round_trips[node] = round_trip
+        if (found := NodeDelays(silences, round_trips, sync)) != self.current:
+            self.current = found
+            self.on_change()
+
+    def _arm(self, now: int) -> None:
+        self._timer = self.loop.call_later(REVIEW_MICROS / SECOND, self._review, now)
+
+    def _review(self, armed_at: int) -> None:
+        now = self.clock.monotonic()
+        # Capped, so that one long freeze does not look like starvation.
+        late = min(max(now - armed_at - REVIEW_MICROS, 0), REVIEW_MICROS)
+        self.lateness += (late - self.lateness) // 16
+        if any(link.unanswered > DELAY_MEASURED_MICROS_MAX // 5 for link in self.links.values()):
+            self.backlogged += now - armed_at
+        self.update()
+        self._arm(now)
+
+    def silence_limit(self, node: str) -> int:
+        """The minimum election timeout, as it applies to a silence of `node`."""
+        return max(self.timing.election_min, self.current.silences.get(node, 0))
+
+    def commit_micros(self) -> int:
+        """How long a commit takes at present, through another node; 0 while that is fast."""
+        current = self.current
+        estimate = 2 * (max(current.round_trips.values(), default=0) + current.sync)
+        return max(estimate, self.commits.expected(self.clock.monotonic()))
+
+    def stretch(self, micros: int) -> int:
+        """A time limit that suits a fast cluster with default settings, adjusted to this one."""
+        return int(micros * self.slowdown) + _COMMITS_PER_REQUEST * self.commit_micros()
+
+    def call_after(self, seconds: float, callback: Callable[[], object]) -> "Timeout":
+        """Call back when `seconds`, stretched, have passed. For giving up on other nodes."""
+        return Timeout(self, int(seconds * SECOND), callback)
+
+
+class Timeout:
+    """A timer that follows the delays as they change, and stands still while a link has a backlog."""
+
+    __slots__ = ("_backlogged", "_began", "_callback", "_handle", "_micros", "_monitor")
+
+    def __init__(self, monitor: DelayMonitor, micros: int, callback: Callable[[], object]) -> None:
+        self._monitor = monitor
+        self._micros = micros
+        self._callback = callback
+        self._began = monitor.clock.monotonic()
+        self._backlogged = monitor.backlogged
+        self._handle = monitor.loop.call_later(micros / SECOND, self._check)
+
+    def cancel(self) -> None:
+        self._handle.cancel()
+
+    def _check(self) -> None:
+        monitor = self._monitor
+        excused = min(monitor.backlogged - self._backlogged, _BACKLOG_MICROS_MAX)
+        left = self._began + excused + monitor.stretch(self._micros) - monitor.clock.monotonic()
+        if left < SLOW_MICROS // 10:
+            self._callback()
+        else:
+            self._handle = monitor.loop.call_later(min(left / SECOND, 1.0), self._check)

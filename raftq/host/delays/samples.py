@@ -1,0 +1,74 @@
+"""Recent slow durations of one kind, and the longest one that is likely to recur.
+
+A single long sample proves nothing: a node that was frozen or cut off for three seconds is as fast as
+ever afterwards, and the next failover must not wait for it. Slowness is a pattern. It shows either as
+two samples in direct succession, or as many within `SLOW_MEMORY_MICROS`.
+"""
+
+from collections import deque
+from itertools import pairwise
+from typing import Final
+
+from raftq.limits import DELAY_MEASURED_MICROS_MAX, SLOW_MEMORY_MICROS, SLOW_MICROS
+
+_SEVERAL: Final = 4
+"""A duration that this many samples reach will come again."""
+
+_MANY: Final = 16
+"""Among this many slow samples, even the longest is no exception."""
+
+
+class Samples:
+    """All times are in microseconds. Durations below `SLOW_MICROS` count as 0."""
+
+    __slots__ = ("_latest", "_recurring", "_slow")
+
+    def __init__(self) -> None:
+        self._slow: deque[tuple[int, int]] = deque()
+        """The end and the duration of each slow sample, oldest first."""
+        self._latest = 0
+        self._recurring = 0
+
+    def add(self, micros: int, now: int) -> None:
+        """Record something that took `micros` and has just ended."""
+        if micros < SLOW_MICROS:
+            self._latest = 0
+            return
+        self._latest = capped = min(micros, DELAY_MEASURED_MICROS_MAX)
+        slow = self._slow
+        if slow and now - micros < slow[-1][0] - slow[-1][1] // 2:
+            # One stall delays everything that is in progress, and counts once.
+            slow[-1] = (slow[-1][0], max(slow[-1][1], capped))
+        else:
+            slow.append((now, capped))
+        self._recurring = self._estimate()
+
+    def recurring(self, now: int) -> int:
+        """The longest duration to expect again."""
+        slow = self._slow
+        while slow and now - slow[0][0] > SLOW_MEMORY_MICROS:
+            slow.popleft()
+            self._recurring = self._estimate()
+            if not slow:
+                self._latest = 0
+        return self._recurring
+
+    def expected(self, now: int) -> int:
+        """As `recurring`, but trusts the latest sample too. For what is measured again soon."""
+        return max(self.recurring(now), self._latest)
+
+    def ongoing(self, now: int, within: int) -> int:
+        """As `expected`, but 0 unless a slow sample ended `within` this time, or was the latest."""
+        expected = self.expected(now)
+        return expected if expected and (self._latest or now - self._slow[-1][0] <= within) else 0
+
+    def _estimate(self) -> int:
+        longest = sorted((micros for _, micros in self._slow), reverse=True)
+        if len(longest) >= _MANY:
+            return longest[0]
+        successive = [
+            min(first, second)
+            for (first_end, first), (second_end, second) in pairwise(self._slow)
+            if second_end - second - first_end <= min(first, second) // 2
+        ]
+        return max([0, *successive, *longest[_SEVERAL - 1 : _SEVERAL]])

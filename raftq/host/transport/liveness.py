@@ -1,0 +1,137 @@
+"""Judges the peer on one connection by its progress, and measures the link.
+
+Every node sends *beats* at a steady rate: heartbeats, their responses, or else a PING in each tick. They
+share the connection with entries and requests, and TCP keeps the order. So there are three cases:
+
+    beats arrive                 the link is fine
+    only other data arrives      the link is slow, and the beats are queued behind that data
+    nothing arrives              the peer is dead, cut off or pausing
+
+Only the last counts as silence. If it ends, its length is a sample of how long that peer pauses.
+
+The round trip is measured with a forwarded PING. Any response will do, so it needs no feature level: a
+release that does not know this request responds with an error.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftq.env import Buffer
+from raftq.errors import RaftqError
+from raftq.host.delays.monitor import DelayMonitor
+from raftq.host.transport.link import Link
+from raftq.limits import DELAY_MEASURED_MICROS_MAX, HEARTBEAT_MICROS, KIB, SECOND, SLOW_MICROS
+from raftq.wire.frames import FrameKind
+
+TICK_MICROS: Final = 150_000
+SILENT_TICKS_MAX: Final = 4
+"""A peer that is silent for this many ticks is considered dead, or else after two election timeouts."""
+
+PROBE_MICROS: Final = 1 * SECOND
+"""The interval between measurements of the round trip. A slow one is repeated at the next tick."""
+
+_FIRST_FRAME_MICROS: Final = 2 * SECOND
+"""Extra time for the first frame, which takes a round trip that has not been measured yet."""
+
+_BULK_BYTES: Final = 1 * KIB
+"""A smaller read that ends with a frame has emptied the connection, so nothing is queued behind it."""
+
+
+class Liveness:
+    """`delayed` gets the peer's name, and a time in which its beats were stuck behind other data."""
+
+    def __init__(
+        self, link: Link, monitor: DelayMonitor, delayed: Callable[[str, int], None]
+    ) -> None:
+        self._link = link
+        self._monitor = monitor
+        self._delayed = delayed
+        self._delays = monitor.link(link.node)
+        self.beat: int | None = None
+        """The kind of the last beat in the current read. The connection sets it."""
+        self._has_heartbeats = False
+        """Whether the last beat was no PING, so that the next is due within a heartbeat interval."""
+        self._began: int = monitor.clock.monotonic()
+        self._read_at = self._beat_at = self._began
+        self._excused_until: int = self._began
+        self._probe_due: int = self._began
+        self._bytes_since_beat = 0
+        self._probed_at: int | None = None
+        self._has_received = False
+        self._silent_ticks = 0
+        """Ticks, not time, so that a pause of this process is not held against the peer."""
+        self._delays.is_up = True
+        if link.silent_since is not None:
+            self._record_pause(self._began - link.silent_since)
+
+    def received(self, nbytes: int, *, is_mid_frame: bool) -> None:
+        """Call after the frames of each read."""
+        now, beat = self._monitor.clock.monotonic(), self.beat
+        if now - self._read_at >= SLOW_MICROS and self._read_at != self._began:
+            is_regular = self._has_heartbeats and beat != FrameKind.PING
+            due = self._monitor.timing.heartbeat if is_regular else 2 * TICK_MICROS
+            self._record_pause(now - self._read_at - due)
+        self._read_at, self._has_received = now, True
+        if beat is not None:
+            self.beat, self._has_heartbeats = None, beat != FrameKind.PING
+            self._beat_at, self._bytes_since_beat = now, 0
+            # The time until the next beat is due always counts. So a replica that has stopped
+            # leading is missed, however much else its node sends.
+            self._excused_until = now + HEARTBEAT_MICROS
+            return
+        self._bytes_since_beat += nbytes
+        if now - self._excused_until >= HEARTBEAT_MICROS and (
+            is_mid_frame or nbytes >= _BULK_BYTES
+        ):
+            micros, self._excused_until = now - self._excused_until, now
+            self._delayed(self._link.node, micros)
+
+    def _record_pause(self, micros: int) -> None:
+        if SLOW_MICROS <= micros <= DELAY_MEASURED_MICROS_MAX:  # A longer one was an outage.
+            self._monitor.record(self._delays.pauses, micros)
+
+    def tick(self) -> bool:
+        """Call every `TICK_MICROS`. False if the peer has been silent for too long."""
+        self._silent_ticks = 0 if self._has_received else self._silent_ticks + 1
+        self._has_received = False
+        now, delays = self._monitor.clock.monotonic(), self._delays
+        if self._probed_at is None and now >= self._probe_due:
+            self._probed_at = now
+            self._link.request(FrameKind.PING, 1, b"", self._answered)
+        delays.unanswered = (
+            0 if self._probed_at is None else max(self._read_at - self._probed_at, 0)
+        )
+        if (stuck := self._read_at - self._beat_at) >= 2 * TICK_MICROS:
+            is_bulk = self._bytes_since_beat >= 16 * _BULK_BYTES
+            delays.rate = self._bytes_since_beat * SECOND // stuck if is_bulk else 0
+        elif not delays.unanswered:
+            delays.rate = 0
+        limit = max(
+            2 * self._monitor.silence_limit(self._link.node), SILENT_TICKS_MAX * TICK_MICROS
+        )
+        # Closing would discard a transfer that has been advancing, and a full link also loses packets.
+        limit += min(delays.unanswered, DELAY_MEASURED_MICROS_MAX) // TICK_MICROS * TICK_MICROS
+        if self._read_at == self._began:
+            limit += _FIRST_FRAME_MICROS
+        return self._silent_ticks * TICK_MICROS < limit
+
+    def _answered(self, _kind: int, body: Buffer | RaftqError) -> None:
+        probed_at, self._probed_at = self._probed_at, None
+        if probed_at is not None and not isinstance(body, RaftqError):
+            now = self._monitor.clock.monotonic()
+            self._probe_due = now + (PROBE_MICROS if now - probed_at < SLOW_MICROS else 0)
+            self._delays.unanswered = 0
+            self._monitor.record(self._delays.round_trips, now - probed_at)
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether data arrived within the time that this peer's pauses take."""
+        limit = self._monitor.current.silences.get(self._link.node, 0)
+        return self._silent_ticks * TICK_MICROS < max(limit, 2 * TICK_MICROS)
+
+    def end(self) -> int | None:
+        """The connection is gone. If the peer was silent, returns since when."""
+        delays = self._delays
+        delays.is_up, delays.unanswered, delays.rate = False, 0, 0
+        self._monitor.update()
+        return None if self.is_responsive else self._read_at
