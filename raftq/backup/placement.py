@@ -72,9 +72,12 @@ class Placement:
             "reach": saved.reach,
         }
 
-    def add(self, saved: SavedQueue, queue: ops.QueueDefinition) -> bool:
-        """Note the cluster's queue that stands for `saved`. Returns whether it is where it belongs."""
-        if saved.family:
+    def add(self, saved: SavedQueue, queue: ops.QueueDefinition, *, ties: bool = True) -> bool:
+        """Note the cluster's queue that stands for `saved`. Returns whether it is where it belongs.
+
+        Without `ties`, later queues are placed with it, but moves need not keep them together.
+        """
+        if saved.family and ties:
             self._members.setdefault(saved.family, queue["id"])
         pairs = zip(self._sets.get(saved.id, ()), queue["partitions"], strict=False)
         fits = [self._groups.setdefault(at, each["group"]) == each["group"] for at, each in pairs]

@@ -196,16 +196,20 @@ class _Run:
                 await self._begin(target)
 
     async def _find_related(self, targets: list[_Target]) -> None:
-        """New queues are placed with the related ones that exist, restored or not."""
+        """New queues are placed with the related ones that exist, restored or not.
+
+        A copy beside its original is not tied to live queues, whose moves it would block.
+        """
         taken = set(self._names.values()) - self._names.keys()
         related = {
             each[0].id: each for t in targets if (each := self._placement.related.get(t.saved.id))
         }
         for queues in related.values():
+            has_copy = any([await self._original_of(each) for each in queues])
             for saved in queues:
                 name = self._names.get(saved.name, saved.name)
                 if saved.name not in taken and (queue := await self._cluster.find(name)):
-                    self._placement.add(saved, queue)
+                    self._placement.add(saved, queue, ties=name != saved.name or not has_copy)
 
     async def fill(self, targets: list[_Target], *, keeps_dead_letter_queue: bool) -> None:
         self._total = sum(each.saved.size for each in targets)
@@ -228,12 +232,18 @@ class _Run:
         other = target.saved.config.get(option)
         return {option: self._names.get(other, other)} if other else {}
 
+    async def _original_of(self, saved: SavedQueue) -> ops.QueueDefinition | None:
+        """The live queue beside which this one is restored under another name, if any."""
+        if self._names.get(saved.name, saved.name) == saved.name:
+            return None
+        if saved.name in self._names.values() and saved.name not in self.result.skipped:
+            return None  # The original's name is now that of a restored queue.
+        return await self._cluster.find(saved.name)
+
     async def _is_shared(self, target: _Target) -> bool:
         """Whether it is a copy beside its original, and would forward to that one's dead-letter queue."""
         saved = target.saved
-        if saved.name in self._names.values() and saved.name not in self.result.skipped:
-            return False  # The original's name is now that of a restored queue.
-        if (original := await self._cluster.find(saved.name)) is None:
+        if (original := await self._original_of(saved)) is None:
             return False
         live = saved.config[_FORWARDING], dict(original["config"]).get(_FORWARDING)
         return self._link(target, _FORWARDING)[_FORWARDING] in live

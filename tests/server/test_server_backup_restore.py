@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, run
 from secured_world import PASSWORD, SecuredWorld
-from server_moves import call, groups_of
+from server_moves import call, groups_of, move
 from server_twins import CALLS, Twin
 from server_world import World
 
@@ -456,6 +456,22 @@ def test_queues_that_transactions_use_together_stay_together(first, count, group
         manifest = run(old, fill)
     with World("n1", groups=3, seed=2) as new:
         run(new, check)
+
+
+def test_a_copy_does_not_block_moves_of_its_original(node):
+    repository = new_repository()
+
+    async def scenario(client):
+        await client.create_queue("a")
+        await client.create_queue("b", colocate_with="a")
+        await transact(client, "a", "b", [b"0"])
+        await restore(client, repository, await create(client, repository), names={"a": "copy"})
+        (group,) = await groups_of(client, "copy")
+        assert await groups_of(client, "a") == [group]
+        await move(client, "a", group=3 - group)
+        assert await groups_of(client, "b") == [3 - group]
+
+    run(node, scenario)
 
 
 def test_only_an_administrator_chooses_the_groups_of_a_queue():
