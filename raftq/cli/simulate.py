@@ -31,6 +31,10 @@ FixedConditionsOption = Annotated[
     str | None,
     typer.Option(help='--progress with only these conditions, e.g. "sync=500ms mbit=10".'),
 ]
+BackupsOption = Annotated[
+    bool,
+    typer.Option("--backups", help="Draw backups, restores and promotions of a standby."),
+]
 BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -62,6 +66,7 @@ def simulate(
     ] = False,
     progress: ProgressOption = False,
     conditions: FixedConditionsOption = None,
+    backups: BackupsOption = False,
     bug: BugOption = None,
     jobs: Annotated[int, typer.Option("--jobs", "-j", min=1, help="Seeds to run in parallel.")] = 1,
     table: Annotated[
@@ -81,6 +86,7 @@ def simulate(
     raftq simulate --seed 4711 --table
     raftq simulate --seeds 300 --kind mistakes
     raftq simulate --seeds 300 --progress
+    raftq simulate --seeds 300 --backups
     raftq simulate --seeds 8 --bug ack-before-fsync
     ```
     """
@@ -103,10 +109,7 @@ def simulate(
         "limits": limits,
         "table": table,
     }
-    if progress or conditions is not None:
-        options = _progress_options(conditions, options, bug)
-    elif bug is not None:
-        options = {"bug": bug}
+    options = _of_mode(options, bug, conditions, progress=progress, backups=backups)
     if lasting is not None:
         _soak(lasting, first, jobs, options, as_json=as_json)
         return
@@ -137,6 +140,24 @@ def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...],
     return kinds, bug
 
 
+def _of_mode(
+    options: dict[str, Any],
+    bug: str | None,
+    conditions: str | None,
+    *,
+    progress: bool,
+    backups: bool,
+) -> dict[str, Any]:
+    """The options of the chosen kind of run."""
+    if progress or conditions is not None:
+        return _progress_options(conditions, options, bug) | ({"backups": True} if backups else {})
+    if not backups:
+        return options if bug is None else {"bug": bug}
+    if flags := _flags(options) + ["--bug"] * (bug is not None):
+        raise typer.BadParameter(f"--backups takes --progress, but not {flags[0]}")
+    return {"backups": True, "table": options["table"]}
+
+
 def _progress_options(text: str | None, options: dict[str, Any], bug: str | None) -> dict[str, Any]:
     from raftq.sim.progress.conditions import Conditions  # noqa: PLC0415
 
@@ -151,13 +172,13 @@ def _progress_options(text: str | None, options: dict[str, Any], bug: str | None
 
 def _reproduction(seed: int, options: dict[str, Any]) -> str:
     """The command that repeats one run."""
-    command = f"raftq simulate --seed {seed}"
+    command = f"raftq simulate --seed {seed}{' --backups' * ('backups' in options)}"
     if "bug" in options:
         return f"{command} --bug {options['bug']}"
     if "conditions" in options:
         fixed = f' --conditions "{options["conditions"]}"' if options["conditions"] else ""
         return f"{command} --progress{fixed} --table"
-    return " ".join([command, *_flags(options), "--table"])
+    return " ".join([command, *(() if "backups" in options else _flags(options)), "--table"])
 
 
 def _flags(options: dict[str, Any]) -> list[str]:
@@ -230,13 +251,18 @@ def _soak(seconds: float, first: int, jobs: int, options: dict[str, Any], *, as_
 
 
 def _run(work: tuple[int, dict[str, Any]]) -> "Result":
+    from raftq.sim.backups.run import run_backups  # noqa: PLC0415
     from raftq.sim.bugs import run_bug  # noqa: PLC0415
+    from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
     from raftq.sim.progress.run import run_progress  # noqa: PLC0415
     from raftq.sim.run import simulate as run  # noqa: PLC0415
 
     seed, options = work
     if "bug" in options:
         return run_bug(options["bug"], seed)
+    if "backups" in options:
+        slow = (options["conditions"] or draw_conditions(seed)) if "conditions" in options else None
+        return run_backups(seed, slow, table=options["table"])
     if "conditions" in options:
         return run_progress(seed, **options)
     return run(seed, **options)

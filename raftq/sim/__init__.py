@@ -7,6 +7,7 @@ one seed. A seed therefore gives the same run in every process, and reproduces i
 The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
+    backups/      a run of backups, restores, a standby and promotions
     summary.py    totals over many runs
     progress/     the progress mode: slow hardware, on which every call must end in time
     run.py        one run: cluster, workload, faults and result

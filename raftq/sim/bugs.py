@@ -11,6 +11,7 @@ from raftq.host.identity import group_directory
 from raftq.host.tuning import Tuning
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
+from raftq.sim.backups.run import run_backups
 from raftq.sim.faults.mutations import planted
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
@@ -43,6 +44,15 @@ class ProgressBug(NamedTuple):
 
     mutation: str
     conditions: str
+
+
+class BackupBug(NamedTuple):
+    """A mutation, with the operations of a run of backups that expose it. Nothing fails in that run."""
+
+    mutation: str
+    operations: tuple[str, ...]
+    is_busy: bool = False
+    """See `run_backups`."""
 
 
 async def power_fails_everywhere(driver: ScenarioDriver) -> None:
@@ -298,7 +308,7 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
     await driver.pause(8.0, 10.0)
 
 
-BUGS: Final[dict[str, SeededBug | ProgressBug]] = {
+BUGS: Final[dict[str, SeededBug | ProgressBug | BackupBug]] = {
     "ack-before-fsync": SeededBug("ack_before_fsync", power_fails_everywhere),
     "vote-not-synced": SeededBug("vote_unsynced", voter_forgets),
     "recovered-tail-not-synced": SeededBug(
@@ -353,6 +363,12 @@ BUGS: Final[dict[str, SeededBug | ProgressBug]] = {
     "fixed-silence-limit": ProgressBug("fixed_silence_limit", "client_round_trip=700ms"),
     "upload-not-reported": ProgressBug("upload_not_reported", "client_mbit=4 message=400KB"),
     "fixed-attempt-limit": ProgressBug("fixed_attempt_limit", "client_mbit=4 message=4MB"),
+    "last-copy-pruned": BackupBug("last_copy_pruned", ("back_up", "back_up", "promote")),
+    "prune-needs-space": BackupBug("prune_needs_space", ("back_up",) * 3),
+    "churn-fails-backup": BackupBug("churn_fails_backup", ("back_up",) * 4, is_busy=True),
+    "churn-stalls-standby": BackupBug("churn_stalls_standby", ("back_up",) * 4, is_busy=True),
+    "copy-shares-dead-letters": BackupBug("copy_shares_dead_letters", ("back_up", "drill") * 2),
+    "restore-takes-sends": BackupBug("restore_takes_sends", ("back_up", *("restore",) * 4)),
 }
 
 
@@ -362,6 +378,10 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
     with planted(bug.mutation) if inject else planted():
         if isinstance(bug, ProgressBug):
             return run_progress(seed, Conditions.parse(f"groups=1 {bug.conditions}"), table=table)
+        if isinstance(bug, BackupBug):
+            return run_backups(
+                seed, operations=bug.operations, is_busy=bug.is_busy, faults=0, table=table
+            )
         return run_plan(seed, _plan_of(bug), table=table)
 
 

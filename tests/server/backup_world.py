@@ -5,37 +5,9 @@ from server_world import World
 from raftq.backup.create import create
 from raftq.backup.repository import Repository
 from raftq.backup.restore import restore
+from raftq.sim.backups.store import MemoryStore
 
 HOUR = 3_600
-
-
-class MemoryStore:
-    is_private = True
-
-    def __init__(self):
-        self.files = {}
-
-    def sizes(self, folder):
-        return {name: len(self.files[f"{folder}/{name}"]) for name in self.names(folder)}
-
-    def names(self, folder):
-        prefix = f"{folder}/"
-        return sorted(name.removeprefix(prefix) for name in self.files if name.startswith(prefix))
-
-    def read(self, name):
-        if name not in self.files:
-            raise FileNotFoundError(name)
-        return self.files[name]
-
-    def write(self, name, data):
-        self.files[name] = bytes(data)
-
-    def delete(self, name):
-        self.files.pop(name, None)
-
-    def delete_all(self, names):
-        for name in names:
-            self.delete(name)
 
 
 def new_repository():

@@ -54,6 +54,7 @@ class Monitor:
         self.log_time = LogTimeRules()
         self.homes = Homes()
         self.models: dict[GroupId, QueueModel] = {}
+        self.has_queue_models = True
         self.prefetch_limits: dict[object, PrefetchLimit] = {}
         """The consumers that are being checked, by their owners."""
         self.violations: list[str] = []
@@ -105,7 +106,8 @@ class Monitor:
                 self.completeness.committed(number, entry.index, entry.chain, group.raft.term)
             if entry.index % self._digest_every == 0:
                 self.agreement.digest(node, number, entry.index, group.machine.digest())
-            if entry.index > self._checked_index.get(number, 0) and number != METADATA_GROUP:
+            is_modelled = self.has_queue_models and number != METADATA_GROUP
+            if is_modelled and entry.index > self._checked_index.get(number, 0):
                 self._check_entry(group, entry, replies)
 
     def _check_entry(self, group: Group, entry: Entry, replies: Sequence[object]) -> None:

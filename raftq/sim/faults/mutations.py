@@ -11,8 +11,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
+from raftq.backup import locks, prune, restore
+from raftq.backup.cluster import Cluster
+from raftq.backup.cut import Cut
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.watchdog import Watchdog
+from raftq.errors import SessionExpired
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
@@ -31,6 +35,7 @@ from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.listener import ClientConnection
+from raftq.server.metadata_view import MetadataView
 from raftq.storage import recovery
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
@@ -197,6 +202,30 @@ def _one_more_slot(original: Function, queue: FairQueue, backlog: KeyBacklog) ->
     return room
 
 
+async def _denies(*_args: object) -> bool:
+    return False
+
+
+def _confirm_with_space(original: Function, lock: locks.Lock) -> bool:
+    lock.renew()
+    return bool(original(lock))
+
+
+def _needs_all(*, of_standby: bool) -> Function:
+    def whole(original: Function, cut: Cut, queues: list[object]) -> Any:
+        if (found := original(cut, queues)) != queues and (cut._known is not None) == of_standby:
+            raise SessionExpired("a queue is not in service")
+        return found
+
+    return whole
+
+
+def _open_unfinished(original: Function, view: MetadataView) -> bool:
+    has_changed: bool = original(view)
+    view.closed = frozenset()
+    return has_changed
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -269,6 +298,24 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(Patience, "for_response", lambda _original, _self, _now, seconds: seconds),
         Wrap(Watchdog, "_advanced", _returns(None)),
     ],
+    # Prune keeps only the newest backups, whatever they lack.
+    "last_copy_pruned": [Wrap(prune, "_still_needed", _returns(frozenset()))],
+    # Prune fails if it cannot write its lock.
+    "prune_needs_space": [Wrap(locks.Lock, "confirm", _confirm_with_space)],
+    # A queue that is created or deleted during a cut costs a backup that cut.
+    "churn_fails_backup": [
+        Wrap(Cut, "_whole", _needs_all(of_standby=False)),
+        Wrap(Cluster, "has_deleted", _denies),
+    ],
+    # It costs a standby that generation.
+    "churn_stalls_standby": [
+        Wrap(Cut, "_whole", _needs_all(of_standby=True)),
+        Wrap(Cluster, "has_deleted", _denies),
+    ],
+    # A copy beside its original forwards to the live dead-letter queue.
+    "copy_shares_dead_letters": [Wrap(restore._Run, "_is_shared", _denies)],
+    # A queue takes messages between its creation and its import.
+    "restore_takes_sends": [Wrap(MetadataView, "refresh", _open_unfinished)],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

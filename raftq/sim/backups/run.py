@@ -1,0 +1,296 @@
+"""One run of backups, restores, a standby and promotions.
+
+    start -> drawn operations under load -> heal -> a backup ends and the standby catches up, in time
+          -> the load stops -> a restored and a promoted copy equal the original
+
+A run has either faults, or the lasting `Conditions` of the progress mode.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
+
+from raftq.client.client import AsyncClient
+from raftq.errors import RaftqError
+from raftq.ids import Micros
+from raftq.limits import MIB
+from raftq.sim.backups.load import ARCHIVE, Load
+from raftq.sim.backups.operations import OPERATIONS, Copy, Operator, read
+from raftq.sim.backups.sites import HOSTS, LOAD, MIRROR, OPERATOR, WEST, Sites, repeated
+from raftq.sim.backups.twin import QUEUES, Twin, Window
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.cluster import SimCluster, draw_tuning
+from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.line import Line
+from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
+from raftq.sim.environment.throttle import Throttle
+from raftq.sim.environment.trace import Trace
+from raftq.sim.faults.nemesis import Nemesis
+from raftq.sim.faults.plan import QUIET_SHARE, draw_plan
+from raftq.sim.progress.conditions import Conditions, Cost, bytes_per_second
+from raftq.sim.progress.testbed import SimTestbed
+from raftq.sim.run import UNAVAILABLE_SECONDS_MAX, Result, describe, simulation
+
+Outcome = TypeVar("Outcome")
+
+SECONDS: Final = 7
+FAULTS: Final = 3
+OPERATIONS_MIN: Final = 4
+ROUND_TRIPS: Final = (0.0, 0.0, 0.01, 0.04)
+"""Of the operator and the mirror in a run with faults. Then a cut can outlast a short-lived queue."""
+
+CHURNERS: Final = (1, 1, 1, 3)
+"""Tasks that each use one short-lived queue after another."""
+
+BUSY_ROUND_TRIP: Final = 0.04
+BUSY_CHURNERS: Final = 3
+
+BACKUP: Final = Cost(trips=40, commits=20)
+"""The lease, the moves before it, the cuts that find the right hold, and each partition's requests."""
+CATCH_UP: Final = Cost(trips=50, commits=40)
+"""The step that is under way, the pause after it, and one that creates standbys and saves a generation."""
+CATCH_UP_PAUSE_SECONDS: Final = 5
+"""The mirror leaves a promoted queue alone for this long."""
+OTHER: Final = Cost(trips=300, commits=150)
+OTHER_SECONDS: Final = 150
+"""Anything else must end too, after faults and the lease of a killed backup."""
+
+
+def run_backups(
+    seed: int,
+    conditions: Conditions | None = None,
+    *,
+    operations: Sequence[str] = (),
+    faults: int = FAULTS,
+    is_busy: bool = False,
+    table: bool = False,
+) -> Result:
+    """Run one seed. With `conditions` it has no faults. `operations` replace the drawn ones.
+
+    With `is_busy`, queues come and go during most cuts and nothing moves, so no cut may be lost.
+    """
+    trace = Trace(keeps_events=table)
+    violations: list[str] = []
+    with simulation(seed, trace) as loop:
+        run = _Run(loop, seed, conditions, is_busy=is_busy)
+        try:
+            loop.run_until_complete(run.execute(operations, 0 if conditions else faults))
+        except (SimulationError, ViolationError) as error:
+            found = run.sites.east.monitor.violations or [describe(error)]
+            violations = [
+                f'{text}; conditions "{conditions}"' if conditions else text for text in found
+            ]
+        trace.event(loop.now, "", "; ".join(violations) or "clean")
+        counters = run.counters()
+    nodes = len(run.sites.east.nodes)
+    return Result(seed, nodes, trace.digest(), tuple(violations), counters, trace.events)
+
+
+class _Run:
+    def __init__(self, loop: SimLoop, seed: int, slow: Conditions | None, *, is_busy: bool) -> None:
+        self._loop, self._is_busy = loop, is_busy
+        self._choose = choose = generator(seed, "backups")
+        tuning = draw_tuning(generator(seed, "tuning"))
+        self._testbed = slow and SimTestbed(loop, seed, slow)
+        self._conditions = slow or Conditions(
+            client_round_trip=BUSY_ROUND_TRIP if is_busy else choose.choice(ROUND_TRIPS),
+            message=20_000,
+            backlog=1_000,
+        )
+        self._churners = BUSY_CHURNERS if is_busy else choose.choice(CHURNERS)
+        groups = self._conditions.groups
+        if self._testbed:
+            east = self._testbed.cluster
+            east.clients = HOSTS
+            east.add_machine(MIRROR)
+        else:
+            east = SimCluster(loop, seed, nodes=3, clients=len(HOSTS), groups=groups, tuning=tuning)
+        self.sites = Sites(east, seed, tuning)
+        self._twin = Twin(lambda: loop.now)
+        pace = max(1.0, 4 * self._conditions.need(Cost()))
+        self._load = Load(self._twin, generator(seed, "load"), groups=groups, pace=pace)
+        self._operator = Operator(self.sites, self._twin, generator(seed, "operator"))
+        self._nemesis = Nemesis(loop, east, generator(seed, "nemesis"))
+        self._size = self._conditions.message + self._conditions.backlog
+        self._background: list[asyncio.Future[None]] = []
+        self._seconds: dict[str, float] = {}
+
+    async def execute(self, operations: Sequence[str], faults: int) -> None:
+        """Raises: ViolationError."""
+        sites, choose, load = self.sites, self._choose, self._load
+        sites.east.start()
+        sites.west.start(WEST)
+        backlog = self._conditions.backlog
+        sizes = [
+            self._conditions.message,
+            *[MIB // 2] * (backlog // (MIB // 2)),
+            backlog % (MIB // 2),
+        ]
+        archive = [choose.randbytes(size) for size in sizes]
+        await self._finish(
+            "the start", sites.spawn(LOAD, lambda east, _: load.create(east, archive))
+        )
+        self._slow_down()
+        working = sites.spawn(
+            LOAD, lambda east, _: load.run(east, self._churners, moves=not self._is_busy)
+        )
+        self._background.append(working)
+        sites.start_mirror()
+        await self._disturb(operations, faults)
+        await self._finish("a backup", self._operator.must_back_up(), BACKUP)
+        await self._catch_up()
+        await self._finish("a backup of the standby", self._operator.back_up_standby())
+        load.is_ending = True
+        await self._finish("the load's end", self._background.pop())
+        await self._compare()
+
+    def _slow_down(self) -> None:
+        """The operator and the mirror reach both sites through their one link."""
+        conditions, east = self._conditions, self.sites.east
+        if self._testbed:
+            self._testbed.slow_down()
+            machine = self.sites.west.machine(WEST)
+            delay = Micros(round(conditions.sync * MICROS))
+            machine.disk.slow_down(delay, Throttle(self._loop, machine).block)
+        mbit, round_trip = conditions.client_mbit, conditions.client_round_trip
+        for host in (OPERATOR, MIRROR) if self._testbed or round_trip else ():
+            up, down = (
+                Line(
+                    delay_micros=round(round_trip * MICROS / 2),
+                    bytes_per_second=bytes_per_second(mbit),
+                    buffer_bytes=conditions.buffer_bytes(mbit, round_trip),
+                )
+                for _ in range(2)
+            )
+            for node in (*east.nodes, WEST):
+                east.fabric.lines[host, node], east.fabric.lines[node, host] = up, down
+
+    async def _disturb(self, operations: Sequence[str], faults: int) -> None:
+        """Perform the operations beside the faults, and wait until neither has a lasting effect."""
+        loop, choose, duration = self._loop, self._choose, Micros(SECONDS * MICROS)
+        self._nemesis.start(draw_plan(choose, duration, faults=faults))
+        healed_at = Micros(loop.now + duration - duration // QUIET_SHARE)
+        loop.call_at_micros(healed_at, self._heal)
+        kinds = [each for each in OPERATIONS if not self._testbed or each != "crash_standby"]
+        remaining = list(operations) or ["back_up"]
+        done: list[str] = []
+        while remaining:
+            await asyncio.sleep(choose.random() * 0.6)
+            done.append(remaining.pop(0))
+            await self._finish(done[-1], self._operator.perform(done[-1]))
+            if not operations and (loop.now < healed_at or len(done) < OPERATIONS_MIN):
+                remaining += choose.choices(kinds, [OPERATIONS[each] for each in kinds])
+        if faults:
+            await asyncio.sleep(max(healed_at - loop.now, 0) / MICROS)
+            await self._until("the primary to recover", self._is_healthy)
+        # The lease of a command that was killed, or that could not end it, delays the next.
+        await self._finish("a backup after the faults", repeated(self._operator.must_back_up))
+
+    def _heal(self) -> None:
+        self._nemesis.heal()
+        self.sites.east.end_stalls()
+        self.sites.record("healed")
+
+    def _is_healthy(self) -> bool:
+        east = self.sites.east
+        groups = list(east.monitor.highest_term)
+        return len(east.serving()) == len(east.nodes) and all(map(east.leader, groups))
+
+    async def _catch_up(self) -> None:
+        since, extra = self._loop.now, CATCH_UP_PAUSE_SECONDS + UNAVAILABLE_SECONDS_MAX
+        caught_up = self._poll(lambda: self.sites.standby_time() > since)
+        await self._finish("the standby to catch up", caught_up, CATCH_UP, extra)
+
+    async def _compare(self) -> None:
+        """Nothing changes any more, so the copies must equal the original in every detail."""
+        operator, sites, names = self._operator, self.sites, (*QUEUES, ARCHIVE)
+
+        async def read_original(east: AsyncClient, _west: AsyncClient) -> Copy:
+            return {name: await read(east, name) for name in names}
+
+        async def forwarded(east: AsyncClient, _west: AsyncClient) -> None:
+            while await east.dead_letters(QUEUES[0]):  # noqa: ASYNC110 - no event announces that.
+                await asyncio.sleep(0.05)
+
+        await self._finish("the dead letters", sites.spawn(OPERATOR, forwarded))
+        began = self._loop.now
+        await self._finish("the last backup", operator.must_back_up(), BACKUP)
+        await self._catch_up()
+        sites.kill(MIRROR)  # It would exit once all its queues are promoted.
+        copies = {
+            "promoted": await self._finish("the promotion", operator.promote(names)),
+            "restored": await self._finish("the restore", operator.restore_newest()),
+        }
+        original = await self._finish("the original", sites.spawn(OPERATOR, read_original))
+        operator.check("the original", original, Window(began, began))
+        for kind, copy in copies.items():
+            for name in names:
+                if differences := _differences(original, copy, name):
+                    raise ViolationError(f"the {kind} {name} differs in {differences}")
+
+    async def _poll(self, condition: Callable[[], bool]) -> None:
+        while not condition():  # noqa: ASYNC110 - no event announces that.
+            await asyncio.sleep(0.05)
+
+    async def _until(self, what: str, condition: Callable[[], bool]) -> None:
+        await self._finish(what, self._poll(condition))
+
+    async def _finish(
+        self, what: str, work: Awaitable[Outcome], cost: Cost = OTHER, extra: float = 0
+    ) -> Outcome:
+        """Raises: ViolationError if the work fails or outlasts its bound, or the load or the mirror fails."""
+        size = self._size * (6 if cost is OTHER else 2)
+        bound = self._conditions.bound(cost.plus(Cost(0, 0, size, size)))
+        bound += OTHER_SECONDS if cost is OTHER else extra
+        task, began = asyncio.ensure_future(work), self._loop.time()
+        try:
+            while not task.done():
+                if self._loop.time() > began + bound:
+                    raise ViolationError(f"timed out after {bound:.1f} s waiting for {what}")
+                await asyncio.wait([task], timeout=0.25)
+                for each in (*self._background, self.sites.mirroring):
+                    if each is not None and each.done():
+                        each.result()
+                if self._is_busy:
+                    self._check_cuts()
+            if cost is not OTHER:
+                self._seconds[what] = max(self._seconds.get(what, 0), self._loop.time() - began)
+            return task.result()
+        except RaftqError as error:
+            raise ViolationError(f"during {what}: {type(error).__name__}: {error}") from error
+        finally:
+            task.cancel()
+
+    def _check_cuts(self) -> None:
+        if self._operator.counters["cuts repeated"]:
+            raise ViolationError("a backup has lost a cut, although only queues came and went")
+        if error := self.sites.mirror and self.sites.mirror.progress.error:
+            raise ViolationError(f"the mirror has lost a cut to queues that came and went: {error}")
+
+    def counters(self) -> dict[str, int]:
+        load, faults = self._load.counters, Counter(each.kind for each in self._nemesis.begun)
+        return {
+            "operations": load.total(),
+            "acknowledged": load["sends"],
+            "faults": faults.total(),
+            "callbacks": self._loop.callbacks,
+            "milliseconds": self._loop.now // 1_000,
+            **{f"fault {kind}": count for kind, count in sorted(faults.items())},
+            **{f"milliseconds for {what}": round(1_000 * s) for what, s in self._seconds.items()},
+            **dict(sorted((load + self._operator.counters).items())),
+        }
+
+
+def _differences(original: Copy, copy: Copy | None, name: str) -> str:
+    """A restored queue's links have new names."""
+    if copy is None:
+        return "everything: it has no copy"
+    options = {
+        key: value.partition("-copy")[0] if isinstance(value, str) else value
+        for key, value in copy[name].options.items()
+    }
+    pairs = zip(
+        original[name]._fields, original[name], copy[name]._replace(options=options), strict=True
+    )
+    return ", ".join(field for field, one, other in pairs if one != other)

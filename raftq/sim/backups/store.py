@@ -1,0 +1,41 @@
+"""A `raftq.backup.store.Store` in memory."""
+
+import errno
+from collections.abc import Sequence
+
+
+class MemoryStore:
+    """While it has at least `files_max` files, it is full."""
+
+    is_private = True
+
+    def __init__(self) -> None:
+        self.files: dict[str, bytes] = {}
+        self.files_max: int | None = None
+
+    def __str__(self) -> str:
+        return "the store"
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        return {name: len(self.files[f"{folder}/{name}"]) for name in self.names(folder)}
+
+    def names(self, folder: str) -> list[str]:
+        prefix = f"{folder}/"
+        return sorted(name.removeprefix(prefix) for name in self.files if name.startswith(prefix))
+
+    def read(self, name: str) -> bytes:
+        if name not in self.files:
+            raise FileNotFoundError(name)
+        return self.files[name]
+
+    def write(self, name: str, data: bytes) -> None:
+        if self.files_max is not None and len(self.files) >= self.files_max:
+            raise OSError(errno.ENOSPC, "No space left on device", name)
+        self.files[name] = bytes(data)
+
+    def delete(self, name: str) -> None:
+        self.files.pop(name, None)
+
+    def delete_all(self, names: Sequence[str]) -> None:
+        for name in names:
+            self.delete(name)

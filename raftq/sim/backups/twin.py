@@ -1,0 +1,106 @@
+"""The twin of a pipeline: where each message can be at any time, by what its clients did.
+
+    jobs --finish--> gone      jobs --forward, transact--> done      jobs --reject--> dead
+
+A copy is right if the pipeline can have been in that state within the copy's window of time.
+
+Rules
+
+1. A step that was confirmed before the window is in the copy. One that began after it is not.
+2. A message whose send was confirmed, or that a copy has anywhere, is in one queue. Only one that is
+   being forwarded, which is a send and then an ack, can be in two, or several times in `done`.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raftq.sim.checks.partition_model import NEVER
+from raftq.sim.checks.replication import ViolationError
+
+JOBS, DONE, DEAD = QUEUES = ("jobs", "done", "dead")
+"""Each message passes from the first to one of the others."""
+
+FATES: Final = {"finish": None, "retry": None, "forward": DONE, "transact": DONE, "reject": DEAD}
+"""What a consumer does with a message, and where that puts it."""
+
+
+class Window(NamedTuple):
+    """A copy's cut was taken between these virtual times."""
+
+    first: int
+    last: int
+
+
+@dataclass
+class Step:
+    """When its first attempt began, and when one was confirmed."""
+
+    began: int = NEVER
+    confirmed: int = NEVER
+
+    def allows(self, has_happened: bool, window: Window) -> bool:
+        return self.began <= window.last if has_happened else self.confirmed >= window.first
+
+
+@dataclass
+class Job:
+    """One message: its send, its departure from `jobs`, and its forwarding to `done`."""
+
+    fate: str
+    sent: Step = field(default_factory=Step)
+    left: Step = field(default_factory=Step)
+    forwarded: Step = field(default_factory=Step)
+
+
+class Twin:
+    """The jobs by their bodies."""
+
+    def __init__(self, now: Callable[[], int]) -> None:
+        self.jobs: dict[bytes, Job] = {}
+        self._now = now
+
+    def new(self, fate: str) -> bytes:
+        body = f"{len(self.jobs)} {fate}".encode()
+        self.jobs[body] = Job(fate)
+        return body
+
+    @contextmanager
+    def attempt(self, step: Step) -> Iterator[None]:
+        """The block's end confirms the step, unless it raises."""
+        step.began = min(step.began, self._now())
+        yield
+        step.confirmed = min(step.confirmed, self._now())
+
+    def check(self, what: str, copy: Mapping[str, Sequence[bytes]], window: Window) -> None:
+        """`copy` has the bodies in all `QUEUES`, or in `jobs` alone. Raises: ViolationError."""
+        counts = {name: Counter(bodies) for name, bodies in copy.items()}
+        for name, found in counts.items():
+            for body in found.keys() - self.jobs.keys():
+                raise ViolationError(f"{what} has {body!r} in {name}, which nobody sent")
+        for body, job in self.jobs.items():
+            places = {name: found[body] for name, found in counts.items() if found[body]}
+            if problem := _problem(job, places, window, is_whole=len(copy) > 1):
+                raise ViolationError(f"{what} has {body!r} in {places or 'no queue'}: {problem}")
+
+
+def _problem(job: Job, places: Mapping[str, int], window: Window, *, is_whole: bool) -> str:
+    target, is_forwarded = FATES[job.fate], job.fate == "forward"
+    waiting, arrived = places.get(JOBS, 0), places.get(target or "", 0)
+    if places.keys() - {JOBS, target}:
+        return "it does not belong there"
+    if waiting > 1 or (not is_forwarded and waiting + arrived > 1):
+        return "it is repeated"
+    if not places and job.sent.allows(False, window):
+        return ""
+    if not job.sent.allows(True, window):
+        return "it was sent after the cut"
+    if not job.left.allows(not waiting, window):
+        return "it had left before the cut" if waiting else "it was still waiting at the cut"
+    if is_whole and target and not places:
+        return "it is lost"
+    if is_whole and is_forwarded and not job.forwarded.allows(bool(arrived), window):
+        return f"it was forwarded {'after' if arrived else 'before'} the cut"
+    return ""

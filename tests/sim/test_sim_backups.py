@@ -1,0 +1,49 @@
+"""Runs of backups and standbys are clean, and their twin rejects wrong copies."""
+
+import pytest
+
+from raftq.sim.backups.run import run_backups
+from raftq.sim.backups.twin import DEAD, DONE, JOBS, QUEUES, Step, Twin, Window
+from raftq.sim.checks.replication import ViolationError
+
+BEFORE, DURING, AFTER, NOT_BEGUN = Step(1, 2), Step(9, 11), Step(21, 22), Step()
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 101))]
+)
+def test_a_run_is_clean(seed):
+    result = run_backups(seed)
+    assert result.violations == ()
+    assert result.counters["copies checked"] >= 3
+    assert result.counters["messages in copies"]
+
+
+@pytest.mark.parametrize(
+    ("fate", "steps", "places", "problem"),
+    [
+        ("finish", {"sent": BEFORE}, [JOBS], None),
+        ("finish", {"sent": DURING}, [], None),
+        ("forward", {"sent": BEFORE, "forwarded": DURING}, [JOBS, DONE, DONE], None),
+        ("finish", {"sent": AFTER}, [JOBS], "sent after"),
+        ("finish", {"sent": BEFORE, "left": AFTER}, [], "still waiting"),
+        ("finish", {"sent": BEFORE, "left": BEFORE}, [JOBS], "had left"),
+        ("finish", {"sent": BEFORE, "left": BEFORE}, [DEAD], "does not belong"),
+        ("transact", {"sent": BEFORE, "left": DURING}, [JOBS, DONE], "repeated"),
+        ("reject", {"sent": BEFORE, "left": DURING}, [], "lost"),
+        ("forward", {"sent": BEFORE, "forwarded": DURING, "left": DURING}, [], "lost"),
+        ("forward", {"sent": BEFORE, "forwarded": BEFORE}, [JOBS], "forwarded before"),
+        ("forward", {"sent": BEFORE, "forwarded": NOT_BEGUN}, [JOBS, DONE], "forwarded after"),
+    ],
+)
+def test_the_twin_accepts_only_possible_states(fate, steps, places, problem):
+    twin = Twin(int)
+    body = twin.new(fate)
+    vars(twin.jobs[body]).update(steps)
+    copy = {name: [body] * places.count(name) for name in QUEUES}
+    if problem is None:
+        twin.check("the copy", copy, Window(10, 20))
+    else:
+        with pytest.raises(ViolationError, match=problem):
+            twin.check("the copy", copy, Window(10, 20))
