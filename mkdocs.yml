@@ -130,4 +130,5 @@ nav:
       - 0020 Online backup: decisions/0020-online-backup.md
       - 0021 Standby site: decisions/0021-standby-site.md
       - 0022 Fair queues and limits: decisions/0022-fair-queues-and-limits.md
+      - 0023 Slow is not dead: decisions/0023-slow-is-not-dead.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -102,7 +102,7 @@ ElectionTimeoutOption = Annotated[
     float | None,
     _option(
         "ELECTION_TIMEOUT",
-        "Time without a leader before an election; use ten round trips or more.  [default: 300ms]",
+        "The least time without a leader before an election.  [default: 300ms]",
         **DURATION,
     ),
 ]

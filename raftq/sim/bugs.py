@@ -369,6 +369,9 @@ BUGS: Final[dict[str, SeededBug | ProgressBug | BackupBug]] = {
     "churn-stalls-standby": BackupBug("churn_stalls_standby", ("back_up",) * 4, is_busy=True),
     "copy-shares-dead-letters": BackupBug("copy_shares_dead_letters", ("back_up", "drill") * 2),
     "restore-takes-sends": BackupBug("restore_takes_sends", ("back_up", *("restore",) * 4)),
+    "transfer-without-evidence": ProgressBug("transfer_without_evidence", "sync=500ms onset=1"),
+    "fixed-election-timeout": ProgressBug("fixed_election_timeout", "cpu=0.1 cpu_period=1 onset=1"),
+    "arrival-is-silence": ProgressBug("arrival_is_silence", "mbit=4 message=1MB onset=1"),
 }
 
 

@@ -25,6 +25,9 @@ _EXCERPT_FROM_BYTES: Final = 32 * 1024
 _EXCERPT_MESSAGES: Final = 128
 """Up to this many messages are cut out of a batch of at least that size."""
 
+_LARGE_MESSAGE_BYTES: Final = 32 * 1024
+"""Messages of this size are never sent along unasked: on a slow link they would cross it twice."""
+
 _WHOLE_BYTES_MAX: Final = MAX_RECEIVE_BYTES + MAX_RECEIVE_BYTES // 4
 """Uncompressed bytes per response, leaving room for the ranges. A larger batch is sent alone."""
 
@@ -127,7 +130,9 @@ def _excerpt(
 ) -> tuple[Offset, Buffer]:
     """`cut_out` where that is cheaper than sending the batch, as it is for a small prefetch."""
     count = min(stop, found.base_offset + found.count) - max(start, found.base_offset)
-    if len(found.data) >= _EXCERPT_FROM_BYTES and count <= min(_EXCERPT_MESSAGES, found.count // 4):
+    are_large = len(found.data) >= _LARGE_MESSAGE_BYTES * found.count
+    most = found.count - 1 if are_large else min(_EXCERPT_MESSAGES, found.count // 4)
+    if len(found.data) >= _EXCERPT_FROM_BYTES and count <= most:
         with suppress(RaftqError):  # A batch that cannot be rebuilt can still go whole.
             return cut_out(found, start, stop, whole)
     return found.base_offset, found.data

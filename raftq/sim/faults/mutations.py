@@ -17,6 +17,8 @@ from raftq.backup.cut import Cut
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.watchdog import Watchdog
 from raftq.errors import SessionExpired
+from raftq.host.delays.monitor import DelayMonitor
+from raftq.host.leader import transfer
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
@@ -316,6 +318,14 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "copy_shares_dead_letters": [Wrap(restore._Run, "_is_shared", _denies)],
     # A queue takes messages between its creation and its import.
     "restore_takes_sends": [Wrap(MetadataView, "refresh", _open_unfinished)],
+    # A leader with a slow sync transfers, even if no follower is faster.
+    "transfer_without_evidence": [
+        Wrap(transfer, "_faster_followers", lambda _original, raft, *_, **__: set(raft.progress))
+    ],
+    # Election timeouts ignore the measured delays.
+    "fixed_election_timeout": [Wrap(DelayMonitor, "update", _returns(None))],
+    # The time in which a large entry arrives counts as silence.
+    "arrival_is_silence": [Wrap(Raft, "peer_delayed", _returns(None))],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

@@ -1,0 +1,95 @@
+"""Which delays count as recurring, and when a slow disk moves leadership."""
+
+import pytest
+from host_world import NAMES, SECOND, World
+
+from raftq.host.delays.samples import Samples
+from raftq.limits import SLOW_MEMORY_MICROS
+
+
+def sampled(*pauses):
+    """Samples from (start, duration) in seconds, and the time at which the last one ended."""
+    samples = Samples()
+    for start, duration in pauses:
+        now = round((start + duration) * SECOND)
+        samples.add(round(duration * SECOND), now)
+    return samples, now
+
+
+@pytest.mark.parametrize(
+    ("pauses", "seconds"),
+    [
+        ([(0, 3)], 0),
+        ([(0, 3), (0.1, 3), (0.2, 3), (0.3, 3)], 0),
+        ([(0, 2), (5, 2), (10, 2)], 0),
+        ([(0, 0.9), (1, 0.8)], 0.8),
+        ([(0, 3), (3, 0.12)], 0.12),
+        ([(0, 0.5), (5, 0.4), (10, 0.3), (15, 0.2)], 0.2),
+        ([(start, 0.05) for start in range(20)], 0),
+        ([(0, 0.6), *((start, 0.15) for start in range(1, 17))], 0.6),
+    ],
+)
+def test_only_a_pattern_recurs_and_it_is_forgotten(pauses, seconds):
+    samples, now = sampled(*pauses)
+    assert samples.recurring(now) == round(seconds * SECOND)
+    assert samples.expected(now + SLOW_MEMORY_MICROS + 1) == 0
+
+
+def test_the_latest_sample_is_expected_until_a_fast_one_follows():
+    samples, now = sampled((0, 2))
+    assert samples.expected(now) == 2 * SECOND
+    samples.add(1_000, now + 1_000)
+    assert samples.expected(now + 1_000) == 0
+
+
+def write_for(world, seconds):
+    """Commit one command after the other, and return how many."""
+    count, until = 0, world.loop.time() + seconds
+    while world.loop.time() < until:
+        heard = world.propose(world.led(), b"%d" % count)
+        world.until(lambda heard=heard: heard)
+        count += 1
+    return count
+
+
+def test_a_leader_stays_if_all_disks_are_slow_and_says_so():
+    with World() as world:
+        world.start()
+        leader = world.led()
+        world.run(1)
+        host, term = world.nodes[leader].host, world.group(leader).raft.term
+        assert host.slowness() == []
+        for name in NAMES:
+            world.machines[name].disk.stall(SECOND // 2, times=10_000)
+        assert write_for(world, 10) >= 18
+        assert world.group(leader).raft.term == term
+        assert [str(each) for each in host.slowness()] == [
+            f"node {leader} has a slow disk (a sync takes 0.5 s)"
+        ]
+
+
+def test_a_leader_whose_disk_alone_is_slow_transfers_once():
+    with World() as world:
+        world.start()
+        leader = world.led()
+        world.run(1)
+        term = world.group(leader).raft.term
+        world.machines[leader].disk.stall(SECOND, times=10_000)
+        world.propose(leader, b"first")
+        world.run(0.5)
+        assert world.leaders() not in ([], [leader])
+        write_for(world, 0.2)
+        world.run(5)
+        assert world.group(world.led()).raft.term == term + 1
+
+
+def test_one_slow_voter_costs_an_election_time_but_no_further_term():
+    with World() as world:
+        world.start()
+        leader = world.led()
+        world.run(1)
+        slow, fast = (name for name in NAMES if name != leader)
+        term = world.group(fast).raft.term
+        world.machines[slow].disk.stall(2 * SECOND, times=10_000)
+        world.kill(leader)
+        assert world.group(world.led()).raft.term == term + 1
