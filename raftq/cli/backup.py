@@ -154,7 +154,8 @@ def create(
     raftq backup create s3://backups/raftq --passphrase-file /etc/raftq/backup-passphrase
     ```
     """
-    repository, passphrase = _repository(destination), new_passphrase(passphrase_file)
+    repository = _repository(destination)
+    passphrase = new_passphrase(passphrase_file, as_json=as_json)
 
     async def work(client: AsyncClient) -> Manifest:
         set_threads(THREADS)

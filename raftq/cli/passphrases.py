@@ -7,24 +7,29 @@ from pathlib import Path
 import typer
 
 from raftq.backup.credentials import PASSPHRASE_VARIABLE
+from raftq.cli.output import print_warning
 from raftq.env.secret_files import decode_secret, read_file
 from raftq.errors import InvalidArgument
 
 
-def new_passphrase(file: Path | None) -> str | None:
-    """The one to encrypt with. Raises: InvalidArgument, typer.BadParameter."""
+def new_passphrase(file: Path | None, *, as_json: bool = False) -> str | None:
+    """The one to encrypt with. Anything but one line of visible text, such as random bytes, is a key.
+
+    Raises: InvalidArgument, typer.BadParameter.
+    """
     data, label = _given(file)
     if data is None:
         return None
-    try:
-        passphrase = decode_secret(data, label, "passphrase")
-    except InvalidArgument as error:
-        raise typer.BadParameter(str(error)) from None
-    if hidden := [each for each in passphrase if not each.isprintable()]:
-        raise typer.BadParameter(
-            f"{label} has the invisible character U+{ord(hidden[0]):04X}; type the passphrase again"
-        )
-    return passphrase
+    with suppress(InvalidArgument):
+        if (passphrase := decode_secret(data, label, "passphrase")).isprintable():
+            return passphrase
+    key = _raw(data, label)
+    print_warning(
+        f"{label} is not one line of visible text, so its exact bytes are used and typing it will "
+        "not open the backup; keep an exact copy, or save the passphrase again as UTF-8",
+        as_json=as_json,
+    )
+    return key
 
 
 def possible_passphrases(file: Path | None) -> list[str]:
@@ -38,9 +43,14 @@ def possible_passphrases(file: Path | None) -> list[str]:
     found = []
     with suppress(InvalidArgument):
         found.append(decode_secret(data, label, "passphrase"))
+    raw = _raw(data, label)
+    return found if raw in found else [*found, raw]
+
+
+def _raw(data: bytes, label: str) -> str:
     if not (raw := os.fsdecode(data).removeprefix("\ufeff").rstrip("\r\n")):
         raise typer.BadParameter(f"{label} is empty")
-    return found if raw in found else [*found, raw]
+    return raw
 
 
 def _given(file: Path | None) -> tuple[bytes | None, str]:

@@ -72,11 +72,14 @@ def test_pem_files_mean_the_text_in_them(tmp_path, form):
 
 
 @pytest.mark.parametrize("content", NO_LINE.values(), ids=NO_LINE)
-def test_no_backup_is_encrypted_under_what_cannot_be_typed(tmp_path, content):
+def test_what_cannot_be_typed_is_a_key_and_gets_a_warning(tmp_path, content, capsys):
     (tmp_path / "secret").write_bytes(content)
-    with pytest.raises(typer.BadParameter, match="the passphrase file") as caught:
-        new_passphrase(tmp_path / "secret")
-    assert "horse" not in str(caught.value)
+    key = new_passphrase(tmp_path / "secret")
+    assert key == os.fsdecode(content).rstrip("\r\n")
+    assert key in possible_passphrases(tmp_path / "secret")
+    warning = " ".join(capsys.readouterr().err.split())
+    assert "its exact bytes are used" in warning
+    assert "horse" not in warning
 
 
 @pytest.mark.slow
