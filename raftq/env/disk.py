@@ -177,6 +177,7 @@ class RealDisk:
         self._root = pathlib.Path(root).resolve()
         self._lock_fd: int | None = None
         self._stopping: Promise[None] = Promise()
+        self._is_unlocking = False
         self._reserve = DescriptorReserve()
         # A volume may be root's, with the node's files in it. A new directory follows its parent.
         nearest = next(each for each in (self._root, *self._root.parents) if each.exists())
@@ -274,6 +275,8 @@ class RealDisk:
                 self._free_later(full)
 
     def sync_directory(self, path: str) -> None:
+        if self._is_unlocking:  # Ends the background work that `unlock` waits for.
+            raise OSError(errno.ECANCELED, "the data directory is being closed")
         self._reserve.call(partial(_sync_directory, self._full(path)))
 
     def in_background(self, work: Work, done: Done) -> None:
@@ -317,7 +320,9 @@ class RealDisk:
         self._reserve.release()
         self._preparers.close()
         self._freers.close()
+        self._is_unlocking = True
         self._threads.close()
+        self._is_unlocking = False
         if self._aio is not None:
             self._aio.close()
         if self._lock_fd is not None:

@@ -61,3 +61,20 @@ def test_a_new_group_on_slow_disks_causes_no_election():
 
     result = run_progress(1, Conditions.parse("groups=1 onset=1 sync=1s"), exercises=[Creating])
     assert (result.violations, result.elections, names) == ((), 0, [])
+
+
+def test_a_consumer_fetches_ever_more_although_each_fetch_takes_seconds():
+    counts = [1, 200]
+
+    class Draining(Exercise):
+        queue = "draining"
+
+        async def perform(self):
+            bodies = [self.calls.body(self.queue, 100) for _ in range(counts.pop(0))]
+            receipts = await self.client.send_many(self.queue, bodies)
+            for receipt, body in zip(receipts, bodies, strict=True):
+                self.calls.acknowledged(self.queue, receipt, body)
+            await self.calls.timed("consumer", Cost(commits=12), self.consume(len(bodies)))
+
+    result = run_progress(1, Conditions.parse("groups=1 onset=1 sync=2s"), exercises=[Draining])
+    assert (result.violations, counts) == ((), [])

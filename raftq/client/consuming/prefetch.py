@@ -15,7 +15,9 @@ DEFAULT_PREFETCH: Final = 1_000
 DEFAULT_PREFETCH_BYTES: Final = 32 * MIB
 
 _HORIZON_MIN_US: Final = 250_000
-_HORIZON_MAX_US: Final = 2_000_000
+_HORIZON_MAX_US: Final = 20_000_000
+"""Longer than the slowest fetch. Otherwise each batch is forgotten before the next, and none grows."""
+
 _HORIZON_FETCHES: Final = 4
 _SAMPLE_US: Final = 10_000
 _BRIEF_MIN_US: Final = 20_000

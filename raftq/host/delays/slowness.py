@@ -61,6 +61,7 @@ def find(monitor: DelayMonitor, node: str, *, sync_age: int) -> Iterator[Slownes
 
 def _slow_round_trip(link: LinkDelays, now: int) -> int:
     """0 unless the link is to blame: a process that pauses, at either end, delays responses too."""
-    round_trip = max(link.round_trips.ongoing(now, _RECENT_MICROS), link.unanswered)
+    measured = min(link.round_trips.ongoing(now, _RECENT_MICROS), link.round_trips.recurring(now))
+    round_trip = max(measured, link.unanswered if link.rate else 0)
     is_slow = round_trip >= ROUND_TRIP_MICROS + 3 * link.pauses.recurring(now)
     return round_trip if link.is_up and is_slow else 0

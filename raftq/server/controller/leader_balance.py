@@ -84,7 +84,7 @@ class LeaderBalancer:
     def tick(self, now: Micros) -> None:
         """Called several times a second, often enough to notice a sync that stalls for 0.5 s."""
         groups = [each for each in self._context.host.groups.values() if not each.quarantined]
-        if self._context.host.slowness():
+        if self._is_slow():
             self._decline_offers()
         if any(group.leader_node is None for group in groups):
             self.reset_calm()
@@ -92,6 +92,12 @@ class LeaderBalancer:
             self._offer_at = Micros(now + self._calm_micros)
             if self._leads_too_many():
                 self._offer(self._candidates())
+
+    def _is_slow(self) -> bool:
+        """A slow link counts against this node only if most of its links are slow."""
+        host = self._context.host
+        kinds = [each.kind for each in host.slowness()]
+        return bool(set(kinds) - {"link"}) or 2 * len(kinds) > len(host.links.up())
 
     def _leads_too_many(self) -> bool:
         machine = self._context.metadata.machine

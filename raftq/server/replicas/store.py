@@ -21,6 +21,7 @@ Creating and first opening a replica takes over a dozen syncs in a row. On a slo
 the node for many seconds, so it runs in the background. Nothing else may change the store meanwhile.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -38,7 +39,7 @@ from raftq.ids import (
     ReplicaId,
     Term,
 )
-from raftq.limits import MAX_COMMANDS, MIB
+from raftq.limits import MAX_COMMANDS, MIB, SECOND
 from raftq.machine import Machine
 from raftq.metadata import MetadataMachine, ReplicaWork
 from raftq.metadata.replies import Changed
@@ -233,11 +234,14 @@ class ReplicaStore:
     def create_later(
         self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]
     ) -> None:
-        """Create plain replicas in the background. After `done`, `create` finds that they exist."""
+        """Create the first of these plain replicas in the background, and more while that is quick.
+
+        After `done`, `create` finds that they exist.
+        """
         written: list[ReplicaWork] = []
 
         def write() -> None:
-            for work in works:
+            for work in self._portion(works):
                 self._write(work, ())
                 written.append(work)
 
@@ -260,6 +264,14 @@ class ReplicaStore:
 
         self.is_busy = True
         self._context.environment.disk.in_background(work, finished)
+
+    def _portion(self, works: Sequence[ReplicaWork]) -> Iterator[ReplicaWork]:
+        """Stop after a second, so that on a slow disk each replica is reported as soon as it is ready."""
+        until = self._context.now() + SECOND
+        for work in works:
+            yield work
+            if self._context.stopped or self._context.now() >= until:
+                return
 
     def _forget_problems(self, group: GroupId) -> None:
         self.lost.discard(group)
@@ -383,20 +395,30 @@ class ReplicaStore:
     def run_later(
         self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]
     ) -> None:
-        """Open fresh replicas in the background, and then run them."""
-        logs: list[GroupLog] = []
+        """Open fresh replicas in the background, as many as `create_later` would, and then run them."""
+        opened: deque[tuple[ReplicaWork, GroupLog]] = deque()
+
+        def open_logs() -> None:
+            for work in self._portion(works):
+                opened.append((work, self._open(work.group)))
 
         def finished(error: OSError | None) -> None:
-            for work, log in zip(works, logs, strict=False):
-                self._fresh.discard(work.replica)
-                if self._context.stopped:
-                    with suppress(OSError):
-                        log.close()
-                else:
+            try:
+                while opened and not self._context.stopped:
+                    work, log = opened[0]
                     self._run(work.group, work.replica, work.nodes, QueueMachine(), log)
+                    self._fresh.discard(work.replica)
+                    opened.popleft()
+            except OSError as failure:
+                error = failure
+            for _, log in opened:
+                with suppress(OSError):
+                    log.close()
+            if error is not None:
+                self._fresh.clear()  # `run` retries them, and other replicas can be created.
             done(error)
 
-        self._in_background(lambda: logs.extend(self._open(each.group) for each in works), finished)
+        self._in_background(open_logs, finished)
 
     # --- Recovered replicas -------------------------------------------------------------------
 
