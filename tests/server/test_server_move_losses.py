@@ -76,6 +76,7 @@ def test_abandoning_the_target_loses_the_partition_only_once_it_serves(single, s
     assert past.is_switched == is_lost
     assert next_offset(single) == (GENERATION_OFFSETS if is_lost else 2)
     single.check_one_copy()
+    single.run(6)  # Until its next look at the routes, the client skips a group that was dead.
     single.check_works(without=[b"2", *(FIRST if is_lost else [])])
 
 

@@ -273,9 +273,8 @@ def test_an_answer_to_a_dead_process_never_reaches_its_successor(world):
     group = queue["partitions"][partition]["group"]
     leader = world.leader(group)
     third = next(name for name in NAMES if name not in {"n1", leader})
-    # Without the third and without n1 nothing commits.
-    world.fabric.partition([third], [leader, "n1"])
-    world.run(0.05)
+    # Without the disks of the third and of n1 nothing commits.
+    world.machines[third].disk.stall(2_000_000, times=100)
     front = world.connect("n1")
     link = world.nodes["n1"].host.links.link(leader)
     number = link._next_stream
@@ -298,7 +297,7 @@ def test_an_answer_to_a_dead_process_never_reaches_its_successor(world):
     )
     body = b"".join(requests.encode_receive(watch))
     process.call(link.request, FrameKind.RECEIVE, 1, body, lambda *each: answers.append(each))
-    world.fabric.heal()
+    world.machines[third].disk.end_stalls()
     world.run(3)
     assert [kind for kind, _ in answers] == [FrameKind.READY], "another question's answer"
 

@@ -9,7 +9,6 @@ from server_world import World
 
 from raftq.errors import NoQuorum, Timeout
 from raftq.limits import CLIENT_BYTES_PER_SECOND_MIN, MIB
-from raftq.server.listener import ConnectionRegistry
 from raftq.sim.environment.line import Line
 from raftq.wire import handshake
 from raftq.wire.connection import PING
@@ -205,7 +204,8 @@ def test_a_call_that_runs_out_of_time_repeats_what_the_node_finds_slow(monkeypat
     async def scenario(client):
         await client.create_queue("q")
         await client.send("q", b"x")
-        monkeypatch.setattr(ConnectionRegistry, "slowness", lambda _: ("node n2 has a slow disk",))
+        for node in world.nodes.values():
+            node.listener._registry.slowness = lambda: ("node n2 has a slow disk",)
         if error is Timeout:
             for node in world.nodes.values():
                 monkeypatch.setattr(node.listener._router, "handle", lambda _: None)

@@ -63,7 +63,7 @@ ANY_SESSION: Final = SessionId(-1)
 """Settles deliveries that this client received in another cluster, before their queue moved."""
 
 REQUEUE_SECONDS: Final = 10.0
-_EXTEND_SECONDS: Final = 1.0
+_EXTEND_SECONDS: Final = 10.0
 _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
 """An outdated attachment also gets SessionExpired, so attach again once before believing it."""
@@ -183,9 +183,10 @@ class GroupSession:
                 self._in_background(self._extend(number, receive, micros))
 
     async def _extend(self, number: int, receive: InTransit, micros: int) -> None:
-        with suppress(RaftqError):  # Its response queues behind the download, and is not needed.
+        # Its response queues behind the download. Giving up on it would cast doubt on the leader.
+        with suppress(RaftqError):
             await self.settle(
-                self._router.deadline(_EXTEND_SECONDS),
+                self._router.deadline(_EXTEND_SECONDS, is_patient=True),
                 session=self.id,
                 queue=receive.queue,
                 subscription=receive.subscription,
