@@ -34,11 +34,10 @@ from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
 
-REQUEST_SECONDS: Final = 30.0
-"""The timeout of requests to a seed that has just responded."""
-STATUS_SECONDS: Final = (3.0, 3.0, 12.0)
-"""The limits of successive polls, in a cycle. A seed that is down holds a poll up for that long, but
-one behind a slow link answers only the longest."""
+REQUEST_SECONDS: Final = 3.0
+_POLL_SECONDS: Final = (REQUEST_SECONDS, REQUEST_SECONDS, REQUEST_SECONDS, 5 * REQUEST_SECONDS)
+"""The timeouts of successive polls, in a cycle. A seed that is down holds a poll up for that long, but
+a slow cluster responds only within the longest."""
 PAUSE_SECONDS_MIN: Final = 0.25
 PAUSE_SECONDS_MAX: Final = 3.0
 
@@ -85,7 +84,8 @@ class Discovery:
         self._seeds = [each for each in context.config.members if each.name != self._name]
         self._bootstrap = context.host.bootstrap_state
         self._bootstrap.seeds = context.config.members
-        self._limits = cycle(STATUS_SECONDS)
+        self._limits = cycle(_POLL_SECONDS)
+        self._seconds = REQUEST_SECONDS
 
     async def run(self) -> None:
         """Poll the seeds until this node is a member and reaches the metadata leader."""
@@ -115,7 +115,7 @@ class Discovery:
         seed = await self._find(self._seeds)
         if seed is None or self._context.host.identity.state != "empty":
             return
-        async with self._connect(seed.host, REQUEST_SECONDS) as client:
+        async with self._connect(seed.host, self._seconds) as client:
             response = await client.cluster.join(self._request())
             if response.get("waiting"):
                 if groups := _groups_that_need(
@@ -133,7 +133,7 @@ class Discovery:
         """The nodes that joined while this one was down may be the only ones that run."""
         identity = self._context.host.identity
         if seed := await self._find([s for s in self._seeds if identity.member(s.name) is None]):
-            async with self._connect(seed.host, REQUEST_SECONDS) as client:
+            async with self._connect(seed.host, self._seconds) as client:
                 self._accept(await client.cluster.join(self._request()))
 
     async def _find(self, seeds: list[Member]) -> Member | None:
@@ -142,8 +142,8 @@ class Discovery:
         Raises: RaftqError if there is none and a seed refuses this node, if there are two clusters,
         or if this node is empty and the cluster has no leader to admit it.
         """
-        seconds = next(self._limits)
-        results = await asyncio.gather(*(self._status(seed, seconds) for seed in seeds))
+        self._seconds = next(self._limits)
+        results = await asyncio.gather(*map(self._status, seeds))
         found = {
             seed: result
             for seed, result in zip(seeds, results, strict=True)
@@ -166,9 +166,9 @@ class Discovery:
         self._bootstrap.explanation = None
         return None
 
-    async def _status(self, seed: Member, seconds: float) -> ops.Status | RaftqError:
+    async def _status(self, seed: Member) -> ops.Status | RaftqError:
         try:
-            async with self._connect(seed.host, seconds) as client:
+            async with self._connect(seed.host, self._seconds) as client:
                 status = await client.status()
         except RaftqError as error:
             return error
