@@ -42,7 +42,8 @@ def test_no_timer_outlives_its_node(monkeypatch):
         gone.transport.abort()
         world.run(0.2)
         expected = {
-            "MetadataProposer._wait.<locals>.give_up",
+            "Timeout._check",
+            "DelayMonitor._review",
             "ClientConnection._check_deadline",
             "Host._on_timer",
             "Timeouts._fire",

@@ -15,6 +15,7 @@ from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.limits import DISK_RESERVE_BYTES
 from raftq.presence.replica import StatusReplica
 from raftq.server.admin import limit_reasons
+from raftq.server.admin.reasons import _SLOW
 from raftq.wire import requests
 
 pytestmark = pytest.mark.sampled
@@ -410,6 +411,7 @@ def test_every_code_is_explained_to_operators():
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     assert len(codes) == 18
-    assert {*codes, "paused", *limit_reasons._CAUSES} == set(
+    slow = [code for code, _ in _SLOW.values()]
+    assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(
         re.findall(r"^\| `(\w+)`", page, re.MULTILINE)
     )

@@ -35,8 +35,8 @@ def run_with_churn(seed, monkeypatch, **plan):
     """Returns where the metadata logs begin at the end."""
     bases, compare = [], run.compare
 
-    def compare_history(cluster, workload):
-        compare(cluster, workload)
+    def compare_history(cluster, ledger, queues):
+        compare(cluster, ledger, queues)
         for replica in cluster.replicas(0).values():
             bases.append(replica.log.compaction.base.index)
         metadata = replica.machine
