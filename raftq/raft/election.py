@@ -27,7 +27,8 @@ Rules:
    grants a pre-vote to a lower id.
 8. Slow is not dead. A follower waits for its leader as long as that node's recent pauses require. The
    times in rule 5 and the timeout of a campaign grow by the measured round trip and sync time. A voter's
-   timeout begins when its vote is durable, because only then is the vote sent.
+   timeout begins when its vote is durable, because only then is the vote sent. For the measured time
+   of one exchange after that, it grants no pre-vote.
 9. A vote counts however late it comes. A candidate that has timed out, and has since met neither a
    leader nor a higher term, resumes its candidacy. Its log cannot have changed through a leader of that
    term, so the vote is as valid as a prompt one. One slow disk thus costs time, but no further term.
@@ -254,6 +255,9 @@ def persisted(voter: Replica) -> None:
     """Continue a campaign that was waiting for the term and vote to be synced."""
     if voter.leader != NOBODY or not _is_durable(voter):
         return
+    if (exchange := voter.delays.exchange) and voter.term > voter.log.last_term:
+        # This term's election is still under way, so grant no pre-vote for the next one yet.
+        voter.contact = Micros(voter.now + exchange - voter.timing.election_min)
     if voter.role is Role.FOLLOWER and voter.vote != NOBODY:
         voter.await_election()
     elif voter.role is Role.CANDIDATE and not voter.votes.get(voter.replica):
