@@ -29,7 +29,6 @@ from raftq.limits import (
     HANDSHAKE_MICROS,
     MAX_ANSWER_BYTES,
     MAX_CONNECTIONS,
-    RELEASE_DELAY_MICROS,
     SECOND,
 )
 from raftq.observability.logs import logger
@@ -762,5 +761,5 @@ class ClientConnection(BufferedProtocol):
         else:
             reconnect = _RECONNECT_ROUND_TRIPS * min(self._round_trip_millis * 1_000, 2 * SECOND)
             self._disconnect_handler.later(
-                (RELEASE_DELAY_MICROS + reconnect) / SECOND, self._release
+                (self._disconnect_handler.reattach_micros() + reconnect) / SECOND, self._release
             )

@@ -55,6 +55,10 @@ class DisconnectHandler:
             timer.cancel()
         self._timers.clear()
 
+    def reattach_micros(self) -> int:
+        """How long a client has to attach its sessions again, which takes a handshake and a commit."""
+        return RELEASE_DELAY_MICROS + 2 * self._context.host.delays.commit_micros()
+
     def later(self, seconds: float, release: Callable[[], None]) -> None:
         """Call `release` after `seconds`, unless the node has stopped."""
 
@@ -97,7 +101,7 @@ class DisconnectHandler:
         if group is None:
             self._router.forward(request, group_id)
             return
-        is_new = self._context.now() < self._led_since.get(group_id, 0) + RELEASE_DELAY_MICROS
+        is_new = self._context.now() < self._led_since.get(group_id, 0) + self.reattach_micros()
         if is_new and not fields["goodbye"]:
             raise Busy(f"group {group_id} has a new leader, and its clients may still reattach")
 
