@@ -9,6 +9,7 @@ import msgspec
 
 from raftq.client.client import AsyncClient
 from raftq.errors import (
+    Busy,
     InvalidArgument,
     ProtocolError,
     QueueFull,
@@ -29,6 +30,7 @@ _DOWNLOADS: Final = frozenset(
     each.name for each in (ops.BACKUP_BATCHES, ops.BACKUP_STATE, ops.BACKUP_USERS)
 )
 _GROWTH: Final = 4
+_AT_LIMIT: Final = "a cluster has at most"
 
 Result = TypeVar("Result")
 
@@ -62,6 +64,17 @@ class Cluster:
                 return await self._transfer(request, size, seconds)
             size *= _GROWTH
         return await self._transfer(request, MAX_BATCH_BYTES, seconds)
+
+    async def call_unless_full(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        """For a request that adds queues, partitions or groups. Raises: InvalidArgument at a limit of the cluster."""
+        try:
+            return await self._router.call(
+                request, self.client.timeout, no_retry=(Busy, StorageFull)
+            )
+        except Busy as error:
+            if str(error).startswith(_AT_LIMIT):
+                raise InvalidArgument(str(error)) from error
+        return await self.call(request)
 
     async def _transfer(
         self, request: ops.Call[ops.Reply], size: int, seconds: float | None

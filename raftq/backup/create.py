@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
@@ -147,6 +147,9 @@ class _Run:
         self._hold = HoldTime()
         self._misses: Counter[int] = Counter()
         self._step = ("", 0, 0)
+        self._first_new_queue: int | None = None
+        """Queues with this id or a higher one were created after the backup began."""
+        self._cuts_during_forwarding = 0
 
     def _lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
         return ops.BACKUP_LEASE(run=self._number, is_running=is_running, cut_at=cut_at)
@@ -195,14 +198,32 @@ class _Run:
         raise Busy(f"no consistent cut in {_ATTEMPTS} attempts; the last ended with: {problem}")
 
     async def _settled_catalog(self) -> ops.Catalog:
-        """Waits a while for the moves that began before the lease, because they can cost a cut."""
+        """Waits a while for earlier moves and for forced deletes, because they can cost a cut."""
         now = self._cluster.outside.clock.monotonic
         until = now() + self._cluster.client.timeout * SECOND
-        while (catalog := (await self._cluster.catalog())[0])["obstacle"]:
-            if now() >= until:
-                break
+        while True:
+            catalog, _ = await self._cluster.catalog()
+            if self._first_new_queue is None:
+                self._first_new_queue = catalog["next_queue"]
+            is_settled = not (catalog["obstacle"] or self._targets(catalog.get("forwarding", ())))
+            if is_settled or now() >= until:
+                return catalog
             await asyncio.sleep(_PAUSE_SECONDS)
-        return catalog
+
+    def _targets(self, forwarding: Iterable[tuple[int, str]]) -> set[str]:
+        """Those of the queues that existed when the backup began. Later ones could keep it from ever ending."""
+        return {target for queue, target in forwarding if queue < (self._first_new_queue or 0)}
+
+    def _lacking(self, forwarding: Iterable[tuple[int, str]]) -> list[str]:
+        """The dead-letter queues whose copies may lack what these deleted queues forward to them.
+
+        Such messages are in neither queue at the cut. Raises: SessionExpired to try again.
+        """
+        if targets := sorted(self._targets(forwarding)):
+            self._cuts_during_forwarding += 1
+            if self._cuts_during_forwarding < _MISSES_MAX:
+                raise SessionExpired(f"a deleted queue is forwarding to queue {targets[0]!r}")
+        return targets
 
     def _without_unsettled(self, cut: Cut, catalog: ops.Catalog) -> ops.Catalog:
         """Lists the queues that are moving or growing as incomplete. Raises: SessionExpired to try again."""
@@ -232,6 +253,7 @@ class _Run:
     async def _finish(self, cut: Cut, catalog: ops.Catalog, time: int) -> Manifest:
         saved: dict[Key, SavedPartition] = {}
         remaining: dict[int, ops.CatalogQueue] = {each["id"]: each for each in catalog["queues"]}
+        forwarding: list[tuple[int, str]] = list(catalog.get("forwarding", ()))
 
         async def finish(key: Key) -> None:
             at, queue = cut.partitions[key], remaining.get(key[0])
@@ -243,9 +265,13 @@ class _Run:
                 if not await self._cluster.has_deleted(queue):
                     raise
                 remaining.pop(key[0], None)
+                if target := queue["config"].get("dead_letter_queue"):
+                    forwarding.append((queue["id"], target))
 
         steps = [partial(finish, key) for key in cut.partitions if key[0] in remaining]
         await self._each("saving the cut", steps)
+        names = {each["name"] for each in remaining.values()}
+        lacking = self._lacking(each for each in forwarding if each[1] in names)
         queues = [
             SavedQueue(
                 each["id"],
@@ -267,7 +293,7 @@ class _Run:
             catalog["settings"],
             await self._uploads.put(users),
             queues,
-            catalog["incomplete"],
+            list(dict.fromkeys([*catalog["incomplete"], *lacking])),
             protection,
             backups_of(await restore_notes(self._cluster, catalog)),
         )

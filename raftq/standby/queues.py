@@ -82,7 +82,7 @@ class StandbyQueues:
             run=self._run,
         )
         try:
-            return (await self._target.call(request))["standby"]
+            return (await self._target.call_unless_full(request))["standby"]
         except QueueExists as error:
             raise CannotFollow(
                 "the target has a queue of that name, and a mirror overwrites nothing; save its "
@@ -142,7 +142,7 @@ class StandbyQueues:
         known = self.rows[name]["queue"]
         if known["config"] != config or len(known["partitions"]) < len(queue["groups"]):
             request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=config)
-            self.rows[name] = (await self._target.call(request))["standby"]
+            self.rows[name] = (await self._target.call_unless_full(request))["standby"]
 
     async def delete_removed(self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]) -> None:
         """Call it once the other queues have what was taken out of these.

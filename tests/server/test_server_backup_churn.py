@@ -81,7 +81,7 @@ def test_a_standby_keeps_up_beside_short_lived_queues(monkeypatch):
             for _ in range(8):
                 await east.send("q", b"m")
                 await asyncio.sleep(0.5)
-                assert mirror.progress.lag_seconds("q") < 4.5
+                assert mirror.progress.lag_seconds("q") < 6  # Two steps and a pause.
             await stop(tasks)
         await asyncio.sleep(1)
         await sync(east, west)
@@ -132,6 +132,72 @@ def test_a_renamed_standby_does_not_forward_to_a_live_queue():
         await west.cluster.promote("drill")
         await west.delete_queue("drill", force=True)
         assert await drain(west, "dead") == []
+
+    with Sites() as sites:
+        sites.run(scenario)
+
+
+@pytest.mark.parametrize("moment", ["take", "capture"])
+def test_what_a_delete_forwards_during_the_cut_is_in_the_backup(monkeypatch, moment):
+    repository, take, deletes = new_repository(), Cut.take, []
+
+    async def scenario(client):
+        async def beside_delete(self, *args):
+            if not deletes:
+                await client.send("q", b"m")  # After the copy that precedes the cut.
+            if moment == "take" and not deletes:
+                deletes.append(asyncio.create_task(client.delete_queue("q", force=True)))
+                while not (await Cluster(client).catalog())[0]["deleting"]:
+                    pass
+            taken = await take(self, *args)
+            if not deletes:
+                deletes.append(await client.delete_queue("q", force=True))
+            return taken
+
+        await client.create_queue("dead")
+        await client.create_queue("q", dead_letter_queue="dead")
+        monkeypatch.setattr(Cut, "take", beside_delete)
+        await create(client, repository, needs="all")
+
+    with World(groups=3) as world:
+        run(world, scenario)
+    assert in_new_cluster(repository, lambda client: drain(client, "dead")) == [b"m"]
+
+
+def test_a_delete_that_cannot_forward_makes_only_its_target_incomplete():
+    async def scenario(client):
+        await client.create_queue("other")
+        await client.create_queue("dead", max_messages=1)
+        await client.create_queue("q", dead_letter_queue="dead")
+        for name in "dead", "q":
+            await client.send(name, b"m")
+        delete = asyncio.create_task(client.delete_queue("q", force=True))
+        await asyncio.sleep(1)
+        manifest = await create(client, new_repository(), needs="one")
+        await asyncio.gather(delete, return_exceptions=True)
+        assert manifest.incomplete == ["dead"]
+        assert [each.name for each in manifest.queues] == ["other", "dead"]
+
+    with World(groups=3) as world:
+        run(world, scenario)
+
+
+def test_a_standby_that_does_not_fit_leaves_the_others_following(monkeypatch):
+    async def scenario(east, west):
+        for name in "q", "extra":
+            await east.create_queue(name)
+        await west.create_queue("local")
+        await sync(east, west, "q")
+        monkeypatch.setattr("raftq.metadata.queues.MAX_QUEUES", 2)
+        async with following(east, west) as mirror:
+            await east.send("q", b"m")
+            await asyncio.sleep(2)
+            assert mirror.progress.lag_seconds("q") < 2
+            assert "at most 2 queues" in mirror.progress.problems["extra"]
+            await west.delete_queue("local")
+            await asyncio.sleep(7)
+            assert mirror.progress.problems == {}
+            assert await states(west) == {"q": "standby", "extra": "standby"}
 
     with Sites() as sites:
         sites.run(scenario)

@@ -183,6 +183,7 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
         for row in metadata.partition_moves()
         if row.phase == "switched" and row.parts[0].source == OUTSIDE
     }
+    deleting = [each for each in metadata.queues() if each.state == "deleting"]
     defaults = asdict(Settings())
     return {
         "cluster": f"{cluster:032x}",
@@ -191,7 +192,12 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
         "queues": queues,
         "incomplete": incomplete,
         "imported": [each["name"] for each in queues if each["id"] in imported],
-        "deleting": [each.queue for each in metadata.queues() if each.state == "deleting"],
+        "deleting": [each.queue for each in deleting],
+        "forwarding": [
+            (each.queue, target)
+            for each in deleting
+            if each.force and (target := each.config.get("dead_letter_queue"))
+        ],
         "creating": [each.queue for each in metadata.queues() if each.state == "creating"],
         "next_queue": metadata.next_queue,
         "settings": {k: v for k, v in asdict(metadata.settings).items() if v != defaults[k]},

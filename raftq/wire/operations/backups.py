@@ -55,6 +55,7 @@ class Catalog(TypedDict):
     `incomplete` names the queues whose messages have yet to arrive from a backup or another cluster.
     `imported` names those that have arrived, as far as the list of moves goes back.
     The queues in `deleting` may still have messages for their dead-letter queues.
+    `forwarding` has those of them whose delete is forced, each with the name of its dead-letter queue.
     Those in `creating` may lack some of their partitions.
     """
 
@@ -65,6 +66,7 @@ class Catalog(TypedDict):
     incomplete: list[str]
     imported: list[str]
     deleting: list[QueueId]
+    forwarding: NotRequired[list[tuple[QueueId, str]]]
     creating: NotRequired[list[QueueId]]
     next_queue: int
     settings: dict[str, Any]
