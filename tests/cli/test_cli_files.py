@@ -32,7 +32,6 @@ FORMS = {
 NO_LINE = {
     "Latin-1": WORDS.encode("latin-1"),
     "UTF-16 without a mark": WORDS.encode("utf-16-le"),
-    "no-break space": WORDS.replace(" ", "\u00a0").encode(),
     "two lines": b"correct\nhorse\n",
 }
 
@@ -80,6 +79,24 @@ def test_what_cannot_be_typed_is_a_key_and_gets_a_warning(tmp_path, content, cap
     warning = " ".join(capsys.readouterr().err.split())
     assert "its exact bytes are used" in warning
     assert "horse" not in warning
+
+
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+def test_a_blank_passphrase_encrypts_nothing_but_still_decrypts(tmp_path, form):
+    (tmp_path / "secret").write_bytes(content := form(" "))
+    with pytest.raises(typer.BadParameter, match="is empty"):
+        new_passphrase(tmp_path / "secret")
+    raw = os.fsdecode(content).removeprefix("\ufeff").rstrip("\r\n")
+    assert possible_passphrases(tmp_path / "secret") == [raw]
+
+
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+@pytest.mark.parametrize("space", "\t\u00a0\u3000", ids=ascii)
+def test_an_unusual_space_is_part_of_the_text_and_gets_a_warning(tmp_path, form, space, capsys):
+    (tmp_path / "secret").write_bytes(form(words := WORDS.replace(" ", space)))
+    assert new_passphrase(tmp_path / "secret") == words
+    assert words in possible_passphrases(tmp_path / "secret")
+    assert "an invisible character" in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.slow
