@@ -9,13 +9,15 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.backup.store import Store, delete_or_replace
-from raftq.errors import Busy, InvalidArgument, RaftqError, StorageFull
+from raftq.errors import Busy, ConnectionFailed, InvalidArgument, RaftqError, StorageFull
 from raftq.limits import SECOND
 
 LOCK_MICROS: Final = 600 * SECOND
 """A lock that has not been renewed for this long is ignored."""
 _MINUTES: Final = LOCK_MICROS // SECOND // 60
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_PAUSE_FACTOR: Final = 4
+"""A refusal can take many retries, so the next write waits this many times as long as it took."""
 
 
 class Lock:
@@ -47,6 +49,7 @@ class Lock:
         self._now = now
         self._warn = warn
         self._renewed_at: int | None = None
+        self._next_write_at = 0
         self._is_released = False
         self._is_abandoned = False
         self.has_lapsed = False
@@ -89,15 +92,21 @@ class Lock:
         """As `renew`, for work that frees space and relies on what it has read.
 
         Returns False if there is no space for the lock. No other command is running then, but one
-        can start as soon as there is space.
+        can start as soon as there is space. Some S3 servers report a lack of space only as an internal
+        error, so a failed write counts as one if the store still answers a listing.
 
         Raises: Busy, also if the lock has lapsed.
         """
+        if (began := self._now()) < self._next_write_at:
+            self._check_others()
+            return False
         try:
             self.renew()
         except (StorageFull, OSError) as error:
-            if isinstance(error, OSError) and error.errno not in _NO_SPACE:
+            if not (isinstance(error, StorageFull | ConnectionFailed) or error.errno in _NO_SPACE):
                 raise
+            ended = self._now()
+            self._next_write_at = ended + _PAUSE_FACTOR * (ended - began)
             self._check_others()
             return False
         if self.has_lapsed:

@@ -106,7 +106,8 @@ def print_failure(
     """
     name, message = type(error).__name__, redact(str(error))
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-        message = f"{error.strerror} for the output; free some space, or write it elsewhere"
+        output = f"the output {error.filename}" if error.filename else "the output"
+        message = f"{error.strerror} for {output}; free some space, or write it elsewhere"
     # An OSError is of this machine: of a file that cannot be read, before anything was asked for.
     outcome = error.outcome if isinstance(error, RaftqError) else "not_applied"
     if as_json:

@@ -86,6 +86,8 @@ def failure_of(error: Exception, verb: str, url: str, settings: S3Settings) -> F
             return Failure(FileNotFoundError(f"{what}: it does not exist"), status)
         usual = _TRANSIENT if status >= 500 else _UNSUPPORTED if code else _ADDRESS
         kind, advice = _BY_CODE.get(code) or _BY_STATUS.get(status, usual)
+        if "storage cap exceeded" in message:  # Backblaze B2 reports it as AccessDenied.
+            kind, advice = _FULL
         answer = " ".join(filter(None, (str(status), code, message and f"({message})")))
         found = kind(
             f"{what}: {server} answered {answer}; {advice}",

@@ -157,6 +157,13 @@ def test_a_request_ends_if_the_server_fails(mock, monkeypatch, fault):
             getattr(open_store("s3://b/x"), method)(*arguments)
 
 
+def test_a_storage_cap_is_a_full_store(mock):
+    refusal = seaweed.error(403, "AccessDenied", "Cannot upload files, storage cap exceeded.")
+    mock.fault = lambda *_: refusal
+    with pytest.raises(StorageFull, match="free some space"):
+        open_store("s3://b/x").write("f/a", b"1")
+
+
 @pytest.mark.parametrize(
     ("status", "code", "error", "is_retried"),
     [

@@ -2,6 +2,7 @@
 
 import errno
 import os
+from types import SimpleNamespace
 
 import pytest
 from backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, run
@@ -14,9 +15,17 @@ from raftq.backup.cluster import Cluster
 from raftq.backup.prune import prune
 from raftq.backup.restore import restore
 from raftq.backup.unfinished import interrupted_backup
+from raftq.cli.output import print_failure
 from raftq.embedded.metrics import NodeCollector
 from raftq.env.directory_store import DirectoryStore
-from raftq.errors import Busy, ClusterMismatch, Corrupted, QueueExists, QueueNotFound
+from raftq.errors import (
+    Busy,
+    ClusterMismatch,
+    ConnectionFailed,
+    Corrupted,
+    QueueExists,
+    QueueNotFound,
+)
 from raftq.limits import SECOND
 from raftq.wire import operations as ops
 
@@ -171,6 +180,28 @@ def test_prune_needs_no_space(node, monkeypatch, rival):
         assert store.files == before
 
 
+def test_prune_works_where_a_full_server_reports_only_an_internal_error(node, monkeypatch):
+    """As SeaweedFS does. Each write fails after its retries, also once files are deleted."""
+    repository, now, writes = new_repository(), [0], []
+    store, name = repository.store, back_up(node, repository).name
+    before = dict(store.files)
+    store.files |= {f"objects/{number:064x}": b"x" for number in range(100)}
+    clock, entropy = SimpleNamespace(wall=lambda: now[0]), node.client_environment.entropy
+
+    def refused(file, *_):
+        writes.append(file)
+        now[0] += 20 * SECOND
+        raise ConnectionFailed("answered 500 InternalError")
+
+    monkeypatch.setattr(store, "write", refused)
+    outside = SimpleNamespace(clock=clock, entropy=entropy)
+    assert prune(repository, 1, outside) == ([name], [], 100)
+    assert (store.files, len(writes)) == (before, 1)
+    store.files["locks/create-1"] = b"%d" % now[0]
+    with pytest.raises(Busy, match="create"):
+        prune(repository, 1, outside)
+
+
 def test_a_backup_made_on_a_wrong_clock_does_not_stay_the_newest(node):
     def age():
         return NodeCollector(node.nodes["n1"])._backup_age().samples[0].value
@@ -224,7 +255,7 @@ def test_prune_says_how_to_get_past_an_earlier_damaged_backup(node):
     assert prune(repository, 2, node.client_environment).kept == [names[0], names[2]]
 
 
-def test_a_full_destination_is_named(tmp_path, monkeypatch):
+def test_a_full_destination_is_named(tmp_path, monkeypatch, capsys):
     def full(_descriptor):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -234,5 +265,6 @@ def test_a_full_destination_is_named(tmp_path, monkeypatch):
         patch.setattr(os, "fsync", full)
         with pytest.raises(OSError, match="No space") as caught:
             store.write("objects/b", b"2")
-    assert str(tmp_path / "objects" / "b") in str(caught.value)
+    print_failure(caught.value, as_json=True)
+    assert str(tmp_path / "objects" / "b") in "".join(capsys.readouterr())
     assert store.names("objects") == ["a"]
