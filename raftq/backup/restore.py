@@ -5,7 +5,7 @@ switched. A repeated restore recognizes its unfinished queues by that label or b
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, cast
@@ -91,11 +91,7 @@ async def restore(
     cluster, is_whole = Cluster(client), names is None
     if names is None:
         names = {each.name: each.name for each in manifest.complete}
-    if missing := names.keys() - {each.name for each in manifest.queues}:
-        raise QueueNotFound(
-            f"backup {manifest.name} has no queue {min(missing)!r}; `raftq backup list --json` "
-            "shows which backups have it, and --backup selects one"
-        )
+    _check_saved(manifest, names)
     if len(set(names.values())) < len(names):
         raise InvalidArgument("two queues cannot be restored under one name")
     catalog, _ = await cluster.catalog()
@@ -121,6 +117,21 @@ async def restore(
         if manifest.credentials == "omitted":
             run.result.warnings.append("the backup was made with --no-users, so it has no users")
     return run.result
+
+
+def _check_saved(manifest: Manifest, names: Iterable[str]) -> None:
+    """Of an incomplete queue, a backup has at most what clients sent before its restore began."""
+    saved = {
+        queue.name
+        for queue in manifest.queues
+        if queue.name not in manifest.incomplete or any(each.pieces for each in queue.partitions)
+    }
+    if (name := min(set(names) - saved, default=None)) is not None:
+        problem = "lacks the messages of" if name in manifest.incomplete else "has no"
+        raise QueueNotFound(
+            f"backup {manifest.name} {problem} queue {name!r}; `raftq backup list --json` "
+            "shows which backups have it, and --backup selects one"
+        )
 
 
 class _Run:

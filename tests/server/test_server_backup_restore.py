@@ -15,7 +15,14 @@ from raftq.backup.cluster import Cluster
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.cli.moves import show_moves
-from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty
+from raftq.errors import (
+    AccessDenied,
+    Busy,
+    InvalidArgument,
+    QueueExists,
+    QueueNotEmpty,
+    QueueNotFound,
+)
 from raftq.wire import operations as ops
 
 
@@ -291,8 +298,9 @@ def test_a_restore_that_dies_after_creating_a_queue_takes_no_message(monkeypatch
         assert await drain(client, "q") == [b"saved", b"waits"]
         await client.delete_queue("q")
         assert (await restore(client, repository, partial)).queues == {}
-        await restore(client, repository, partial, names={"q": "q"})
-        await client.send("q", b"is open")
+        with pytest.raises(QueueNotFound, match="lacks the messages of queue 'q'"):
+            await restore(client, repository, partial, names={"q": "q"})
+        assert await client.list_queues() == []
 
     with World(groups=2) as world:
         run(world, scenario)
