@@ -120,7 +120,8 @@ app = App(
     RAFTQ_URL.
 
     Errors and warnings go to standard error. With --json an error has an `outcome`: "unknown" means that the
-    request may have been applied, and "partial" that only the `sent` messages with a receipt were.
+    request may have been applied, and "partial" that only the `sent` messages with a receipt were, or
+    the promotions that were printed.
 
     Exit status: 0 success, 1 failure, 2 usage error (always plain text), 130 interrupted.
     """,

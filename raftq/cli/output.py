@@ -97,12 +97,18 @@ def print_error(name: str, message: str) -> None:
 
 
 def print_failure(
-    error: RaftqError | OSError, *, as_json: bool, sent: int = 0, line: int | None = None
+    error: RaftqError | OSError,
+    *,
+    as_json: bool,
+    sent: int = 0,
+    line: int | None = None,
+    is_partial: bool = False,
 ) -> None:
     """The line of an error, with what is known of the request that it ended.
 
     `sent` counts the messages that the same command had sent: whoever repeats it sends them again.
     `line` is the first line of its input that was not stored.
+    `is_partial` says that the command has done another kind of work in part.
     """
     name, message = type(error).__name__, redact(str(error))
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
@@ -115,6 +121,7 @@ def print_failure(
         fields = {"error": name, "message": message, "outcome": outcome, "retriable": retriable}
         if sent:
             fields["sent"] = sent
+        if sent or is_partial:
             fields["outcome"] = "partial" if outcome == "not_applied" else outcome
         if line is not None:
             fields["line"] = line

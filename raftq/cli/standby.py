@@ -8,9 +8,12 @@ import typer
 
 from raftq.cli.connect import with_client
 from raftq.cli.options import DEFAULT_SERVERS, JsonOption, Servers
-from raftq.cli.output import iso, print_json, print_note, print_result, print_table
+from raftq.cli.output import iso, print_failure, print_json, print_note, print_result, print_table
 from raftq.cli.progress import Progress
+from raftq.client.administration import standbys
+from raftq.client.client import AsyncClient
 from raftq.env.signals import stop_on_signal
+from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
 from raftq.limits import SECOND
 
@@ -47,8 +50,22 @@ def promote(
     """
     if bool(names) == everything:
         raise typer.BadParameter("give the names of queues, or --all")
-    rows = with_client(servers, lambda client: client.cluster.promote(names or "*", force=force))
-    rows.sort(key=lambda row: row["name"])
+
+    async def work(client: AsyncClient) -> "list[StandbyStatus]":
+        router = client._router  # noqa: SLF001 - `cluster.promote` returns all queues or none.
+        return await standbys.promote(router, client.timeout, names or ["*"], force=force)
+
+    rows = sorted(with_client(servers, work), key=lambda row: row["name"])
+    if promoted := [row for row in rows if row["state"] == "promoted"]:
+        _print_promoted(promoted, as_json=as_json)
+    try:
+        standbys.check_promoted(rows)
+    except InvalidArgument as error:
+        print_failure(error, as_json=as_json, is_partial=bool(promoted))
+        raise typer.Exit(1) from None
+
+
+def _print_promoted(rows: "list[StandbyStatus]", *, as_json: bool) -> None:
     times = [iso(row["cut_at"] / SECOND) if row["generation"] else None for row in rows]
     if note := _moments_note(rows):
         print_note(note)

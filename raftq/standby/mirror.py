@@ -72,7 +72,7 @@ class StandbyMirror:
         for cluster in (shared.source, shared.target):
             await _check_level(cluster.client)
         run, pause = Run(shared), _PAUSE_FIRST_SECONDS
-        give_up_at, failures = None, 0
+        give_up_at, failures, is_repeated = None, 0, False
         while True:
             hold = shared.hold.needed_micros
             try:
@@ -94,6 +94,11 @@ class StandbyMirror:
                 pause = min(2 * pause, _PAUSE_MAX_SECONDS)
                 continue
             progress.error, pause = None, _PAUSE_FIRST_SECONDS
+            is_flawed = any(each.problem or each.warning for each in progress.queues.values())
+            if once and is_flawed and not is_repeated:
+                # The obstacle may have been a standby that this step has since changed or deleted.
+                run, is_repeated = Run(shared), True
+                continue
             self._check(once=once)
             if once:
                 return

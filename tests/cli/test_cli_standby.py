@@ -23,7 +23,7 @@ QUEUES = {
     "failed": {},
     "mails": {"dead_letter_queue": "failed", "protected": True},
     "orders": {"dead_letter_queue": "failed"},
-    "orders.eu": {"dead_letter_queue": "orders", "colocate_with": "orders"},
+    "orders.eu".ljust(80, "x"): {"dead_letter_queue": "orders", "colocate_with": "orders"},
 }
 RAFTQ = """set -euo pipefail
 raftq() { (IFS=$'\\t'; echo "$*") >&$TEST; read -r status <&$TEST; cat stdout; return $status; }
@@ -169,10 +169,25 @@ def test_promote_warns_of_copies_of_different_moments(run, monkeypatch, source, 
         {"name": "b", "source": source, "generation": 5, "cut_at": cut_at, "ends": [0]},
         {"name": "empty", "source": "east", "generation": 0, "cut_at": 0, "ends": []},
     ]
+    rows = [row | {"state": "promoted"} for row in rows]
     monkeypatch.setattr("raftq.cli.standby.with_client", lambda *_: rows)
     result = run("queue", "promote", "--all", "--url", "raftq://127.0.0.1:1")
     assert result.exit_code == 0
     assert ("the copies of b are older" in result.stderr, bool(result.stderr)) == (warns, warns)
+
+
+def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
+    rows = [
+        {"name": "new", "state": "copying", "generation": 0, "cut_at": 0, "ends": []},
+        {"name": "old", "state": "promoted", "generation": 9, "cut_at": 2, "ends": [7]},
+    ]
+    rows = [row | {"source": "east"} for row in rows]
+    monkeypatch.setattr("raftq.cli.standby.with_client", lambda *_: rows)
+    result = run("queue", "promote", "--all", "--json", "--url", "raftq://127.0.0.1:1")
+    printed, error = json.loads(result.stdout), json.loads(result.stderr)
+    assert (result.exit_code, printed["name"], printed["next_offsets"]) == (1, "old", [7])
+    assert (error["error"], error["outcome"]) == ("InvalidArgument", "partial")
+    assert "no complete copy of new" in error["message"]
 
 
 @pytest.mark.parametrize(

@@ -201,3 +201,23 @@ def test_a_standby_that_does_not_fit_leaves_the_others_following(monkeypatch):
 
     with Sites() as sites:
         sites.run(scenario)
+
+
+def test_one_run_copies_changes_that_depend_on_each_other():
+    async def scenario(east, west):
+        for name in "b", "base":
+            await east.create_queue(name)
+        await east.create_queue("a", dead_letter_queue="b")
+        await east.create_queue("colocated", colocate_with="base")
+        await sync(east, west)
+        await east.update_queue("a", dead_letter_queue=None)
+        await east.update_queue("b", dead_letter_queue="a")
+        await sync(east, west)
+        assert (await west.get_queue("b")).config == {"dead_letter_queue": "a"}
+        await east.delete_queue("colocated")
+        await east.update_queue("base", partitions=2)
+        await sync(east, west)
+        assert (await west.get_queue("base")).partitions == 2
+
+    with Sites() as sites:
+        sites.run(scenario)

@@ -193,7 +193,9 @@ class ClusterAdmin:
             UnsupportedVersion: The cluster is below feature level 3.
         """
         patterns = [queues] if isinstance(queues, str) else queues
-        return await standbys.promote(self._router, self._seconds, patterns, force=force)
+        rows = await standbys.promote(self._router, self._seconds, patterns, force=force)
+        standbys.check_promoted(rows)
+        return rows
 
     async def drain(self, name: str, *, cancel: bool = False, dry_run: bool = False) -> NodePlan:
         """Move all replicas off a node.

@@ -36,7 +36,7 @@ async def list_standbys(router: Router, seconds: float, *, fresh: bool) -> list[
 async def promote(
     router: Router, seconds: float, patterns: Sequence[str], *, force: bool
 ) -> list[ops.StandbyStatus]:
-    """See `ClusterAdmin.promote`."""
+    """Returns the chosen queues, including those that have no complete copy and stay standbys."""
     clock = router.outside.clock
     request = ops.PROMOTE_QUEUES(patterns=",".join(patterns), force=force)
     numbers = set((await _call(router, request, seconds))["queues"])
@@ -45,17 +45,19 @@ async def promote(
         found = await list_standbys(router, seconds, fresh=True)
         rows = [each for each in found if each["queue"]["id"] in numbers]
         if not (opening := [each["name"] for each in rows if each["state"] == "promoting"]):
-            break
+            return rows
         if clock.monotonic() > deadline:
             raise Timeout(
                 f"queue {opening[0]!r} is promoted, but one of its groups has yet to open it; see "
                 "`raftq cluster status`"
             )
         await asyncio.sleep(_POLL_SECONDS)
+
+
+def check_promoted(rows: list[ops.StandbyStatus]) -> None:
+    """Raises: InvalidArgument."""
     if left := [each["name"] for each in rows if each["state"] != "promoted"]:
         raise InvalidArgument(
             f"promoted {len(rows) - len(left)} of {len(rows)} queues; there is no complete copy of "
-            f"{', '.join(left)}: let the mirror finish, or promote them empty with force. "
-            "Promote the others again by name to see their times and offsets"
+            f"{', '.join(left)}: let the mirror finish, or promote them empty with force"
         )
-    return rows
