@@ -60,12 +60,13 @@ def _still_needed(
     """The backups that unfinished restores need, and the newest complete copy of each incomplete queue.
 
     That is a queue which one of the newest `keep` backups lists as incomplete. If its newest copy has
-    objects that are not `usable`, the copy before that is needed too.
+    objects that are not `usable`, the copy before that is needed too. If those backups have no
+    queue at all, as between the steps of a runbook, the newest one that has a queue is needed.
     """
     needed = set(repository.manifest(names[-1]).restoring_from)
     wanted, found = set[str](), set[str]()
     for age, name in enumerate(reversed(names)):
-        if age >= keep and wanted <= found:
+        if age >= keep and found and wanted <= found:
             break
         lock.confirm()
         try:
@@ -75,7 +76,7 @@ def _still_needed(
         if age < keep:
             wanted.update(manifest.incomplete)
         for queue in manifest.complete:
-            if queue.name in wanted and queue.name not in found:
+            if not found or (queue.name in wanted and queue.name not in found):
                 needed.add(name)
             if usable.issuperset(queue.objects()):
                 found.add(queue.name)

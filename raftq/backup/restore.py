@@ -230,7 +230,11 @@ class _Run:
             await copy_partitions(copies)
             for target in some:
                 link = self._link(target, _FORWARDING)
-                if link and not keeps_dead_letter_queue and await self._is_shared(target):
+                if (
+                    link
+                    and not keeps_dead_letter_queue
+                    and await self._is_shared(target, _FORWARDING)
+                ):
                     self._warn(
                         target, _FORWARDING, _SHARED.format(target.saved.name, *link.values())
                     )
@@ -251,13 +255,13 @@ class _Run:
             return None  # The original's name is now that of a restored queue.
         return await self._cluster.find(saved.name)
 
-    async def _is_shared(self, target: _Target) -> bool:
-        """Whether it is a copy beside its original, and would forward to that one's dead-letter queue."""
+    async def _is_shared(self, target: _Target, option: str) -> bool:
+        """Whether it is a copy beside its original, and the option would name the same queue in both."""
         saved = target.saved
         if (original := await self._original_of(saved)) is None:
             return False
-        live = saved.config[_FORWARDING], dict(original["config"]).get(_FORWARDING)
-        return self._link(target, _FORWARDING)[_FORWARDING] in live
+        live = saved.config[option], dict(original["config"]).get(option)
+        return self._link(target, option)[option] in live
 
     def _warn(self, target: _Target, option: str, error: Exception | str) -> None:
         self.result.warnings.append(f"queue {target.name!r} is restored without {option}: {error}")
@@ -267,6 +271,10 @@ class _Run:
         config = {k: v for k, v in target.saved.config.items() if k not in (*_LINKS, "protected")}
         options: dict[str, Any] = options_of(config) | {"labels": {ops.RESTORE_LABEL: target.note}}
         colocation: dict[str, Any] = self._link(target, "colocate_with")
+        if colocation and await self._is_shared(target, "colocate_with"):
+            reason = f"a copy would keep the live {colocation['colocate_with']!r} from growing"
+            self._warn(target, "colocate_with", reason)
+            colocation = {}
 
         async def create(given: dict[str, Any]) -> None:
             ties = self._placement.ties(target.saved)

@@ -136,6 +136,8 @@ def test_links_follow_new_names_or_are_dropped_with_a_warning(node):
         assert await groups_of(client, "q2") == await groups_of(client, "base2")
         await client.nack(await client.receive("q2", wait=1), reject=True)
         assert (await drain(client, "dead2"), await drain(client, "dead")) == ([b"m"], [])
+        beside = await restore(client, repository, manifest, names={"q": "q3"})
+        assert "keep the live 'base' from growing" in beside.warnings[0]
 
     async def alone(client):
         result = await restore(client, repository, repository.manifest(), names={"q": "q"})

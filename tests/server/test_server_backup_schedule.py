@@ -268,3 +268,15 @@ def test_a_full_destination_is_named(tmp_path, monkeypatch, capsys):
     print_failure(caught.value, as_json=True)
     assert str(tmp_path / "objects" / "b") in "".join(capsys.readouterr())
     assert store.names("objects") == ["a"]
+
+
+def test_backups_of_an_emptied_cluster_do_not_replace_the_last_one_with_a_queue(node):
+    repository = new_repository()
+    first = [back_up(node, repository).name for _ in range(2)]
+    run(node, lambda client: client.delete_queue("q", force=True))
+    later = [back_up(node, repository).name for _ in range(2)]
+
+    async def pruned(client):
+        return prune(repository, 1, Cluster(client).outside)
+
+    assert run(node, pruned).kept == [first[1], later[1]]
