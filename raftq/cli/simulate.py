@@ -251,7 +251,7 @@ def _soak(seconds: float, first: int, jobs: int, options: dict[str, Any], *, as_
 
 
 def _run(work: tuple[int, dict[str, Any]]) -> "Result":
-    from raftq.sim.backups.run import run_backups  # noqa: PLC0415
+    from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
     from raftq.sim.bugs import run_bug  # noqa: PLC0415
     from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
     from raftq.sim.progress.run import run_progress  # noqa: PLC0415
@@ -261,7 +261,8 @@ def _run(work: tuple[int, dict[str, Any]]) -> "Result":
     if "bug" in options:
         return run_bug(options["bug"], seed)
     if "backups" in options:
-        slow = (options["conditions"] or draw_conditions(seed)) if "conditions" in options else None
+        is_slow = "conditions" in options
+        slow = (options["conditions"] or draw_conditions(seed)) if is_slow else conditions_of(seed)
         return run_backups(seed, slow, table=options["table"])
     if "conditions" in options:
         return run_progress(seed, **options)

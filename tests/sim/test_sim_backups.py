@@ -2,9 +2,11 @@
 
 import pytest
 
-from raftq.sim.backups.run import run_backups
+from raftq.sim.backups import run
+from raftq.sim.backups.run import conditions_of, run_backups
 from raftq.sim.backups.twin import DEAD, DONE, JOBS, QUEUES, Step, Twin, Window
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.progress.conditions import Conditions, Cost
 
 BEFORE, DURING, AFTER, NOT_BEGUN = Step(1, 2), Step(9, 11), Step(21, 22), Step()
 
@@ -14,10 +16,27 @@ BEFORE, DURING, AFTER, NOT_BEGUN = Step(1, 2), Step(9, 11), Step(21, 22), Step()
     "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 101))]
 )
 def test_a_run_is_clean(seed):
-    result = run_backups(seed)
+    result = run_backups(seed, conditions_of(seed))
     assert result.violations == ()
     assert result.counters["copies checked"] >= 3
     assert result.counters["messages in copies"]
+
+
+@pytest.mark.simulation
+def test_backups_end_and_the_standby_catches_up_on_slow_hardware():
+    slow = Conditions(groups=1, sync=0.2, client_round_trip=0.2, ending="kill")
+    result = run_backups(1, slow, operations=["back_up"])
+    assert result.violations == ()
+    assert result.counters["fault kill"] == 1
+    assert result.counters["milliseconds for a backup"] > 2_000
+    assert result.counters["milliseconds for the standby to catch up"] > 2_000
+
+
+@pytest.mark.simulation
+def test_a_backup_that_outlasts_its_bound_is_a_violation(monkeypatch):
+    monkeypatch.setattr(run, "BACKUP", Cost(trips=0, commits=0))
+    result = run_backups(1, Conditions(groups=1, client_round_trip=0.2), operations=["back_up"])
+    assert 'waiting for a backup; conditions "groups=1 client_round' in result.violations[0]
 
 
 @pytest.mark.parametrize(

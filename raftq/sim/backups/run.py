@@ -3,7 +3,8 @@
     start -> drawn operations under load -> heal -> a backup ends and the standby catches up, in time
           -> the load stops -> a restored and a promoted copy equal the original
 
-A run has either faults, or the lasting `Conditions` of the progress mode.
+A run has either the faults of the nemesis, or the lasting `Conditions` of the progress mode. Their
+`ending` then names one failure of a leader, which comes while the hardware is still slow.
 """
 
 import asyncio
@@ -28,7 +29,8 @@ from raftq.sim.environment.throttle import Throttle
 from raftq.sim.environment.trace import Trace
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import QUIET_SHARE, draw_plan
-from raftq.sim.progress.conditions import Conditions, Cost, bytes_per_second
+from raftq.sim.progress.conditions import Conditions, Cost, bytes_per_second, draw_conditions
+from raftq.sim.progress.phases import FAILURE_SECONDS
 from raftq.sim.progress.testbed import SimTestbed
 from raftq.sim.run import UNAVAILABLE_SECONDS_MAX, Result, describe, simulation
 
@@ -37,6 +39,8 @@ Outcome = TypeVar("Outcome")
 SECONDS: Final = 7
 FAULTS: Final = 3
 OPERATIONS_MIN: Final = 4
+SLOW_SHARE: Final = 3
+"""One seed in this many has slow hardware."""
 ROUND_TRIPS: Final = (0.0, 0.0, 0.01, 0.04)
 """Of the operator and the mirror in a run with faults. Then a cut can outlast a short-lived queue."""
 
@@ -57,6 +61,11 @@ OTHER_SECONDS: Final = 150
 """Anything else must end too, after faults and the lease of a killed backup."""
 
 
+def conditions_of(seed: int) -> Conditions | None:
+    """What is slow in that seed of a campaign; None if it has faults instead."""
+    return None if seed % SLOW_SHARE else draw_conditions(seed)
+
+
 def run_backups(
     seed: int,
     conditions: Conditions | None = None,
@@ -66,7 +75,7 @@ def run_backups(
     is_busy: bool = False,
     table: bool = False,
 ) -> Result:
-    """Run one seed. With `conditions` it has no faults. `operations` replace the drawn ones.
+    """Run one seed. `conditions` replace the faults, and `operations` the drawn ones.
 
     With `is_busy`, queues come and go during most cuts and nothing moves, so no cut may be lost.
     """
@@ -115,6 +124,7 @@ class _Run:
         self._size = self._conditions.message + self._conditions.backlog
         self._background: list[asyncio.Future[None]] = []
         self._seconds: dict[str, float] = {}
+        self._failures: list[str] = []
 
     async def execute(self, operations: Sequence[str], faults: int) -> None:
         """Raises: ViolationError."""
@@ -172,7 +182,7 @@ class _Run:
         self._nemesis.start(draw_plan(choose, duration, faults=faults))
         healed_at = Micros(loop.now + duration - duration // QUIET_SHARE)
         loop.call_at_micros(healed_at, self._heal)
-        kinds = [each for each in OPERATIONS if not self._testbed or each != "crash_standby"]
+        failing = asyncio.ensure_future(self._fail_leader())
         remaining = list(operations) or ["back_up"]
         done: list[str] = []
         while remaining:
@@ -180,12 +190,25 @@ class _Run:
             done.append(remaining.pop(0))
             await self._finish(done[-1], self._operator.perform(done[-1]))
             if not operations and (loop.now < healed_at or len(done) < OPERATIONS_MIN):
-                remaining += choose.choices(kinds, [OPERATIONS[each] for each in kinds])
+                remaining += choose.choices(list(OPERATIONS), list(OPERATIONS.values()))
+        await failing
         if faults:
             await asyncio.sleep(max(healed_at - loop.now, 0) / MICROS)
             await self._until("the primary to recover", self._is_healthy)
         # The lease of a command that was killed, or that could not end it, delays the next.
         await self._finish("a backup after the faults", repeated(self._operator.must_back_up))
+
+    async def _fail_leader(self) -> None:
+        """On slow hardware, at some time during the first operations."""
+        testbed, conditions, choose = self._testbed, self._conditions, self._choose
+        if not testbed or conditions.ending == "none":
+            return
+        await asyncio.sleep(SECONDS + choose.random() * conditions.need(BACKUP))
+        leaders = list((await testbed.leaders()).values())
+        self._failures.append(conditions.ending.removeprefix("recover-"))
+        testbed.fail(choose.choice(leaders or testbed.cluster.nodes), self._failures[-1])
+        await asyncio.sleep(FAILURE_SECONDS)
+        testbed.heal()
 
     def _heal(self) -> None:
         self._nemesis.heal()
@@ -270,6 +293,7 @@ class _Run:
 
     def counters(self) -> dict[str, int]:
         load, faults = self._load.counters, Counter(each.kind for each in self._nemesis.begun)
+        faults.update(self._failures)
         return {
             "operations": load.total(),
             "acknowledged": load["sends"],
