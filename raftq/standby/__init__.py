@@ -5,8 +5,9 @@
     partition    copies one partition's batches and states
     run          one generation after another, until a commit fails
     mirror       repeats runs
+    moves        pauses the primary's moves if they cost one cut after another
     progress     what it reports
     metrics      that progress for Prometheus
 
-The mirror stores nothing, and leaves nothing behind on the primary.
+The mirror stores nothing, and leaves nothing on the primary but a lease that expires.
 """

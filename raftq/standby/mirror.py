@@ -7,6 +7,7 @@ from typing import Final
 from raftq.backup.cluster import Cluster
 from raftq.client.client import AsyncClient
 from raftq.errors import (
+    Busy,
     Corrupted,
     ProducerFenced,
     QueueExists,
@@ -16,6 +17,7 @@ from raftq.errors import (
     UnsupportedVersion,
 )
 from raftq.limits import SECOND
+from raftq.standby.moves import MovePause
 from raftq.standby.progress import StandbyProgress
 from raftq.standby.run import Run, Shared
 from raftq.standby.selection import Selection
@@ -57,6 +59,7 @@ class StandbyMirror:
         primary, selection = Cluster(source), Selection(patterns, target_queue)
         self.progress = StandbyProgress(primary.outside.clock.monotonic)
         self._shared = Shared(primary, Cluster(target), selection, self.progress)
+        self._moves = MovePause(primary)
 
     async def run(self, *, once: bool = False) -> None:
         """With `once`, return when the standby has all that the primary had at this call.
@@ -88,12 +91,15 @@ class StandbyMirror:
                 if shared.is_taken_over or not is_transient or is_late:
                     raise
                 progress.error = str(error)
+                if isinstance(error, Busy | QueueNotFound):
+                    await self._moves.cut_lost()
                 if run.has_ended or isinstance(error, ProducerFenced | Corrupted):
                     run = Run(shared)
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, _PAUSE_MAX_SECONDS)
                 continue
             progress.error, pause = None, _PAUSE_FIRST_SECONDS
+            await self._moves.end()
             is_flawed = any(each.problem or each.warning for each in progress.queues.values())
             if once and is_flawed and not is_repeated:
                 # The obstacle may have been a standby that this step has since changed or deleted.
