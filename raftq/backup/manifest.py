@@ -88,7 +88,8 @@ class Manifest(_Versioned):
     users: Digest
     queues: list[SavedQueue]
     incomplete: list[str] = []
-    """The queues whose messages it lacks: standbys, and those that were being restored or moved."""
+    """The queues whose messages it lacks: standbys, those that were being restored or moved, and
+    those to which a deleted queue was still forwarding."""
     credentials: Protection = "plain"
     restoring_from: list[str] = []
     """The backups that the restores of those queues need."""
@@ -120,8 +121,8 @@ class Manifest(_Versioned):
 def lacking(manifest: Manifest) -> str:
     """Says which queues are incomplete, and what to do."""
     return (
-        f"the messages of {', '.join(manifest.incomplete)}: they are standby queues, or a restore "
-        "or a move had not finished. Back up the primary, or finish it (see `raftq queue moves`) "
+        f"the messages of {', '.join(manifest.incomplete)}: they are standby queues, or a restore, "
+        "a move or a forced delete that forwards to them had not finished. Back up the primary, or finish it (see `raftq queue moves`) "
         "and back up again"
     )
 

@@ -90,7 +90,8 @@ async def restore(
     """
     cluster, is_whole = Cluster(client), names is None
     if names is None:
-        names = {each.name: each.name for each in manifest.complete}
+        partial_copies = [each for each in manifest.queues if _lacks_only_letters(manifest, each)]
+        names = {each.name: each.name for each in manifest.complete + partial_copies}
     _check_saved(manifest, names)
     if len(set(names.values())) < len(names):
         raise InvalidArgument("two queues cannot be restored under one name")
@@ -119,12 +120,19 @@ async def restore(
     return run.result
 
 
+def _lacks_only_letters(manifest: Manifest, queue: SavedQueue) -> bool:
+    """Whether it has its own messages, and is incomplete only because a delete was forwarding to it."""
+    return queue.name in manifest.incomplete and _LABEL not in queue.config
+
+
 def _check_saved(manifest: Manifest, names: Iterable[str]) -> None:
-    """Of an incomplete queue, a backup has at most what clients sent before its restore began."""
+    """Of a queue that was being restored, a backup has at most what clients sent before that began."""
     saved = {
         queue.name
         for queue in manifest.queues
-        if queue.name not in manifest.incomplete or any(each.pieces for each in queue.partitions)
+        if queue.name not in manifest.incomplete
+        or _lacks_only_letters(manifest, queue)
+        or any(each.pieces for each in queue.partitions)
     }
     if (name := min(set(names) - saved, default=None)) is not None:
         problem = "lacks the messages of" if name in manifest.incomplete else "has no"

@@ -165,6 +165,8 @@ def test_what_a_delete_forwards_during_the_cut_is_in_the_backup(monkeypatch, mom
 
 
 def test_a_delete_that_cannot_forward_makes_only_its_target_incomplete():
+    repository = new_repository()
+
     async def scenario(client):
         await client.create_queue("other")
         await client.create_queue("dead", max_messages=1)
@@ -173,13 +175,14 @@ def test_a_delete_that_cannot_forward_makes_only_its_target_incomplete():
             await client.send(name, b"m")
         delete = asyncio.create_task(client.delete_queue("q", force=True))
         await asyncio.sleep(1)
-        manifest = await create(client, new_repository(), needs="one")
+        manifest = await create(client, repository, needs="one")
         await asyncio.gather(delete, return_exceptions=True)
         assert manifest.incomplete == ["dead"]
         assert [each.name for each in manifest.queues] == ["other", "dead"]
 
     with World(groups=3) as world:
         run(world, scenario)
+    assert in_new_cluster(repository, lambda client: drain(client, "dead")) == [b"m"]
 
 
 def test_a_standby_that_does_not_fit_leaves_the_others_following(monkeypatch):
