@@ -17,6 +17,7 @@ from contextlib import AbstractAsyncContextManager
 from itertools import cycle
 from typing import Final, Protocol
 
+from raftq.backoff import Backoff
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -38,8 +39,7 @@ REQUEST_SECONDS: Final = 3.0
 _POLL_SECONDS: Final = (REQUEST_SECONDS, REQUEST_SECONDS, REQUEST_SECONDS, 5 * REQUEST_SECONDS)
 """The timeouts of successive polls, in a cycle. A seed that is down holds a poll up for that long, but
 a slow cluster responds only within the longest."""
-PAUSE_SECONDS_MIN: Final = 0.25
-PAUSE_SECONDS_MAX: Final = 3.0
+_BACKOFF_SECONDS: Final = Backoff(first=0.25, limit=3.0)
 
 
 class _ClusterApi(Protocol):
@@ -89,10 +89,9 @@ class Discovery:
 
     async def run(self) -> None:
         """Poll the seeds until this node is a member and reaches the metadata leader."""
-        pause = PAUSE_SECONDS_MIN
+        pauses = _BACKOFF_SECONDS.pauses()
         while self._seeds:
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+            await asyncio.sleep(next(pauses))
             state = self._context.host.identity.state
             if state == "active" and self._router.is_reachable(METADATA_GROUP):
                 return

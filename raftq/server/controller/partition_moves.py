@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from raftq.backoff import Backoff
 from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.ids import (
@@ -40,8 +41,7 @@ from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
 
-_PAUSE_SECONDS_MIN: Final = 0.01
-_PAUSE_SECONDS_MAX: Final = 0.25
+_BACKOFF_SECONDS: Final = Backoff(first=0.01, limit=0.25)
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 _Key = tuple[GroupId, int, int, str]
@@ -207,10 +207,8 @@ def _complete(future: asyncio.Future[object], reply: object, _position: object) 
 
 async def _until_done(work: _Work) -> None:
     """Retry until it succeeds, or is cancelled because the move or the leader has changed."""
-    pause = _PAUSE_SECONDS_MIN
-    while True:
+    for pause in _BACKOFF_SECONDS.pauses():
         with suppress(RaftqError):
             await work()
             return
         await asyncio.sleep(pause)
-        pause = min(2 * pause, _PAUSE_SECONDS_MAX)

@@ -37,6 +37,7 @@ from typing import Any, Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq import batch
+from raftq.backoff import Backoff
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotFound, RaftqError, Throttled
 from raftq.host import Group
 from raftq.ids import GroupId, Partition, ProducerId, QueueId
@@ -92,8 +93,7 @@ _SKIPPED_BYTES_MAX: Final = 16 * _BYTES_MAX
 _BATCHES_MAX: Final = 4
 """The batches that one node may have in flight; bounds memory."""
 
-_PAUSE_SECONDS_MIN: Final = 0.25
-_PAUSE_SECONDS_MAX: Final = 30.0
+_BACKOFF_SECONDS: Final = Backoff(first=0.25, limit=30.0)
 _DENIED_PAUSE_SECONDS: Final = 1.0
 """A denial costs no request, and a new grant should work soon."""
 
@@ -139,7 +139,7 @@ class DeadLetterForwarder:
         """Check again, because the metadata may have changed meanwhile."""
         self._reporting.discard(key)
         if self._rescan is None and not self._context.stopped:
-            pause = _PAUSE_SECONDS_MIN if isinstance(reply, Exception) else 0
+            pause = _BACKOFF_SECONDS.first if isinstance(reply, Exception) else 0
             self._rescan = self._context.loop.call_later(pause, self._scan_again)
 
     def _scan_again(self) -> None:
@@ -229,24 +229,24 @@ class _SubscriptionForwarder:
 
     async def run(self, slots: asyncio.Semaphore) -> None:
         """Returns when nothing is left to forward."""
-        pause = 0.0
+        failures = 0
         while (found := self._machine.outgoing(*self._source, limit=1)) is not None:
             try:
                 async with slots:
                     await self._forward_batch(found)
             except Throttled as error:
                 self.problem = f"not forwarded to {found.to} yet: {error}"
-                await asyncio.sleep(max(error.retry_after or 0, _PAUSE_SECONDS_MIN))
+                await asyncio.sleep(max(error.retry_after or 0, _BACKOFF_SECONDS.first))
             except AccessDenied as error:
                 self._report_problem(f"not forwarded to {found.to}: {error}")
                 await asyncio.sleep(_DENIED_PAUSE_SECONDS)
             except (RaftqError, OSError) as error:
-                if pause:
+                if failures:  # The first retry is immediate and not reported.
                     self._report_problem(f"not forwarded to {found.to or 'another queue'}: {error}")
-                await asyncio.sleep(pause)
-                pause = min(max(2 * pause, _PAUSE_SECONDS_MIN), _PAUSE_SECONDS_MAX)
+                await asyncio.sleep(_BACKOFF_SECONDS.pause(failures - 1) if failures else 0)
+                failures += 1
             else:
-                self.problem, pause = None, 0.0
+                self.problem, failures = None, 0
         self.problem = None
 
     def _report_problem(self, problem: str) -> None:

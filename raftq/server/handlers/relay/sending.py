@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
+from raftq.backoff import Backoff
 from raftq.errors import Busy, QueueNotFound, RaftqError, SessionExpired
 from raftq.host import Group
 from raftq.ids import GroupId, Partition, QueueId, SessionId
@@ -32,8 +33,7 @@ _log = logger("raftq.server")
 HOLD_MICROS: Final = 1 * SECOND
 """How long a request waits for a fenced partition. A client gives each attempt several times as long."""
 
-_PAUSE_FIRST_SECONDS: Final = 0.004
-_PAUSE_MAX_SECONDS: Final = 0.05
+_BACKOFF_SECONDS: Final = Backoff(first=0.004, limit=0.05)
 _TOUCH_MICROS: Final = SESSION_EXPIRES_MICROS // 10
 _NO_DELIVERY: Final = 1 << 62
 _UNREACHABLE: Final = "a partition has moved to a group that is not serving it yet; retry"
@@ -227,7 +227,7 @@ class Relay:
 
         Raises: Busy with the outcome "unknown" when time is up, so that the client keeps its number.
         """
-        until, pause = self.context.now() + HOLD_MICROS, _PAUSE_FIRST_SECONDS
+        until, pauses = self.context.now() + HOLD_MICROS, _BACKOFF_SECONDS.pauses()
         while True:
             try:
                 return await attempt()
@@ -237,8 +237,7 @@ class Relay:
                 if self.context.now() >= until:
                     text = str(error) if isinstance(error, Busy) else _UNREACHABLE
                     raise Busy(text, outcome="unknown") from error
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _PAUSE_MAX_SECONDS)
+            await asyncio.sleep(next(pauses))
 
     # --- Guests -------------------------------------------------------------------------------
 
