@@ -1,13 +1,14 @@
 """The `raftq` command. `main` registers the commands and turns errors into an exit status.
 
-    messages     send (with send_input, send_json, send_progress), messages, dead, worker
-    queues       queue (with queue_options, declared), subscriptions, past, top
-    processes    node (with node_settings), dev, gateway, demo/
-    clusters     cluster, scaling, recover, relocate, abandon, federation, mirror
-    security     users, usage, tls, passwords, token_file
-    logs         log, audit, export, replay, spark_jobs
-    measuring    bench, bench_features, bench_move, compare, compare_table, simulate
-    shared       options, output, progress, connect, parent, ignored
+    messages/     send, receive, tail, dead, worker
+    queues/       queue, top, standbys
+    servers/      node, dev, gateway
+    cluster/      status, scaling and disaster recovery
+    replication/  federation, mirror
+    security/     user, quota, usage, tls
+    logs/         log, audit, export, replay
+    backup/, bench/, demo/, simulate
+    framework/    shared options, output, progress, connecting, secrets
 
 Rules
 

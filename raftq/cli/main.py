@@ -9,43 +9,28 @@ import typer
 from typer.core import TyperGroup
 
 from raftq import __version__
-from raftq.cli import (
-    audit,
-    backup,
-    bench,
-    bench_backup,
-    bench_fair,
-    bench_features,
-    bench_move,
-    bench_standby,
-    cluster,
-    compare,
-    dead,
-    demo,
-    dev,
-    export,
-    federation,
-    gateway,
-    ignored,
-    log,
-    messages,
-    mirror,
-    node,
-    queue,
-    replay,
-    send,
-    simulate,
-    subscriptions,
-    tls,
-    token_file,
-    top,
-    usage,
-    users,
-    worker,
-)
-from raftq.cli.declared import App
-from raftq.cli.options import wants_json
-from raftq.cli.output import print_failure
+from raftq.cli import demo, simulate
+from raftq.cli.backup import commands as backup
+from raftq.cli.bench import backup as bench_backup
+from raftq.cli.bench import commands as bench
+from raftq.cli.bench import compare
+from raftq.cli.bench import fair as bench_fair
+from raftq.cli.bench import features as bench_features
+from raftq.cli.bench import move as bench_move
+from raftq.cli.bench import standby as bench_standby
+from raftq.cli.cluster import commands as cluster
+from raftq.cli.framework import ignored, token_file
+from raftq.cli.framework.declared import App
+from raftq.cli.framework.options import wants_json
+from raftq.cli.framework.output import print_failure
+from raftq.cli.logs import audit, export, log, replay
+from raftq.cli.messages import dead, send, worker
+from raftq.cli.messages import receive as messages
+from raftq.cli.queues import commands as queue
+from raftq.cli.queues import subscriptions, top
+from raftq.cli.replication import federation, mirror
+from raftq.cli.security import tls, usage, users
+from raftq.cli.servers import dev, gateway, node
 from raftq.errors import RaftqError
 from raftq.redaction import redact
 

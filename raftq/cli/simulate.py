@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftq.cli.options import DURATION, JsonOption, canonical
-from raftq.cli.output import print_error, print_json, print_note, print_table, print_text
-from raftq.cli.parent import exit_with_pool
+from raftq.cli.framework.options import DURATION, JsonOption, canonical
+from raftq.cli.framework.output import print_error, print_json, print_note, print_table, print_text
+from raftq.cli.framework.parent import exit_with_pool
 from raftq.errors import InvalidArgument
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import pytest
 from cli_fakes import FakeClient
 from typer.testing import CliRunner
 
-from raftq.cli import connect
+from raftq.cli.framework import connect
 from raftq.cli.main import app
 
 

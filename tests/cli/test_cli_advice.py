@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftq.cli import connect
+from raftq.cli.framework import connect
 from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.errors import AccessDenied, ConnectionFailed, QueueNotEmpty

@@ -61,7 +61,7 @@ def test_a_restore_continues_with_its_backup_unless_one_is_chosen(
     async def restoring(_client, _repository, chosen, **_):
         return restore.Restored(chosen.name)
 
-    monkeypatch.setattr("raftq.cli.backup.interrupted_backup", interrupted)
+    monkeypatch.setattr("raftq.cli.backup.commands.interrupted_backup", interrupted)
     monkeypatch.setattr(restore, "restore", restoring)
     result = run("backup", "restore", tmp_path, *(("--backup", newest.name) if is_chosen else ()))
     assert result.stdout == f"restored backup {(newest if is_chosen else begun).name}\n"

@@ -23,7 +23,7 @@ from raftq.bench.cases import Case
 from raftq.bench.histogram import Latencies, encode
 from raftq.bench.metering import Found
 from raftq.bench.workloads import Measured
-from raftq.cli import compare
+from raftq.cli.bench import compare
 from raftq.errors import ConnectionFailed, ProtocolError
 
 pytestmark = pytest.mark.sampled

@@ -11,9 +11,9 @@ import typer
 from raftq.backup.credentials import Protector, read_users
 from raftq.backup.manifest import Manifest
 from raftq.backup.repository import Repository
+from raftq.cli.backup.passphrases import new_passphrase, possible_passphrases
 from raftq.cli.demo.command import _directory
-from raftq.cli.passphrases import new_passphrase, possible_passphrases
-from raftq.cli.passwords import read_password
+from raftq.cli.framework.passwords import read_password
 from raftq.client.transport.credentials import TokenFile
 from raftq.env.directory_store import DirectoryStore
 from raftq.env.s3_settings import read_settings

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import typer.main
 
-from raftq.cli import ignored
+from raftq.cli.framework import ignored
 from raftq.cli.main import app
 
 

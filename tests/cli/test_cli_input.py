@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from cli_fakes import make_messages
 
-from raftq.cli.node_settings import load_settings
-from raftq.cli.output import print_body
+from raftq.cli.framework.output import print_body
+from raftq.cli.servers.node_settings import load_settings
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
 from raftq.limits import MAX_MESSAGE_BYTES
@@ -84,7 +84,7 @@ def test_queue_options(client, run):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le"])
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 def test_lines_in_any_encoding(client, run, monkeypatch, encoding, ending):
-    monkeypatch.setattr("raftq.cli.send_input.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.cli.messages.send_input.READ_BYTES", 1)
     text = ending.join(["\ufeffone", "", "twö", ""])
     assert run("send", "orders", "--skip-empty", input=text.encode(encoding)).exit_code == 0
     assert bodies(client) == [b"one", "twö".encode()]

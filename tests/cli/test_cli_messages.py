@@ -58,7 +58,7 @@ def test_a_file_is_one_message_or_its_lines(client, run, tmp_path):
 
 
 def test_lines_of_standard_input_are_messages(client, run, monkeypatch):
-    monkeypatch.setattr("raftq.cli.send_input.READ_BYTES", 3)
+    monkeypatch.setattr("raftq.cli.messages.send_input.READ_BYTES", 3)
     result = run("send", "orders", input=b"one\ntwo\n\xff\n")
     assert (result.exit_code, result.stdout) == (0, "")
     assert sent(client) == [b"one", b"two", b"\xff"]
@@ -83,7 +83,7 @@ def test_what_cannot_be_printed_is_not_acknowledged(client, run, monkeypatch):
     def refuse(message, *, as_json):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("raftq.cli.messages._print_message", refuse)
+    monkeypatch.setattr("raftq.cli.messages.receive._print_message", refuse)
     client.messages = make_messages([b"one", b"two"])
     result = run("receive", "orders", "-n", "2")
     assert result.exit_code == 1
@@ -209,7 +209,7 @@ def test_a_message_is_sent_with_all_that_was_asked_for(client, run):
 
 def test_many_messages_are_numbered_behind_the_id(client, run, monkeypatch):
     """In however many portions they are read: whoever repeats the command sends the same ids."""
-    monkeypatch.setattr("raftq.cli.send_input.READ_BYTES", 4)
+    monkeypatch.setattr("raftq.cli.messages.send_input.READ_BYTES", 4)
     run("send", "orders", "--dedup-id", "import", input=b"a\nb\nc\n")
     ids = [each for _, _, options in client.calls for each in options["dedup_id"]]
     assert ids == ["import/1", "import/2", "import/3"]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftq.cli.node import make_node
-from raftq.cli.node_settings import load_settings, parse_cluster
+from raftq.cli.servers.node import make_node
+from raftq.cli.servers.node_settings import load_settings, parse_cluster
 from raftq.embedded.seeds import parse_seeds
 from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument

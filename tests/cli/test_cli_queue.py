@@ -8,7 +8,7 @@ import cli_fakes
 import pytest
 from cli_fakes import STATUS
 
-from raftq.cli import connect
+from raftq.cli.framework import connect
 from raftq.errors import Timeout
 from raftq.wire.control import REASONS
 

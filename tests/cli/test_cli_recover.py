@@ -10,7 +10,7 @@ import shutil
 import pytest
 from replication import replicated
 
-from raftq.cli import recover as command
+from raftq.cli.cluster import recover as command
 from raftq.embedded import Cluster, Node
 from raftq.embedded.recovery import Recovery
 

@@ -213,7 +213,7 @@ def test_exactly_the_lines_before_broken_utf16_are_stored(queue, library, monkey
     def encode(data):
         return data.decode().replace("!", "\udc00").encode("utf-16", "surrogatepass")
 
-    monkeypatch.setattr("raftq.cli.send_input.READ_BYTES", read_bytes)
+    monkeypatch.setattr("raftq.cli.messages.send_input.READ_BYTES", read_bytes)
     name, send = queue(partitions=3)
     said = assert_resumes(library, name, send, plain, b"a!", encode=encode)
     assert f"line {BAD}: the input starts like UTF-16" in said

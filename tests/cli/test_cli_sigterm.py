@@ -120,8 +120,8 @@ def test_the_simulator_leaves_no_workers():
 
 def test_a_node_ends_while_its_disk_hangs(tmp_path):
     program = """if True:
-        import threading, raftq.cli, raftq.cli.node, raftq.env.disk
-        raftq.cli.node.SHUTDOWN_SECONDS = 0.2
+        import threading, raftq.cli, raftq.cli.servers.node, raftq.env.disk
+        raftq.cli.servers.node.SHUTDOWN_SECONDS = 0.2
         raftq.env.disk.RealDisk.unlock = lambda _: threading.Event().wait()
         raftq.cli.main()
     """

@@ -170,7 +170,7 @@ def test_promote_warns_of_copies_of_different_moments(run, monkeypatch, source, 
         {"name": "empty", "source": "east", "generation": 0, "cut_at": 0, "ends": []},
     ]
     rows = [row | {"state": "promoted"} for row in rows]
-    monkeypatch.setattr("raftq.cli.standby.with_client", lambda *_: rows)
+    monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: rows)
     result = run("queue", "promote", "--all", "--url", "raftq://127.0.0.1:1")
     assert result.exit_code == 0
     assert ("the copies of b are older" in result.stderr, bool(result.stderr)) == (warns, warns)
@@ -182,7 +182,7 @@ def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
         {"name": "old", "state": "promoted", "generation": 9, "cut_at": 2, "ends": [7]},
     ]
     rows = [row | {"source": "east"} for row in rows]
-    monkeypatch.setattr("raftq.cli.standby.with_client", lambda *_: rows)
+    monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: rows)
     result = run("queue", "promote", "--all", "--json", "--url", "raftq://127.0.0.1:1")
     printed, error = json.loads(result.stdout), json.loads(result.stderr)
     assert (result.exit_code, printed["name"], printed["next_offsets"]) == (1, "old", [7])

@@ -7,8 +7,8 @@ from contextlib import ExitStack, suppress
 import pytest
 
 import raftq
-from raftq.cli.node import make_node
-from raftq.cli.node_settings import load_settings
+from raftq.cli.servers.node import make_node
+from raftq.cli.servers.node_settings import load_settings
 from raftq.embedded import Cluster, Node
 from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy

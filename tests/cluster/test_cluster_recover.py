@@ -15,7 +15,7 @@ import pytest
 from replication import replicated
 
 import raftq
-from raftq.cli.log import entries_of, find_replicas, read_directory
+from raftq.cli.logs.log import entries_of, find_replicas, read_directory
 from raftq.errors import InvalidArgument
 from raftq.launcher.processes import Processes
 from raftq.storage.recovered import recovered_in

@@ -6,7 +6,7 @@ import stat
 
 import pytest
 
-from raftq.cli.passwords import local_admin_password
+from raftq.cli.framework.passwords import local_admin_password
 from raftq.env.disk import RealDisk
 from raftq.env.tls import certificates
 

@@ -31,8 +31,8 @@ from typer.testing import CliRunner
 
 import raftq
 import raftq.contrib.kombu
+from raftq.cli.framework.options import Servers
 from raftq.cli.main import app
-from raftq.cli.options import Servers
 from raftq.client import tracing
 from raftq.client.transport.url import parse_url
 from raftq.embedded import Node

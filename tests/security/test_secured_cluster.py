@@ -11,8 +11,8 @@ import pytest
 from typer.testing import CliRunner
 
 from raftq import AsyncClient, AuthenticationFailed, InvalidArgument
+from raftq.cli.framework.passwords import read_password
 from raftq.cli.main import app
-from raftq.cli.passwords import read_password
 from raftq.client.transport.url import parse_url
 from raftq.embedded import Cluster, Node
 

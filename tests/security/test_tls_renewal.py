@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 import raftq
-from raftq.cli.node import make_node
-from raftq.cli.node_settings import load_settings
+from raftq.cli.servers.node import make_node
+from raftq.cli.servers.node_settings import load_settings
 from raftq.embedded import Cluster, Node, runtime
 from raftq.embedded.address import parse_address
 from raftq.env.tls import identity, stream

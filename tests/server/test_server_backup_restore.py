@@ -14,7 +14,7 @@ from raftq.backup import restore as restoring
 from raftq.backup.cluster import Cluster
 from raftq.backup.create import create
 from raftq.backup.restore import restore
-from raftq.cli.moves import show_moves
+from raftq.cli.queues.moves import show_moves
 from raftq.errors import (
     AccessDenied,
     Busy,

@@ -15,7 +15,7 @@ from raftq.backup.cluster import Cluster
 from raftq.backup.prune import prune
 from raftq.backup.restore import restore
 from raftq.backup.unfinished import interrupted_backup
-from raftq.cli.output import print_failure
+from raftq.cli.framework.output import print_failure
 from raftq.embedded.metrics import NodeCollector
 from raftq.env.directory_store import DirectoryStore
 from raftq.errors import (

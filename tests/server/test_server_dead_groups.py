@@ -10,7 +10,7 @@ from test_server_metrics import Scraper
 from test_server_scaling import Growing
 
 from raftq import AsyncClient
-from raftq.cli.cluster import unavailable
+from raftq.cli.cluster.commands import unavailable
 from raftq.embedded.readiness import not_ready
 from raftq.errors import InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
 from raftq.host import Member

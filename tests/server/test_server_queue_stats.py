@@ -7,7 +7,7 @@ from rich.console import Console
 from server_world import World
 
 from raftq import AccessDenied, Client, QueueNotFound
-from raftq.cli.top import Snapshot, render
+from raftq.cli.queues.top import Snapshot, render
 from raftq.embedded import Cluster
 from raftq.server.admin import queue_stats
 

@@ -4,7 +4,7 @@ import pytest
 from test_server_scaling import Growing
 
 from raftq import AsyncClient
-from raftq.cli.cluster import unavailable
+from raftq.cli.cluster.commands import unavailable
 from raftq.embedded.metrics import not_ready
 from raftq.past.cluster import Cluster
 from raftq.past.lives import history

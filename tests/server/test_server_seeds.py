@@ -6,7 +6,7 @@ import random
 import pytest
 from server_world import SHORT_LOGS
 
-from raftq.cli.cluster import waiting_replacements
+from raftq.cli.cluster.commands import waiting_replacements
 from raftq.embedded.readiness import not_ready
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import SimNetwork

@@ -5,7 +5,7 @@ import json
 from server_world import World
 from typer.testing import CliRunner
 
-from raftq.cli import cluster
+from raftq.cli.cluster import commands as cluster
 
 
 def test_the_exit_status_follows_the_majority(monkeypatch):

@@ -1,6 +1,6 @@
 """The table of node settings, from the options of `raftq node` and the keys of its file."""
 
-from raftq.cli.node_settings import NodeSettings
+from raftq.cli.servers.node_settings import NodeSettings
 from reference.commands import commands, described, parameters, spelling
 from reference.page import table, with_generated
 

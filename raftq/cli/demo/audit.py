@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from raftq.cli.progress import Progress
+from raftq.cli.framework.progress import Progress
 
 
 class Audited(NamedTuple):

@@ -4,8 +4,8 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from raftq.cli import spark_jobs
-from raftq.cli.progress import Progress
+from raftq.cli.framework import spark_jobs
+from raftq.cli.framework.progress import Progress
 from raftq.errors import RaftqError
 
 

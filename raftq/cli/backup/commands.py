@@ -1,0 +1,360 @@
+"""`raftq backup`: create, list, verify, prune and restore backups of a running cluster."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from raftq.backup import create as creating
+from raftq.backup import prune as pruning
+from raftq.backup import restore as restoring
+from raftq.backup import verify as verifying
+from raftq.backup.credentials import PASSPHRASE_VARIABLE, read_users
+from raftq.backup.manifest import Manifest, check_complete, lacking
+from raftq.backup.repository import Repository
+from raftq.backup.transfers import THREADS
+from raftq.backup.unfinished import interrupted_backup
+from raftq.cli.backup.passphrases import new_passphrase, possible_passphrases
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.declared import App
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    JsonOption,
+    Servers,
+    TimeoutOption,
+    ToOption,
+)
+from raftq.cli.framework.output import (
+    iso,
+    print_json,
+    print_result,
+    print_table,
+    print_text,
+    print_warning,
+)
+from raftq.cli.framework.progress import Progress
+from raftq.client.client import AsyncClient
+from raftq.client.ports import real_outside
+from raftq.env.offload import set_threads
+from raftq.env.signals import exit_on_sigterm
+from raftq.env.stores import open_store
+from raftq.errors import Corrupted, InvalidArgument
+from raftq.limits import MIB, SECOND
+from raftq.parsing import parse_path
+
+app = App(no_args_is_help=True, help="Back up a running cluster, and restore queues into one.")
+
+Destination = Annotated[
+    str,
+    typer.Argument(
+        metavar="DEST", help="A directory, or s3://BUCKET/PREFIX with the AWS_* variables."
+    ),
+]
+BackupOption = Annotated[
+    str | None,
+    typer.Option(
+        "--backup", metavar="ID", help="One from `raftq backup list`; default: the newest."
+    ),
+]
+StrictOption = Annotated[
+    bool,
+    typer.Option("--strict", help="Fail if any queue is incomplete, not only if all of them are."),
+]
+PassphraseOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--passphrase-file",
+        metavar="FILE",
+        parser=parse_path,
+        envvar=f"{PASSPHRASE_VARIABLE}_FILE",
+        help=f"A file with the passphrase of the users' credentials; default: {PASSPHRASE_VARIABLE}.",
+    ),
+]
+
+
+def _repository(destination: str) -> Repository:
+    try:
+        return Repository(open_store(destination))
+    except InvalidArgument as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+@contextmanager
+def _locking(repository: Repository, *, as_json: bool) -> Iterator[None]:
+    """Around a command that takes a lock."""
+    try:
+        with exit_on_sigterm():
+            yield
+    finally:
+        for warning in dict.fromkeys(repository.warnings):
+            print_warning(warning, as_json=as_json)
+
+
+def _shown(
+    bar: Progress, written: Callable[[], int] = lambda: 0
+) -> Callable[[str, int, int], None]:
+    """Shows each phase in percent."""
+    current = ""
+
+    def show(phase: str, done: int, total: int) -> None:
+        nonlocal current
+        if phase != current:
+            current = phase
+            bar.phase(phase, total=100)
+        bar.advance(100 * done // max(total, 1), f"{_mib(written())} written" if written() else "")
+
+    return show
+
+
+def _mib(size: int) -> str:
+    return f"{size / MIB:.1f} MiB"
+
+
+def _facts(manifest: Manifest) -> dict[str, Any]:
+    return {
+        "backup": manifest.name,
+        "time": iso(manifest.cut_at / SECOND),
+        "cluster": manifest.cluster,
+        "queues": [each.name for each in manifest.queues],
+        "incomplete": manifest.incomplete,
+        "credentials": manifest.credentials,
+        "bytes": manifest.size,
+    }
+
+
+def _warn_of_incomplete(manifest: Manifest, *, as_json: bool) -> None:
+    if manifest.incomplete:
+        print_warning(f"backup {manifest.name} lacks {lacking(manifest)}", as_json=as_json)
+
+
+def _summary(manifest: Manifest) -> str:
+    count = len(manifest.queues)
+    return f"{count} queue{'' if count == 1 else 's'}, {_mib(manifest.size)}"
+
+
+@app.command()
+def create(
+    destination: Destination,
+    full: Annotated[
+        bool, typer.Option("--full", help="Copy all messages again, which repairs damaged files.")
+    ] = False,
+    passphrase_file: PassphraseOption = None,
+    users: Annotated[bool, typer.Option(help="Back up the users, with their credentials.")] = True,
+    strict: StrictOption = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Back up all queues at one consistent cut, with the users and settings, while clients keep running.
+
+    Later runs copy only new messages. It needs the admin permission. A passphrase encrypts the users'
+    credentials. S3 needs one, or --no-users, if the cluster has users.
+
+    Standby queues and unfinished restores are incomplete: a backup lacks their messages. If all queues
+    are, or with --strict any, it makes no backup and exits with 1.
+
+    ```
+    raftq backup create /backups/raftq
+    raftq backup create /backups/raftq --url raftqs://admin@n1:7400 --json
+    raftq backup create s3://backups/raftq --passphrase-file /etc/raftq/backup-passphrase
+    ```
+    """
+    repository = _repository(destination)
+    passphrase = new_passphrase(passphrase_file, as_json=as_json)
+
+    async def work(client: AsyncClient) -> Manifest:
+        set_threads(THREADS)
+        with Progress() as bar:
+            progress = _shown(bar, lambda: repository.written_bytes)
+            return await creating.create(
+                client,
+                repository,
+                is_full=full,
+                passphrase=passphrase,
+                with_users=users,
+                needs="all" if strict else "one",
+                progress=progress,
+            )
+
+    with _locking(repository, as_json=as_json):
+        manifest, written = with_client(servers, work), repository.written_bytes
+    _warn_of_incomplete(manifest, as_json=as_json)
+    text = f"created backup {manifest.name}: {_summary(manifest)}; wrote {_mib(written)}"
+    print_result(as_json, text, **_facts(manifest), written_bytes=written)
+
+
+@app.command("list")
+def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
+    """List the complete backups, oldest first. With --json, one line per backup.
+
+    ```
+    raftq backup list /backups/raftq
+    raftq backup list /backups/raftq --json | jq .queues
+    ```
+    """
+    repository, found = _repository(destination), []
+    for name in repository.backups():
+        try:
+            found.append(_facts(repository.manifest(name)))
+        except Corrupted as error:
+            print_warning(str(error), as_json=as_json)
+    if as_json:
+        for each in found:
+            print_json(each)
+    elif found:
+        rows = [(f["backup"], f["time"], len(f["queues"]), _mib(f["bytes"])) for f in found]
+        print_table(("backup", "time", "queues", "size"), rows)
+    else:
+        print_text(f"{destination} has no complete backup")
+
+
+@app.command()
+def verify(
+    destination: Destination,
+    backup: BackupOption = None,
+    passphrase_file: PassphraseOption = None,
+    strict: StrictOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Read a whole backup, and check that it can be restored. It needs no cluster.
+
+    It marks damaged files, and the next backup copies them again. A passphrase is checked if one is given.
+
+    Exit status: 1 if it is damaged, if there is none, or if all its queues are incomplete; with --strict, any.
+
+    ```
+    raftq backup verify /backups/raftq
+    ```
+    """
+    repository, passphrase = _repository(destination), possible_passphrases(passphrase_file)
+    manifest = repository.manifest(backup)
+    with Progress() as bar:
+        verifying.verify(repository, manifest, progress=_shown(bar))
+    if passphrase:
+        read_users(repository, manifest, passphrase, needs_users=False)
+    check_complete(manifest, "all" if strict else "one", f"backup {manifest.name} lacks")
+    _warn_of_incomplete(manifest, as_json=as_json)
+    state = "partial, and not damaged" if manifest.incomplete else "intact"
+    text = f"backup {manifest.name} is {state}: {_summary(manifest)}"
+    print_result(as_json, text, **_facts(manifest))
+
+
+@app.command()
+def prune(
+    destination: Destination,
+    keep: Annotated[int, typer.Option(min=1, help="How many of the newest backups to keep.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Delete nothing.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete older backups, and whatever interrupted ones have left behind.
+
+    It also keeps the newest complete copy of each queue that the kept backups list as incomplete.
+    It works in a store that is full.
+
+    ```
+    raftq backup prune /backups/raftq --keep 7 --dry-run
+    raftq backup verify /backups/raftq && raftq backup prune /backups/raftq --keep 7
+    ```
+    """
+    repository = _repository(destination)
+    with _locking(repository, as_json=as_json):
+        result = pruning.prune(repository, keep, real_outside(), dry_run=dry_run)
+    text = (
+        f"{'would delete' if dry_run else 'deleted'} {len(result.deleted)} of "
+        f"{len(result.deleted) + len(result.kept)} backups, and {result.objects} unused files"
+    )
+    for name in result.kept[:-keep]:
+        reason = "it has the last complete copy of a queue, or a restore from it has not finished"
+        print_warning(f"backup {name} is kept, because {reason}", as_json=as_json)
+    print_result(as_json, text, **result._asdict(), dry_run=dry_run)
+
+
+@app.command()
+def restore(
+    destination: Destination,
+    url: ToOption = DEFAULT_SERVERS.url,
+    backup: BackupOption = None,
+    queue: Annotated[
+        list[str] | None, typer.Option(help="Restore only this queue; may be repeated.")
+    ] = None,
+    new_names: Annotated[
+        list[str] | None,
+        typer.Option("--as", metavar="NAME", help="The new name of each --queue, in order."),
+    ] = None,
+    users: Annotated[
+        bool, typer.Option(help="Restore quotas and, without --queue, the users that do not exist.")
+    ] = True,
+    skip_existing: Annotated[
+        bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")
+    ] = False,
+    keep_dead_letter_queue: Annotated[
+        bool,
+        typer.Option(
+            "--keep-dead-letter-queue",
+            help="Let a copy made with --as forward to the dead-letter queue of its live original.",
+        ),
+    ] = False,
+    passphrase_file: PassphraseOption = None,
+    timeout: TimeoutOption = DEFAULT_SERVERS.timeout,
+    as_json: JsonOption = False,
+) -> None:
+    """Verify a backup, and restore its queues into a running cluster of any size. It overwrites nothing.
+
+    Timers resume where they were at the cut. After an interruption, repeat it with --skip-existing.
+
+    ```
+    raftq backup restore /backups/raftq --to raftq://new1:7400
+    raftq backup restore /backups/raftq --queue orders --as orders-restored
+    ```
+    """
+    if new_names and len(new_names) != len(queue or ()):
+        raise typer.BadParameter("give one --as for each --queue")
+    if queue and len(set(queue)) < len(queue):
+        raise typer.BadParameter("a --queue is given twice")
+    names = dict(zip(queue, new_names or queue, strict=True)) if queue else None
+    repository, passphrase = _repository(destination), possible_passphrases(passphrase_file)
+    manifest = repository.manifest(backup)
+
+    async def work(client: AsyncClient) -> restoring.Restored:
+        nonlocal manifest
+        set_threads(THREADS)
+        begun = None if backup else await interrupted_backup(client, repository, names)
+        if begun and begun.name != manifest.name:
+            print_warning(
+                f"continuing the unfinished restore from backup {begun.name}, which is not the newest",
+                as_json=as_json,
+            )
+            manifest = begun
+        with Progress() as bar:
+            return await restoring.restore(
+                client,
+                repository,
+                manifest,
+                names=names,
+                with_users=users,
+                passphrase=passphrase,
+                skip_existing=skip_existing,
+                keeps_dead_letter_queue=keep_dead_letter_queue,
+                progress=_shown(bar),
+            )
+
+    result = with_client(Servers(url, timeout), work)
+    _warn_of_incomplete(manifest, as_json=as_json)
+    _show_restored(result, as_json=as_json)
+
+
+def _show_restored(result: restoring.Restored, *, as_json: bool) -> None:
+    for warning in result.warnings:
+        print_warning(warning, as_json=as_json)
+    lists = {
+        "queues": [old if old == new else f"{old} as {new}" for old, new in result.queues.items()],
+        "users": result.users,
+        "settings": result.settings,
+        "skipped": result.skipped,
+    }
+    print_result(as_json, f"restored backup {result.backup}", **asdict(result))
+    for kind, found in lists.items():
+        if found and not as_json:
+            print_text(f"{kind}: {', '.join(found)}")

@@ -1,0 +1,1 @@
+"""`raftq bench`: workloads, and the comparison with other brokers."""

@@ -1,0 +1,1 @@
+"""`raftq cluster`: status, scaling and disaster recovery."""

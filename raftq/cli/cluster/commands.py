@@ -1,0 +1,295 @@
+"""`raftq cluster`: how the nodes and their groups are, and whose places others take."""
+
+import asyncio
+from typing import Annotated, Final
+
+import typer
+
+from raftq.cli.cluster import scaling
+from raftq.cli.cluster.abandon import abandon
+from raftq.cli.cluster.recover import recover
+from raftq.cli.cluster.relocate import relocate
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.declared import App
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
+from raftq.cli.framework.output import print_error, print_json, print_table, print_text
+from raftq.cli.queues.moves import show_moves
+from raftq.client.client import AsyncClient
+from raftq.errors import ConnectionFailed, NoQuorum, Timeout
+from raftq.ids import METADATA_GROUP
+from raftq.wire import operations as ops
+
+app = App(
+    no_args_is_help=True,
+    rich_markup_mode="markdown",
+    help="Show cluster status; rebalance; drain, remove or replace a node; recover from quorum loss.",
+)
+app.command()(recover)
+app.command()(abandon)
+app.command()(relocate)
+for _command in scaling.COMMANDS:
+    app.command()(_command)
+
+_RATES: Final = ("published", "delivered", "settled")
+_STATUS_RETRIES = 8
+_STATUS_RETRY_SECONDS = 0.25
+
+
+@app.command()
+def status(
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show nodes, their load, groups and leaders, as the node that answers sees them.
+
+    Exit status: 0 if every group has a majority and a leader, otherwise 1. With --json, the reasons
+    are listed under `unavailable`.
+
+    ```
+    raftq cluster status
+    raftq cluster status --url raftq://127.0.0.1:7402 --json | jq .groups
+    ```
+    """
+    found = with_client(servers, _status_after_elections)
+    reasons = unavailable(found)
+    if as_json:
+        print_json({**found, "unavailable": reasons})
+    else:
+        _show_status(found)
+        if reasons:
+            print_error("NoQuorum", "; ".join(reasons))
+    if reasons:
+        raise typer.Exit(1)
+
+
+async def _status_after_elections(client: AsyncClient) -> ops.Status:
+    """Retry briefly, so that an ordinary election is not reported as an outage."""
+    found = await client.status()
+    for _ in range(_STATUS_RETRIES):
+        if not unavailable(found):
+            break
+        await asyncio.sleep(_STATUS_RETRY_SECONDS)
+        found = await client.status()
+    return found
+
+
+def unavailable(found: ops.Status) -> list[str]:
+    """Why the cluster cannot serve every request, according to one node's status."""
+    if not found["groups"]:
+        return [f"node {found['node']} has not joined a cluster yet"]
+    up = {node["name"] for node in found["nodes"] if node["up"]}
+    reasons = []
+    for group in found["groups"]:
+        voters = {each["node"] for each in group["replicas"] if each.get("voter", True)}
+        if voters and 2 * len(voters & up) <= len(voters):
+            missing = ", ".join(sorted(voters - up))
+            reasons.append(f"group {group['group']} has no majority ({missing} unreachable)")
+        elif group["leader"] not in up:
+            reasons.append(f"group {group['group']} has no leader known to {found['node']}")
+    local = {group["group"] for group in found["groups"]}
+    # Leaders announce themselves to the nodes without a replica from feature level 2.
+    for placed in found.get("placement", ()) if (found.get("feature_level") or 1) > 1 else ():
+        if placed["group"] not in local and placed["state"] == "active" and not placed["leader"]:
+            reasons.append(f"group {placed['group']} has no leader known to {found['node']}")
+    for dead in found.get("dead_groups", ()):
+        queues = f" (queues: {', '.join(dead['queues'])})" if dead["queues"] else ""
+        reasons.append(dead["reason"] + queues)
+    return reasons
+
+
+def waiting_replacements(found: ops.Status) -> list[str]:
+    """A line for each empty node, with the next step. `replace` needs the metadata leader."""
+    has_leader = any(each["group"] == METADATA_GROUP and each["leader"] for each in found["groups"])
+    lines = []
+    for name in (node["name"] for node in found["nodes"] if node.get("replacement")):
+        step = (
+            f"run: raftq cluster replace {name}"
+            if has_leader
+            else "group 0 needs a leader first: bring back a majority of the nodes with their "
+            "data, or see `raftq cluster recover --help`"
+        )
+        lines.append(f"{name}: a replacement with an empty data directory is waiting; {step}")
+    return lines
+
+
+def _show_status(found: ops.Status) -> None:
+    print_text(
+        f"cluster {found['cluster'] or '(not formed)'}, raftq {found['version']}, "
+        f"{found['queues']} queues, as {found['node']} sees it"
+    )
+    print_text(_feature_level_line(found))
+    if found.get("problem"):
+        print_text(f"problem: {found['problem']}")
+    for warning in found.get("warnings", ()):
+        print_text(f"warning: {warning}")
+    for slow in found.get("slow", ()):
+        print_text(f"slow: {slow['text']}")
+    print_table(
+        ("node", "clients", "peers", "up", "state", "rack"),
+        [
+            (
+                node["name"],
+                node["client"],
+                node["peer"],
+                node["up"],
+                node.get("state"),
+                node.get("rack"),
+            )
+            for node in found["nodes"]
+        ],
+    )
+    for line in waiting_replacements(found):
+        print_text(line)
+    for change in found.get("changing", ()):
+        what = "is catching up before it votes" if change["created"] else "is being created"
+        print_text(f"group {change['group']}: a new replica on {change['node']} {what}")
+    if found.get("dead_groups"):
+        print_text(
+            "if the replicas of a group without a quorum are gone for good, see `raftq cluster "
+            "recover --help`, or `raftq cluster abandon --help` if none survives"
+        )
+    for group in found.get("void", ()):
+        print_text(
+            f"the recovery of group {group} on {found['node']} is void: the group continued on "
+            "other nodes. If those are lost too, replace them"
+        )
+    for directory in found.get("moved_aside", ()):
+        print_text(
+            f"{found['node']} keeps {directory}: it is not used, but may be the only copy of some messages; archive it"
+        )
+    if found.get("rebalancing"):
+        print_text("a rebalance is running; follow it with `raftq cluster rebalance --wait`")
+    if found.get("partition_moves"):
+        print_text("")
+        show_moves(found["partition_moves"])
+    _show_load(found)
+    _show_placement(found)
+    print_text("")
+    print_table(
+        ("group", "leader", "role here", "term", "commit", "applied", "behind", "note"),
+        [_group_row(group) for group in found["groups"]],
+    )
+
+
+@app.command()
+def replace(
+    node: Annotated[str, typer.Argument(help="Name of the lost node.")],
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Replace a node that has lost its data directory.
+
+    First start a node with the same name and peer address and an empty `--data`. It votes once it
+    has caught up. The old directory is refused permanently.
+
+    ```
+    raftq cluster replace n3
+    raftq cluster status
+    ```
+    """
+    groups = with_client(servers, lambda client: _replace(client, node))
+    if as_json:
+        print_json({"node": node, "groups": groups})
+        return
+    print_text(
+        f"node {node} is being replaced, in {len(groups)} groups; `raftq cluster status` "
+        "shows the progress"
+    )
+
+
+async def _replace(client: AsyncClient, node: str) -> list[int]:
+    try:
+        return await client.replace_node(node)
+    except ConnectionFailed:
+        raise
+    except (NoQuorum, Timeout) as error:
+        raise type(error)(
+            f"{error.args[0]}. Replacing needs a majority of group 0; if that is lost for good, see "
+            "`raftq cluster recover --help`",
+            outcome=error.outcome,
+        ) from error
+
+
+def _feature_level_line(found: ops.Status) -> str:
+    level = found.get("feature_level", 1)
+    if level is None:
+        return "feature level not known yet"
+    supported = {node["name"]: node.get("max_feature_level") or 0 for node in found["nodes"]}
+    highest = max(supported.values())
+    waiting = [name for name, own in supported.items() if own < highest]
+    if highest > level and waiting:
+        return f"feature level {level}; level {highest} waits for {', '.join(waiting)}"
+    return f"feature level {level}"
+
+
+def _show_placement(found: ops.Status) -> None:
+    """All groups of the cluster, unless each is simply on every node."""
+    groups, everywhere = found.get("placement", ()), [node["name"] for node in found["nodes"]]
+    if all(group["nodes"] == group["target"] == everywhere for group in groups):
+        return
+    rows = [
+        (
+            group["group"],
+            group["leader"],
+            " ".join(group["voters"] or group["nodes"]),
+            " ".join(group["target"]) if group["target"] != group["nodes"] else None,
+        )
+        for group in groups
+    ]
+    print_text("")
+    print_table(("group", "leader", "voters", "moving to"), rows)
+
+
+def _show_load(found: ops.Status) -> None:
+    """What each node that is up says of itself; rates are messages a second."""
+    print_text("")
+    print_table(
+        ("node", "heard", "connections", "consumers", "leads", *_RATES, "free disk", "late"),
+        [_load_row(node["name"], node["load"], is_up=node["up"]) for node in found["nodes"]],
+    )
+    if found["busiest"]:
+        print_text("")
+        print_table(
+            ("busiest", "partition", *_RATES),
+            [
+                (each["queue"], each["partition"], *(f"{each[rate]:g}/s" for rate in _RATES))
+                for each in found["busiest"]
+            ],
+        )
+
+
+def _load_row(name: str, load: ops.NodeLoad | None, *, is_up: bool) -> tuple[object, ...]:
+    if load is None:
+        return (name, "never", *[None] * 8)
+    seconds = load["age_us"] // 1_000_000
+    heard = f"{seconds} s ago" if seconds else "now"
+    if not is_up:
+        return (name, heard, *[None] * 8)
+    return (
+        name,
+        heard,
+        load["connections"],
+        load["consumers"],
+        load["leads"],
+        *(f"{load[rate]:g}/s" for rate in _RATES),
+        "full" if load["is_full"] else f"{load['free_bytes'] / 2**30:.3g} GiB",
+        f"{load['late_us'] // 1_000} ms",
+    )
+
+
+def _group_row(group: ops.GroupStatus) -> tuple[object, ...]:
+    behind = [
+        f"{replica['node']}:{group['last_index'] - replica['match_index']}"
+        for replica in group["replicas"]
+        if replica["match_index"] is not None and replica["match_index"] < group["last_index"]
+    ]
+    return (
+        group["group"],
+        group["leader"],
+        group["role"],
+        group["term"],
+        group["commit_index"],
+        group["applied_index"],
+        " ".join(behind) or "-",
+        group["health"],
+    )

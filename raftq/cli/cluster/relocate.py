@@ -1,0 +1,89 @@
+"""`raftq cluster relocate`: new peer addresses and a new cluster id for a set of data directories."""
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftq.cli.framework.options import DIRECTORY, JsonOption
+from raftq.cli.framework.output import print_json, print_table, print_text
+from raftq.cli.servers.node_settings import parse_cluster
+from raftq.embedded import relocation
+from raftq.embedded.address import Address, format_address
+from raftq.embedded.relocation import Identity
+from raftq.errors import InvalidArgument
+
+
+def relocate(
+    data: Annotated[
+        Path, typer.Option("--data", **DIRECTORY, help="Data directory of a stopped node.")
+    ],
+    cluster: Annotated[
+        str,
+        typer.Option(
+            "--cluster",
+            metavar="NAME=HOST:PORT,...",
+            help="The new peer address of every member; the same list for every directory.",
+        ),
+    ],
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show the new addresses, and change nothing.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Give a stopped cluster, or a backup of one, new peer addresses and a new cluster id.
+
+    Run it on the directory of every node, then start the nodes with the new `--cluster`. The
+    result is a cluster of its own, so a restored backup can run beside the original. A directory
+    cannot return to its old cluster, and needs feature level 3 afterwards.
+
+    ```
+    raftq cluster relocate --data drill/n1 --cluster n1=10.1.0.1:7500,n2=10.1.0.2:7500,n3=10.1.0.3:7500 --yes
+    ```
+    """
+
+    def approve(before: Identity, after: Identity) -> bool:
+        if not as_json:
+            old, new = _addresses(before), _addresses(after)
+            print_table(("node", "peer address", "new"), [(n, old[n], new[n]) for n in new])
+        if not (dry_run or yes or before == after):
+            _confirm(before.name, as_json=as_json)
+        return not dry_run
+
+    before, after = relocation.relocate(data, parse_cluster(cluster), approve)
+    new_id = f"{after.cluster:032x}"
+    if as_json:
+        print_json(
+            {
+                "node": after.name,
+                "cluster": new_id,
+                "previous_cluster": f"{before.cluster:032x}",
+                "members": _addresses(after),
+                "changed": not dry_run and before != after,
+            }
+        )
+    elif before == after:
+        print_text(f"{after.name} was already relocated to these addresses, as cluster {new_id}")
+    elif dry_run:
+        print_text(f"{after.name} would belong to cluster {new_id}; nothing was changed")
+    else:
+        print_text(
+            f"{after.name} now belongs to cluster {new_id}. Relocate every other node with the "
+            "same --cluster, check that each prints this id, and start them"
+        )
+
+
+def _addresses(identity: Identity) -> dict[str, str]:
+    return {each.name: format_address(Address(each.host, each.port)) for each in identity.members}
+
+
+def _confirm(name: str, *, as_json: bool) -> None:
+    if as_json or not sys.stdin.isatty():
+        raise InvalidArgument(
+            f"node {name!r} could never rejoin its present cluster; confirm with --yes"
+        )
+    question = f"Node {name} can never rejoin its present cluster. Relocate it?"
+    if not typer.confirm(question, err=True):
+        raise InvalidArgument("not confirmed; nothing was changed")

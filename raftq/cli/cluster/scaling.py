@@ -1,0 +1,293 @@
+"""The `raftq cluster` commands that move replicas, partitions and leaders, and remove nodes."""
+
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, cast
+
+import typer
+
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, Servers
+from raftq.cli.framework.output import print_json, print_table, print_text
+from raftq.cli.framework.progress import Progress
+from raftq.client.administration.cluster import ClusterAdmin, Transferred
+from raftq.client.client import AsyncClient
+from raftq.limits import MIB
+from raftq.wire import operations as ops
+
+NodeArgument = Annotated[str, typer.Argument(metavar="NAME", help="The node's name.")]
+WaitOption = Annotated[bool, typer.Option("--wait", help="Show progress until it has finished.")]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the plan and change nothing.")]
+
+
+def rebalance(
+    wait: WaitOption = False,
+    dry_run: DryRunOption = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also separate partitions that transactions span.")
+    ] = False,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="Start no further partition move.")
+    ] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Spread replicas and leaders over nodes and racks, and partitions over groups, starting now.
+
+    Exit status with --wait: 1 if a partition could not be moved.
+
+    ```
+    raftq cluster rebalance --dry-run
+    raftq cluster rebalance --wait
+    ```
+    """
+    _Change(servers, wait=wait and not cancel, dry_run=dry_run, as_json=as_json).run(
+        lambda admin: admin.rebalance(dry_run=dry_run, force=force, cancel=cancel),
+        "no further partition move will start" if cancel else "the cluster is balanced",
+    )
+
+
+def drain(
+    name: NodeArgument,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Let it hold replicas again.")] = False,
+    wait: WaitOption = False,
+    dry_run: DryRunOption = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Move all replicas off a node. It stays a member and still forwards client requests.
+
+    ```
+    raftq cluster drain n2 --wait
+    raftq cluster drain n2 --cancel
+    ```
+    """
+    _Change(servers, wait=wait, dry_run=dry_run, as_json=as_json).run(
+        lambda admin: admin.drain(name, cancel=cancel, dry_run=dry_run),
+        f"node {name} {'accepts replicas again' if cancel else 'is drained'}",
+        node=None if cancel else name,
+    )
+
+
+def remove(
+    name: NodeArgument,
+    wait: WaitOption = False,
+    dry_run: DryRunOption = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Drain a node, running or dead, and remove it for good. Its process then exits.
+
+    Refused if the remaining nodes cannot hold every group at its replication factor.
+
+    ```
+    raftq cluster remove n2 --dry-run
+    raftq cluster remove n2 --wait
+    ```
+    """
+    _Change(servers, wait=wait, dry_run=dry_run, as_json=as_json).run(
+        lambda admin: admin.remove(name, dry_run=dry_run), f"node {name} is removed", node=name
+    )
+
+
+def transfer(
+    group: Annotated[int, typer.Argument(min=0, help="The group; 0 holds the metadata.")],
+    name: NodeArgument,
+    dry_run: DryRunOption = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Transfer a group's leadership to another of its voters.
+
+    ```
+    raftq cluster transfer 2 n3
+    ```
+    """
+
+    async def work(client: AsyncClient) -> Transferred:
+        with Progress() as bar:
+            if not dry_run:
+                bar.phase("transferring leadership")
+            return await client.cluster.transfer(group, name, dry_run=dry_run)
+
+    result = with_client(servers, work)
+    if as_json:
+        print_json({**result, "dry_run": dry_run})
+    else:
+        verb = "would lead" if dry_run else "leads"
+        print_text(f"{name} {verb} group {group} (before: {result['before']})")
+
+
+def what_if(
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="The nodes that fail.")],
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show which groups and queues would lose quorum if these nodes stopped now.
+
+    Only replicas that can vote now count: not learners, nor those that are down, lost or damaged.
+    Exit status: 0 if every group keeps its quorum, else 1.
+
+    ```
+    raftq cluster what-if n2
+    raftq cluster what-if n2 n5 --json
+    ```
+    """
+    found = with_client(servers, lambda client: client.cluster.what_if(*names))
+    if as_json:
+        print_json(found)
+    else:
+        rows = [
+            (g["group"], _names(g["voters"]), _names(g["left"]), "kept" if g["quorum"] else "LOST")
+            for g in found["groups"]
+        ]
+        print_table(("group", "voters", "remaining", "quorum"), rows)
+        if found["down"]:
+            print_text(f"already down: {_names(found['down'])}")
+        for group in found["groups"]:
+            for node, why in group.get("cannot_vote", {}).items():
+                if why != "is down":
+                    print_text(f"group {group['group']}: {node} {why}")
+        lost = [str(g["group"] or "0 (metadata)") for g in found["groups"] if not g["quorum"]]
+        verdict = f"these groups would lose quorum: {', '.join(lost)}"
+        print_text(
+            f"without {_names(names)}, {verdict if lost else 'every group keeps its quorum'}"
+        )
+        if found["queues"]:
+            print_text(f"affected queues: {_names(found['queues'])}")
+    if not found["safe"]:
+        raise typer.Exit(1)
+
+
+def configure(
+    replication_factor: Annotated[
+        int | None, typer.Option(help="Replicas of each queue group: 1, 3 or 5.")
+    ] = None,
+    down_timeout: Annotated[
+        float | None,
+        typer.Option(
+            help="Rebuild a node's replicas elsewhere once it is down this long.", **DURATION
+        ),
+    ] = None,
+    max_moves: Annotated[
+        int | None, typer.Option(min=1, help="Groups or partitions moved at a time.")
+    ] = None,
+    auto_rebalance: Annotated[
+        bool | None,
+        typer.Option(
+            help="Rebalance replicas and leaders without being asked.", show_default=False
+        ),
+    ] = None,
+    groups: Annotated[int | None, typer.Option(min=1, help="Raise the number of groups.")] = None,
+    wait: WaitOption = False,
+    dry_run: DryRunOption = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show or change the replication factor and the controller's settings.
+
+    ```
+    raftq cluster configure
+    raftq cluster configure --replication-factor 5 --wait
+    raftq cluster configure --down-timeout 30m --no-auto-rebalance
+    ```
+    """
+    _Change(servers, wait=wait, dry_run=dry_run, as_json=as_json).run(
+        lambda admin: admin.configure(
+            replication_factor=replication_factor,
+            down_timeout=down_timeout,
+            max_moves=max_moves,
+            auto_rebalance=auto_rebalance,
+            groups=groups,
+            dry_run=dry_run,
+        ),
+        "these settings are in effect",
+    )
+
+
+COMMANDS = (rebalance, drain, remove, transfer, what_if, configure)
+
+
+class _Change:
+    """Starts a change, prints its plan and follows its progress."""
+
+    def __init__(self, servers: Servers, *, wait: bool, dry_run: bool, as_json: bool) -> None:
+        self._servers = servers
+        self._wait = wait and not dry_run
+        self._dry_run = dry_run
+        self._as_json = as_json
+
+    def run(
+        self,
+        start: Callable[[ClusterAdmin], Awaitable[ops.Plan]],
+        done: str,
+        node: str | None = None,
+    ) -> None:
+        async def work(client: AsyncClient) -> ops.Plan:
+            result = await start(client.cluster)
+            if not self._as_json:
+                _show_plan(result)
+            if self._wait:
+                await _follow(client.cluster, node)
+            return result
+
+        result = with_client(self._servers, work)
+        if self._as_json:
+            print_json({**result, "dry_run": self._dry_run, "waited": self._wait})
+        elif self._dry_run:
+            print_text(f"dry run: {len(result['steps'])} step(s) planned, nothing was changed")
+        elif self._wait or not (result["steps"] or node):
+            is_limited = result.get("notes") or (result.get("problems") and not self._wait)
+            print_text(f"{done}, except as noted above" if is_limited else done)
+        else:
+            print_text("started; repeat with --wait to follow it, or see `raftq cluster status`")
+
+
+def _names(names: list[str]) -> str:
+    return ", ".join(names) or "-"
+
+
+def _show_plan(result: ops.Plan) -> None:
+    if settings := dict(cast("dict[str, Any]", result.get("settings", {}))):
+        settings["down_timeout"] = f"{settings.pop('down_timeout_us') / 1e6:.0f} s"
+        print_table(("setting", "value"), [(k.replace("_", "-"), v) for k, v in settings.items()])
+    if steps := [step for step in result["steps"] if step["action"] != "partition"]:
+        rows = [
+            (s["group"], s["action"], _names(s["before"]), _names(s["after"]), s["blocked"])
+            for s in steps
+        ]
+        print_table(("group", "step", "from", "to", "blocked by"), rows)
+    if moves := [_move_row(step) for step in result["steps"] if step["action"] == "partition"]:
+        print_table(("queue", "partition", "from group", "to group", "size"), moves)
+    for label, key in (("note", "notes"), ("warning", "problems")):
+        for text in cast("list[str]", result.get(key, [])):
+            print_text(f"{label}: {text}")
+
+
+def _move_row(step: ops.PlannedStep) -> tuple[object, ...]:
+    (name, number), *others = step["partitions"]
+    size = "running" if step["running"] else f"{step['bytes'] / MIB:.1f} MiB"
+    partitions = f"{number} and {len(others)} more" if others else number
+    return name, partitions, step["source"], step["group"], size
+
+
+async def _follow(admin: ClusterAdmin, node: str | None) -> None:
+    total, shown = 0, ""
+    noted: set[str] = set()
+
+    def show(progress: ops.ClusterProgress) -> None:
+        nonlocal total, shown
+        steps = progress["steps"]
+        total = max(total, len(steps))
+        if (text := f"{len(steps)} step(s) left") != shown:
+            shown = text
+            bar.step(text, total - len(steps), total)
+        notes = {f"group {s['group']} waits: {s['blocked']}" for s in steps if s["blocked"]}
+        notes.update(progress.get("problems", ()) if progress["rebalancing"] else ())
+        if not steps and node in progress["departing"]:
+            notes.add(f"node {node} waits: {progress['departing'][node]}")
+        for note in sorted(notes - noted):
+            bar.note(note)
+        noted.update(notes)
+
+    with Progress() as bar:
+        await admin.wait(node, on_progress=show)

@@ -1,0 +1,183 @@
+"""Warns about what a command is given but does not use: piped input, and options without effect.
+
+These are warnings, not usage errors, so that existing scripts keep working.
+"""
+
+import fcntl
+import io
+import struct
+import sys
+import termios
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+from raftq.cli.framework.options import wants_json
+from raftq.cli.framework.output import print_warning
+
+STDIN_NAMES: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"})
+
+_REPEATED: Final = "raftq.repeated"
+
+
+class Rule(NamedTuple):
+    """`options` have no effect with any of `having`, unless one of `unless` is given too.
+
+    Each is a list of flags, separated by spaces. An argument is named like its parameter, in capitals.
+    With an empty `having`, the options have no effect without one of `unless`.
+    """
+
+    options: str
+    having: str = ""
+    unless: str = ""
+
+
+_CLUSTER: Final = "--url --timeout"
+_NO_WAIT: Final = (Rule("--wait", having="--dry-run"),)
+
+RULES: Final[dict[str, tuple[Rule, ...]]] = {
+    "send": (
+        Rule("--raw", having="BODIES"),
+        Rule("--raw", having="--file", unless="--lines --from-json"),
+    ),
+    "top": (Rule("--interval", having="--once"),),
+    "queue at": (Rule(_CLUSTER, having="--data"), Rule("--limit", having="--json")),
+    "queue history": (Rule(_CLUSTER, having="--data"),),
+    "queue move": (Rule("--to-group --force", having="--cancel"),),
+    "cluster rebalance": (*_NO_WAIT, Rule("--wait --force", having="--cancel")),
+    "cluster drain": _NO_WAIT,
+    "cluster relocate": (Rule("--yes", having="--dry-run"),),
+    "cluster remove": _NO_WAIT,
+    "cluster configure": _NO_WAIT,
+    "federation drain": (Rule("--redrive", having="--cancel"),),
+    "federation move": (Rule("--from --redrive", having="--cancel"),),
+    "mirror": (
+        Rule("--master", unless="--audit"),
+        Rule("--metrics --allow-gaps", having="--audit --remove"),
+    ),
+    "log inspect": (Rule("--from --limit", unless="--entries"),),
+    "audit": (Rule("--complete", unless="--ledger"),),
+    "export": (Rule("--url", having="SOURCE"),),
+    "usage": (Rule("--url", having="SOURCE"),),
+    "bench run": (
+        Rule("--speed --master", unless="--replay"),
+        Rule("--seconds", having="--replay"),
+        Rule("--keep", having="--url"),
+    ),
+    "simulate": (
+        Rule("--seeds --first", having="--seed"),
+        Rule("--seeds", having="--for"),
+        Rule("--nodes --seconds --operations --faults --kind --table", having="--bug"),
+    ),
+}
+"""By command."""
+
+
+def watch(command: Any, name: str = "") -> None:
+    """Make every command in this tree warn about what it ignores."""
+    if hasattr(command, "commands"):
+        for word, child in command.commands.items():
+            watch(child, f"{name} {word}".strip())
+        return
+    parse_args, invoke = command.parse_args, command.invoke
+
+    def parse_and_count(context: Any, arguments: list[str]) -> Any:
+        _, _, order = command.make_parser(context).parse_args(list(arguments))
+        context.meta[_REPEATED] = Counter(order)
+        return parse_args(context, arguments)
+
+    command.parse_args = parse_and_count
+    command.invoke = lambda context: _invoke(invoke, name, context)
+
+
+def flags(command: Any) -> dict[str, Any]:
+    """A command's parameters, by the names that rules use."""
+    return {
+        each.name.upper() if each.param_type_name == "argument" else each.opts[0]: each
+        for each in command.params
+    }
+
+
+def _invoke(invoke: Callable[[Any], Any], name: str, context: Any) -> Any:
+    def warn(text: str) -> None:
+        print_warning(text, as_json=wants_json(context))
+
+    def check_stdin() -> bool:
+        if is_waiting := _has_unread_input():
+            warn(_stdin_warning(name, context.params))
+        return is_waiting
+
+    counts = context.meta[_REPEATED]
+    given = {
+        flag: each for flag, each in flags(context.command).items() if _is_given(context, each)
+    }
+    for flag, each in given.items():
+        if each.param_type_name == "option":
+            for text in _repetitions(flag, each, counts[each], context.params.get(each.name)):
+                warn(text)
+    for text in _without_effect(RULES.get(name, ()), set(given)):
+        warn(text)
+    is_settled = _reads_stdin(name, context.params) or check_stdin()
+    result = invoke(context)
+    if not is_settled:
+        check_stdin()  # The other end of the pipe may have been slower than this command's start.
+    return result
+
+
+def _is_given(context: Any, parameter: Any) -> bool:
+    source = context.get_parameter_source(parameter.name)
+    is_set = context.params.get(parameter.name) not in (None, (), [])
+    return is_set and source is not None and source.name == "COMMANDLINE"
+
+
+def _repetitions(flag: str, option: Any, count: int, value: Any) -> Iterator[str]:
+    if option.multiple:
+        if flag in {"--header", "--label"}:
+            names = Counter(text.partition("=")[0] for text in value)
+            for name in (name for name, times in names.items() if times > 1):
+                yield f"{flag} {name} is given {names[name]} times; only the last is used"
+    elif count > 1 and (not option.is_flag or option.secondary_opts):
+        yield f"{flag} is given {count} times; only the last is used"
+
+
+def _without_effect(rules: tuple[Rule, ...], given: set[str]) -> Iterator[str]:
+    for rule in rules:
+        causes = [flag for flag in rule.having.split() if flag in given]
+        if (rule.having and not causes) or given.intersection(rule.unless.split()):
+            continue
+        reason = f"with {causes[0]}" if causes else f"without {rule.unless}"
+        if causes and rule.unless:
+            reason += f" but no {rule.unless.split()[0]}"
+        for flag in rule.options.split():
+            if flag in given:
+                yield f"{flag} is ignored {reason}"
+
+
+def _reads_stdin(name: str, values: dict[str, Any]) -> bool:
+    if name == "send" and values["file"] is None:
+        return not values["bodies"]
+    if name in {"user create", "user passwd"} and values["password_file"] is None:
+        return not values.get("no_password")
+    files = (value for key, value in values.items() if key.endswith(("file", "config", "given")))
+    return name == "worker" or any(str(value) in STDIN_NAMES for value in files)
+
+
+def _stdin_warning(name: str, values: dict[str, Any]) -> str:
+    if name != "send":
+        return f"standard input is ignored: `raftq {name}` does not read it"
+    other = "the bodies are arguments" if values["bodies"] else "--file is given"
+    return f"standard input is ignored and not sent, because {other}; send it with a second command"
+
+
+def _has_unread_input() -> bool:
+    """Whether a pipe or a file on standard input holds data. Nothing is consumed."""
+    stream = getattr(sys.stdin, "buffer", None)
+    try:
+        if isinstance(stream, io.BytesIO):
+            return stream.tell() < len(stream.getvalue())
+        if stream is None or stream.isatty():
+            return False
+        (waiting,) = struct.unpack("i", fcntl.ioctl(stream, termios.FIONREAD, bytes(4)))
+    except (OSError, ValueError):  # Closed, or a device such as /dev/null.
+        return False
+    return bool(waiting > 0)

@@ -1,0 +1,1 @@
+"""Commands that read recorded logs: inspect, audit, export and replay."""

@@ -1,0 +1,184 @@
+"""`raftq audit`: check a cluster's logs, or a backup, with Spark."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftq.cli.framework.options import FILE, JsonOption, given_directory
+from raftq.cli.framework.output import print_error, print_json, print_table, print_text
+from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.spark_jobs import BackupOption
+from raftq.errors import InvalidArgument, NotInstalled
+
+if TYPE_CHECKING:
+    from raftq.spark.report import AuditReport
+
+FAILED = 1
+_ACTIVITY_ROWS = 20
+NOTHING = "-"
+INCOMPLETE = (
+    "evidence is missing, so data may be lost; include every node, or pass --allow-partial to "
+    "check only what is there"
+)
+_INCOMPLETE_BACKUP = "not everything could be checked; pass --allow-partial to accept that"
+
+AllowPartialOption = Annotated[
+    bool,
+    typer.Option("--allow-partial", help="Pass even if nodes, replicas or segments are missing."),
+]
+
+
+def _given_source(text: str) -> str | Path:
+    """A `Path` would lose a slash of a URL."""
+    return text if "://" in text else given_directory(text)
+
+
+DirectoriesArgument = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[DIR]...",
+        parser=_given_source,
+        help="The data directories of all nodes, their parent, or the DEST of a backup.",
+    ),
+]
+UrlOption = Annotated[
+    str | None,
+    typer.Option(
+        "--url",
+        metavar="URL",
+        help="Fetch the logs from a running cluster. Without DIR, the default is RAFTQ_URL.",
+    ),
+]
+LedgerOption = Annotated[
+    list[Path] | None,
+    typer.Option(**FILE, help="A client's record of acknowledged publishes; may be repeated."),
+]
+CompleteOption = Annotated[
+    bool,
+    typer.Option(
+        "--complete", help="The ledgers list all that their producers sent: fail on extra messages."
+    ),
+]
+BeforeCutOption = Annotated[
+    bool,
+    typer.Option(
+        "--before-cut", help="The ledgers are older than the backup: fail on any row that it lacks."
+    ),
+]
+OnlyOption = Annotated[
+    list[str] | None,
+    typer.Option("--only", help="Run only this audit, such as replicas; may be repeated."),
+]
+
+
+def audit(
+    directories: DirectoriesArgument = None,
+    url: UrlOption = None,
+    ledger: LedgerOption = None,
+    complete: CompleteOption = False,
+    backup: BackupOption = None,
+    before_cut: BeforeCutOption = False,
+    only: OnlyOption = None,
+    allow_partial: AllowPartialOption = False,
+    master: Annotated[
+        str, typer.Option(help="A Spark master: local[CORES], or the URL of a cluster.")
+    ] = "local[2]",
+    html: Annotated[
+        Path | None, typer.Option(**FILE, help="Also write a report with plots.")
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.
+
+    Given a backup, it checks its files, offsets and acknowledged messages, and needs no cluster.
+    Needs the extra `spark`, which includes Java. Exits with status 1 on a violation (`failed`) or
+    when evidence is missing (`incomplete`).
+
+    ```
+    raftq audit raftq-data
+    raftq audit --url raftq://127.0.0.1:7400 --ledger ledger.jsonl --html audit.html
+    raftq audit raftq-data/n1 raftq-data/n2 --allow-partial --only replicas --json
+    raftq audit /backups/raftq --ledger ledger.jsonl
+    ```
+    """
+    # Spark is optional, and slow to import.
+    from raftq.spark.java import SparkUnavailableError  # noqa: PLC0415
+    from raftq.spark.run import audit as run  # noqa: PLC0415
+    from raftq.spark.session import SparkQueryError  # noqa: PLC0415
+
+    if not directories:
+        url = url or os.environ.get("RAFTQ_URL")
+    if bool(directories) == bool(url):
+        raise typer.BadParameter("give either data directories (DIR) or --url")
+    write_html = _html_writer(html) if html else None
+    try:
+        with Progress() as progress:
+            report = run(
+                directories or (),
+                url=url,
+                ledger=ledger[0] if ledger and len(ledger) == 1 else ledger or None,
+                ledger_is_complete=complete,
+                backup=backup,
+                ledger_is_before_cut=before_cut,
+                master=master,
+                only=only or None,
+                allow_partial=allow_partial,
+                progress=progress.step,
+            )
+    except (SparkUnavailableError, SparkQueryError) as error:
+        print_error(type(error).__name__, str(error))
+        raise typer.Exit(FAILED) from error
+    if as_json:
+        print_json(report.to_map())
+    else:
+        _show(report)
+    if write_html:
+        write_html(report)
+    if report.verdict == "incomplete":
+        print_error("AuditIncomplete", _INCOMPLETE_BACKUP if report.backup else INCOMPLETE)
+    elif report.verdict == "failed":
+        print_error("AuditFailed", f"{report.violations} violations were found")
+    if report.verdict != "passed":
+        raise typer.Exit(FAILED)
+
+
+def _html_writer(path: Path) -> Callable[["AuditReport"], object]:
+    """Fails before the audit runs if its report could not be written."""
+    try:
+        from raftq.spark.html_report import render_html  # noqa: PLC0415 - optional dependency.
+    except ImportError as error:
+        raise NotInstalled(f'--html needs {error.name}: pip install ".[spark]"') from error
+    if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):
+        raise InvalidArgument(f"cannot write {path}; --html takes a file in an existing directory")
+    return lambda report: path.write_text(render_html(report), "utf-8", "backslashreplace")
+
+
+def _show(report: "AuditReport") -> None:
+    from raftq.spark.report import ACTIVITY_COLUMNS, activity_cells  # noqa: PLC0415 - slow to import.
+
+    print_table(
+        ("audit", "checked", "violations", "notes", "seconds", "question"),
+        [
+            (
+                each.name,
+                each.skipped or f"{each.checked:,} {each.unit}",
+                NOTHING if each.skipped else each.violations,
+                each.notes or NOTHING,
+                NOTHING if each.skipped or report.backup else f"{each.seconds:.1f}",
+                each.question,
+            )
+            for each in report.audits
+        ],
+    )
+    if report.activity:
+        newest = sorted(report.activity, key=lambda row: row["hour"])[-_ACTIVITY_ROWS:]
+        print_text("")
+        print_table(ACTIVITY_COLUMNS, map(activity_cells, newest))
+        if more := len(report.activity) - len(newest):
+            print_text(f"and {more} more rows: see --json or --html")
+        print_text("")
+    for line in (*report.finding_lines(), report.summary_line()):
+        print_text(line)

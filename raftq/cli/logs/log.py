@@ -1,0 +1,341 @@
+"""`raftq log`: what the segment files of a replica hold, read offline and without changing anything.
+
+Rules
+
+1. Nothing is locked and nothing written: a running node's directory may be read, but then its end is
+   moving, and what lies behind the commit mark is no fault.
+2. Damage is reported, never raised: the rest is read and judged all the same.
+"""
+
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftq.cli.framework.options import JsonOption, given_directory
+from raftq.cli.framework.output import print_error, print_json, print_table, print_text
+from raftq.cli.logs.audit import INCOMPLETE, AllowPartialOption
+from raftq.ids import METADATA_GROUP
+from raftq.past.moves import ACTIONS, steps_in
+from raftq.past.verify import Directory, Verification, entries_of, read_directory
+from raftq.past.verify import verify as verify_paths
+from raftq.storage.index import PATCH
+from raftq.storage.offline import find_replicas
+from raftq.storage.reader import (
+    FoundEntry,
+    LiveRange,
+    Replica,
+    is_whole,
+    replaced,
+)
+from raftq.storage.recovered import recovered_in
+
+app = typer.Typer(
+    no_args_is_help=True,
+    rich_markup_mode="markdown",
+    help="Inspect and verify log files offline, without changing them.",
+)
+
+_KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
+
+PathsArgument = Annotated[
+    list[Path],
+    typer.Argument(
+        metavar="PATH...",
+        parser=given_directory,
+        help="Replica directories (group-N), data directories, or their parent.",
+    ),
+]
+
+
+@app.command()
+def inspect(
+    paths: PathsArgument,
+    entries: Annotated[
+        bool, typer.Option("--entries", help="Show each entry, not only a summary.")
+    ] = False,
+    start: Annotated[int, typer.Option("--from", min=0, help="First index to show.")] = 0,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="0: all.")] = 0,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the contents of replicas. With --json, one line per replica or entry.
+
+    ```
+    raftq log inspect raftq-data/n1
+    raftq log inspect raftq-data/n1/group-1 --entries --from 1000 --limit 20
+    ```
+    """
+    directories = [read_directory(path) for path in find_replicas(paths)]
+    if entries:
+        for directory in directories:
+            _show_entries(directory, start, limit, as_json=as_json)
+        return
+    if as_json:
+        for directory in directories:
+            print_json(replica_map(directory))
+        return
+    print_table(
+        (
+            "replica",
+            "condition",
+            "term",
+            "entries",
+            "commit mark",
+            "segments",
+            "packed",
+            "patches",
+            "not whole",
+            "snapshots",
+            "problems",
+        ),
+        [
+            (
+                directory.path,
+                directory.replica.condition.name.lower(),
+                directory.replica.term,
+                f"{directory.replica.first_index}..{directory.replica.last_index}",
+                directory.replica.commit_index,
+                len(directory.replica.segments),
+                len(directory.replica.packed),
+                len(patches_of(directory.replica)),
+                _not_whole(directory.replica),
+                len(directory.replica.snapshots),
+                len(directory.replica.problems),
+            )
+            for directory in directories
+        ],
+    )
+    for directory in directories:
+        for sentence in let_go(directory.replica):
+            print_text(f"{directory.path}: {sentence}")
+    for directory in directories:
+        for problem in directory.replica.problems:
+            print_text(f"{directory.path}: {problem}")
+        for reason in directory.replica.repaired:
+            print_text(f"{directory.path}: {reason} (nothing is missing: it is repaired)")
+
+
+def patches_of(replica: Replica) -> list[LiveRange]:
+    """The ranges that are read from patches."""
+    return [live for live in replica.ranges if live.segment >= PATCH]
+
+
+def _not_whole(replica: Replica) -> int:
+    return sum(live.not_whole for live in replica.ranges)
+
+
+def let_go(replica: Replica) -> list[str]:
+    """What a replica does not hold any more, in sentences; it is no fault."""
+    found = []
+    base = replica.base
+    if base.index:
+        how = "were released" if replica.released else "are in the snapshot that the log began with"
+        found.append(
+            f"history begins at entry {replica.first_index}: entries up to {base.index} {how}"
+        )
+    if count := _not_whole(replica):
+        found.append(
+            f"{count} entries up to {replica.not_whole_through} are compacted: bodies of "
+            "settled messages were replaced by their digests"
+        )
+    return found
+
+
+def _gone_map(replica: Replica) -> dict[str, Any]:
+    """What was let go of, as JSON shows it."""
+    return {
+        "base_index": replica.base.index,
+        "base_chain": replica.base.chain,
+        "base_log_time": replica.base.log_time,
+        "released": replica.released,
+        "not_whole": _not_whole(replica),
+        "not_whole_through": replica.not_whole_through,
+    }
+
+
+def replica_map(directory: Directory) -> dict[str, Any]:
+    """A replica as JSON shows it."""
+    replica = directory.replica
+    return {
+        "path": str(directory.path),
+        "group": directory.group,
+        "incarnation": f"{replica.incarnation:016x}",
+        "condition": replica.condition.name.lower(),
+        "tail_cut": replica.tail_cut,
+        "term": replica.term,
+        "first_index": replica.first_index,
+        "last_index": replica.last_index,
+        "last_chain": replica.last_chain,
+        "commit_index": replica.commit_index,
+        "commit_chain": replica.commit_chain,
+        **_gone_map(replica),
+        "segments": list(replica.segments),
+        "packed": [packed._asdict() for packed in replica.packed],
+        "patches": [
+            {
+                "name": live.name,
+                "first_index": live.first_index,
+                "last_index": live.last_index,
+                "not_whole": live.not_whole,
+            }
+            for live in patches_of(replica)
+        ],
+        "snapshots": [
+            {"index": snapshot.index, "problem": snapshot.problem} for snapshot in replica.snapshots
+        ],
+        "problems": list(replica.problems),
+        "repaired": list(replica.repaired),
+    }
+
+
+def _moves_in(directory: Directory, found: FoundEntry) -> list[dict[str, Any]]:
+    """The steps of partition moves in an entry."""
+    if directory.group.partition(".")[0] == str(METADATA_GROUP) or not found.proved:
+        return []
+    return [
+        {
+            "move": step.move,
+            "action": ACTIONS[step.action],
+            "queue": step.queue,
+            "partition": step.partition,
+        }
+        for step, _, _ in steps_in(found.entry)
+    ]
+
+
+def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool) -> None:
+    shown = 0
+    for found in entries_of(directory):
+        entry = found.entry
+        if entry.index < start:
+            continue
+        fields = {
+            "replica": str(directory.path),
+            "index": entry.index,
+            "term": entry.term,
+            "kind": _KINDS.get(entry.kind, str(entry.kind)),
+            "log_time": entry.log_time,
+            "bytes": entry.size,
+            "chain": entry.chain,
+            "bodies_released": sum(replaced(entry)),
+            "proved": found.proved,
+            "marked": entry.index <= directory.replica.commit_index,
+            "segment": found.segment,
+            "position": found.position,
+        }
+        recovered = recovered_in(entry)
+        moves = _moves_in(directory, found)
+        if moves:
+            fields["moves"] = moves
+        if as_json:
+            print_json({**fields, "recovered": recovered} if recovered else fields)
+        else:
+            is_patch = found.segment >= PATCH
+            place = "a patch" if is_patch else f"segment {found.segment}"
+            remark = "" if is_whole(entry) else f"  {fields['bodies_released']} bodies released"
+            remark += "" if found.proved else "  NOT PROVED"
+            for step in moves:
+                remark += (
+                    "  move {move} of queue {queue}, partition {partition}: {action}".format_map(
+                        step
+                    )
+                )
+            if recovered:
+                remark += (
+                    f"  RECOVERED on {recovered['node']}: replica {recovered['was']} "
+                    f"continues alone as {recovered['replica']}, without the majority of "
+                    f"{recovered['former']}"
+                )
+            print_text(
+                f"{entry.index:>10}  term {entry.term}  {fields['kind']:<10} {entry.size:>9} B  "
+                f"{entry.chain.hex()[:16]}  {place} at {found.position}{remark}"
+            )
+        shown += 1
+        if shown == limit:
+            return
+
+
+@app.command()
+def verify(
+    paths: PathsArgument, as_json: JsonOption = False, allow_partial: AllowPartialOption = False
+) -> None:
+    """Verify every entry and snapshot, compare replicas, and check that none is missing.
+
+    A replica directory checks that replica, and one data directory checks that node. Several data
+    directories, or their parent, must hold the whole cluster. Exits with status 1 when anything
+    is corrupt (`failed`) or missing (`incomplete`).
+
+    ```
+    raftq log verify raftq-data
+    raftq log verify raftq-data/n1 raftq-data/n2 --allow-partial
+    raftq log verify raftq-data/n1/group-1 raftq-data/n2/group-1 --json
+    ```
+    """
+    result = verify_paths(paths)
+    verdict = result.verdict(allow_partial=allow_partial)
+    _show_verification(result, verdict, as_json=as_json)
+    if verdict == "incomplete":
+        print_error("Incomplete", INCOMPLETE)
+    elif result.coverage.conflicts:
+        print_error("ClusterMismatch", result.coverage.conflicts[0])
+    elif verdict == "failed":
+        print_error("Corrupted", "the logs failed verification; the problems are listed above")
+    if verdict != "passed":
+        raise typer.Exit(1)
+
+
+def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> None:
+    checked, differences, coverage = result
+    is_sound = verdict == "passed"
+    if as_json:
+        rows = [
+            {
+                "path": str(each.directory.path),
+                "group": each.directory.group,
+                "entries": each.entries,
+                "bytes": each.size,
+                "commit_index": each.directory.replica.commit_index,
+                "commit_chain": each.directory.replica.commit_chain,
+                **_gone_map(each.directory.replica),
+                "problems": each.problems,
+                "repaired": list(each.directory.replica.repaired),
+            }
+            for each in checked
+        ]
+        print_json(
+            {
+                "sound": is_sound,
+                "replicas": rows,
+                "differences": differences,
+                "verdict": verdict,
+                **coverage.to_map(),
+            }
+        )
+    else:
+        print_table(
+            ("replica", "entries", "bytes", "commit mark", "problems"),
+            [
+                (
+                    each.directory.path,
+                    each.entries,
+                    each.size,
+                    each.directory.replica.commit_index,
+                    len(each.problems),
+                )
+                for each in checked
+            ],
+        )
+        for each in checked:
+            for problem in each.problems:
+                print_text(f"{each.directory.path}: {problem}")
+            for reason in each.directory.replica.repaired:
+                print_text(f"{each.directory.path}: {reason} (repaired)")
+            for sentence in let_go(each.directory.replica):
+                print_text(f"{each.directory.path}: {sentence}")
+        for line in (*differences, *coverage.lines()):
+            print_text(line)
+        if is_sound:
+            extent = " (partial)" if coverage.missing else ""
+            print_text(f"sound{extent}: every chain verifies, and equal indexes have equal chains")
+        else:
+            print_text(f"{verdict}: {len(checked)} replicas were checked")

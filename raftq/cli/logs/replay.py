@@ -1,0 +1,139 @@
+"""`raftq replay`: a recorded log, played against a cluster by Spark executors."""
+
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftq.cli.framework import spark_jobs
+from raftq.cli.framework.options import FILE, JsonOption, TimeoutOption, choice
+from raftq.cli.framework.output import print_error, print_json, print_note, print_table
+from raftq.cli.framework.progress import Progress
+from raftq.client.client import DEFAULT_TIMEOUT
+from raftq.client.transport.url import parse_url
+from raftq.errors import InvalidArgument, NotInstalled
+
+if TYPE_CHECKING:
+    from raftq.spark.pipeline.measurements import ReplayReport
+
+Timing = Annotated[
+    str,
+    typer.Option(
+        **choice(("log-time", "timestamp")),
+        help="Pace by when the source appended each message, or by the producer's timestamp.",
+    ),
+]
+Tasks = Annotated[
+    int | None, typer.Option(min=1, help="Most Spark tasks. Default: one for each executor core.")
+]
+Plot = Annotated[
+    Path | None,
+    typer.Option(**FILE, help="Plot throughput, lag and latency to a .png, .svg or .pdf file."),
+]
+
+
+def replay(
+    source: Annotated[list[str], typer.Argument(metavar="SOURCE...", help=spark_jobs.SOURCE_HELP)],
+    to: Annotated[str, typer.Option(metavar="URL", help="The cluster to publish to.")],
+    speed: Annotated[
+        str, typer.Option(metavar="FACTOR|max", help="1 is the recorded pace; max does not wait.")
+    ] = "1",
+    queues: spark_jobs.QueuesOption = None,
+    prefix: Annotated[str, typer.Option(help="Put this before each queue's name.")] = "",
+    backup: spark_jobs.BackupOption = None,
+    timing: Timing = "log-time",
+    verify: Annotated[bool, typer.Option(help="Read the target back and compare.")] = True,
+    allow_gaps: spark_jobs.AllowGapsOption = False,
+    plot: Plot = None,
+    tasks: Tasks = None,
+    master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
+    as_json: JsonOption = False,
+) -> None:
+    """Replay a recorded log against a cluster, measure it, and verify the result.
+
+    Missing queues are created. Keys, headers, timestamps, order per key and relative timing are
+    kept. Exit status 1 if the target does not hold what the source held, or its consumers cannot
+    get it. Needs the extra `spark`.
+
+    ```
+    raftq replay raftq-data --to raftq://staging:7400 --speed 10
+    raftq replay history --to raftq://staging:7400 --speed max --plot replay.png
+    raftq replay raftq://broker:7400 --to raftq://broker:7400 --queue orders --prefix copy-
+    ```
+    """
+    if plot is not None:
+        _check_plot(plot)
+    with spark_jobs.spark_errors(), Progress() as progress:
+        from raftq.spark.pipeline import connection  # noqa: PLC0415
+        from raftq.spark.pipeline import replay as pipeline  # noqa: PLC0415
+
+        try:
+            pipeline.parse_speed(speed)
+            parse_url(to)
+        except InvalidArgument as error:
+            raise typer.BadParameter(str(error)) from error
+        report = pipeline.replay(
+            spark_jobs.read_source(source, timeout, backup=backup),
+            connection.Connection.resolve(to, timeout=timeout),
+            speed=speed,
+            queues=queues or (),
+            prefix=prefix,
+            timing=timing,
+            verify=verify,
+            allow_gaps=allow_gaps,
+            tasks=tasks,
+            master=master,
+            progress=spark_jobs.steps(progress),
+        )
+    if as_json:
+        print_json(report.to_map())
+    else:
+        _show(report)
+    if plot is not None:
+        from raftq.spark.pipeline.plots import plot_replay  # noqa: PLC0415
+
+        plot_replay(report, plot)
+    if report.mismatches:
+        print_error("ReplayMismatch", "; ".join(report.mismatches[:10]))
+        raise typer.Exit(1)
+
+
+def _check_plot(path: Path) -> None:
+    """Fail before the replay instead of after it."""
+    if path.suffix.lower() not in {".png", ".svg", ".pdf"}:
+        raise typer.BadParameter("--plot must end in .png, .svg or .pdf")
+    if find_spec("matplotlib") is None:
+        raise NotInstalled('--plot needs matplotlib: pip install ".[spark]" in a checkout')
+    path.parent.mkdir(parents=True, exist_ok=True)
+
+
+def _show(report: "ReplayReport") -> None:
+    def percentiles(found: dict[str, float] | None) -> str:
+        shown = [f"{name} {value:,.1f}" for name, value in (found or {}).items()]
+        return "  ".join(shown).replace("p999", "p99.9") or "-"
+
+    rows = [
+        (f"queue {name}", f"{count:,} messages{' (created)' * (name in report.created)}")
+        for name, count in report.queues.items()
+    ]
+    rate = f"{report.messages_per_second:,.0f} messages/s, {report.megabytes_per_second:,.1f} MB/s"
+    rows += [
+        ("replayed", f"{report.messages:,} messages in {report.seconds:,.2f} s"),
+        ("throughput", rate),
+        ("latency (ms)", percentiles(report.latency_ms)),
+        ("behind schedule (ms)", percentiles(report.lag_ms)),
+    ]
+    if report.skipped:
+        rows.append(("skipped", f"{report.skipped:,} messages were no longer in the source"))
+    if report.resumed:
+        rows.append(("not measured", f"{report.resumed:,} messages of task attempts that failed"))
+    verdicts = {
+        True: "yes, the target holds what the source held, and consumers can get it",
+        False: "NO",
+        None: "not checked",
+    }
+    print_table(("", ""), [*rows, ("verified", verdicts[report.verified])])
+    for note in report.notes:
+        print_note(note)

@@ -1,0 +1,266 @@
+"""`raftq receive` and `tail`: messages taken, and messages looked at."""
+
+import asyncio
+import sys
+from typing import Annotated, Any
+
+import typer
+
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DEFAULT_SUBSCRIPTION,
+    DURATION,
+    JsonOption,
+    QueueArgument,
+    Servers,
+    SubscriptionOption,
+    read_start,
+)
+from raftq.cli.framework.output import (
+    bytes_fields,
+    headers_map,
+    print_body,
+    print_json,
+    print_note,
+    print_warning,
+)
+from raftq.client.client import AsyncClient
+from raftq.client.consuming.reader import Reader
+from raftq.client.message import BaseMessage, Message
+from raftq.client.options import Start
+
+COMMIT_MESSAGES = 1_000
+"""With a cursor so many may be printed once more after a crash."""
+
+RECEIVE_MESSAGES = 1_000
+"""Taken at once: what is printed is acknowledged soon after."""
+
+CursorOption = Annotated[
+    str | None,
+    typer.Option(
+        help="Resume from this named cursor. A new cursor begins at --start.", metavar="NAME"
+    ),
+]
+
+
+def receive(
+    queue: QueueArgument,
+    max_messages: Annotated[
+        int, typer.Option("--max", "-n", min=1, help="Stop after this many messages.")
+    ] = 1,
+    wait: Annotated[
+        float,
+        typer.Option("--wait", "-w", **DURATION, help="How long to wait when there is no message."),
+    ] = 0.0,
+    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    acknowledge: Annotated[
+        bool,
+        typer.Option(
+            "--ack/--no-ack",
+            help="Acknowledge printed messages. Otherwise they are requeued at once.",
+        ),
+    ] = True,
+    visibility_timeout: Annotated[
+        float | None,
+        typer.Option(**DURATION, help="Time until an unacknowledged message is redelivered."),
+    ] = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Receive messages, print them, and then acknowledge them.
+
+    Stops when no message is ready, or after --max. Bodies are printed one per line, unchanged in a
+    pipe and with control codes escaped on a terminal.
+    With --json, each line is an object, where a binary body is in base64 under body_base64, and
+    a header of bytes is an object: {"base64": "/w=="}.
+
+    ```
+    raftq receive orders
+    raftq receive orders --max 100 --wait 5 --json
+    raftq receive orders --no-ack
+    ```
+    """
+    if wait < 0:
+        raise typer.BadParameter("--wait cannot be negative")
+
+    async def work(client: AsyncClient) -> int:
+        if subscription != DEFAULT_SUBSCRIPTION:
+            await _say_if_new(client, queue, subscription)
+        taken = 0
+        while taken < max_messages:
+            messages = await client.receive(
+                queue,
+                max_messages=min(max_messages - taken, RECEIVE_MESSAGES),
+                wait=wait,
+                subscription=subscription,
+                visibility_timeout=visibility_timeout,
+            )
+            if not messages:
+                break
+            try:
+                for message in messages:
+                    _print_message(message, as_json=as_json)
+                sys.stdout.flush()
+            except BrokenPipeError:
+                raise
+            except OSError as error:
+                raise OSError(
+                    f"cannot print ({error.strerror}); the last {len(messages)} messages were "
+                    "not acknowledged and will be redelivered: free some space, or redirect "
+                    "the output"
+                ) from error
+            taken += len(messages)
+            if acknowledge:
+                await client.ack(messages)
+        return taken
+
+    taken = with_client(servers, work)
+    if not taken and not as_json:
+        print_note(f"nothing is ready in {queue}")
+
+
+async def _say_if_new(client: AsyncClient, queue: str, subscription: str) -> None:
+    """Whoever only mistyped a name has to know what it does from now on."""
+    if any(queue in dead["queues"] for dead in (await client.status()).get("dead_groups", ())):
+        return  # Describing needs every partition; receiving does not.
+    if subscription not in (await client.describe_queue(queue)).subscriptions:
+        print_note(
+            f"{subscription} is a new subscription of {queue} and retains every message until "
+            f"it is consumed; to delete it: raftq queue unsubscribe {queue} {subscription}"
+        )
+
+
+def tail(
+    queue: QueueArgument,
+    partition: Annotated[
+        int | None,
+        typer.Option("--partition", "-p", min=0, help="Only this partition.  [default: all]"),
+    ] = None,
+    start: Annotated[
+        str,
+        typer.Option(
+            "--start", help="earliest, latest, a time, or an offset (of one --partition)."
+        ),
+    ] = "latest",
+    cursor: CursorOption = None,
+    follow: Annotated[
+        bool, typer.Option("--follow/--no-follow", help="Wait for new messages.")
+    ] = True,
+    max_messages: Annotated[
+        int, typer.Option("--max", "-n", min=0, help="Stop after this many; 0: no limit.")
+    ] = 0,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Print messages as they arrive, without consuming them. Ctrl-C stops it.
+
+    Messages are in order within a partition; partitions are interleaved.
+
+    ```
+    raftq tail orders
+    raftq tail orders --start earliest --no-follow
+    raftq tail orders --partition 2 --start 1000 --json
+    raftq tail orders --start 2025-12-01T08:00Z --no-follow
+    raftq tail orders --start earliest --cursor audit --no-follow
+    ```
+    """
+    first = read_start(start)
+    if partition is None and isinstance(first, int):
+        raise typer.BadParameter("an offset needs --partition")
+    printer = _Printer(max_messages, has_cursor=cursor is not None, as_json=as_json)
+
+    async def work(client: AsyncClient) -> None:
+        tasks: list[asyncio.Task[None]] = []
+
+        def read(number: int, start: Start) -> None:
+            reader = client.reader(
+                queue, partition=number, start=start, cursor=cursor, follow=follow
+            )
+            tasks.append(asyncio.create_task(printer.print_all(reader)))
+
+        async def read_new_partitions(start: Start) -> None:
+            described = await client.describe_queue(queue)
+            for number in range(len(tasks), len(described.partitions)):
+                read(number, start)
+
+        if cursor is not None and first != "latest":
+            await _warn_if_started(client, queue, cursor, as_json=as_json)
+        if partition is None:
+            await read_new_partitions(first)
+        else:
+            read(partition, first)
+        try:
+            while follow and partition is None:
+                done, _ = await asyncio.wait(tasks, timeout=2, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    break
+                await read_new_partitions("earliest")
+            await asyncio.gather(*tasks)
+        except _Enough:
+            pass
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    with_client(servers, work)
+
+
+async def _warn_if_started(client: AsyncClient, queue: str, cursor: str, *, as_json: bool) -> None:
+    if cursor in await client.cursors(queue):
+        text = f"--start is ignored in partitions where the cursor {cursor} has a position"
+        print_warning(text, as_json=as_json)
+
+
+class _Enough(Exception):
+    """As many messages were printed as were asked for."""
+
+
+class _Printer:
+    """Prints what the readers of all partitions find, up to a number of messages together."""
+
+    def __init__(self, max_messages: int, *, has_cursor: bool, as_json: bool) -> None:
+        self._left = max_messages or -1
+        self._has_cursor = has_cursor
+        self._as_json = as_json
+
+    async def print_all(self, reader: Reader[Message]) -> None:
+        is_printed = True
+        try:
+            async for message in reader:
+                is_printed = False
+                if not self._left:
+                    raise _Enough  # Another partition had the last one.
+                _print_message(message, as_json=self._as_json)
+                sys.stdout.flush()
+                is_printed = True
+                self._left -= 1
+                if not self._left:
+                    raise _Enough
+                if self._has_cursor and not message.offset % COMMIT_MESSAGES:
+                    await reader.commit()
+        finally:
+            if self._has_cursor and is_printed:
+                await reader.commit()
+
+
+def _print_message(message: BaseMessage, *, as_json: bool) -> None:
+    if as_json:
+        print_json(message_map(message))
+    else:
+        print_body(message.body)
+
+
+def message_map(message: BaseMessage) -> dict[str, Any]:
+    """A message as JSON shows it."""
+    return {
+        "queue": message.queue,
+        "partition": message.partition,
+        "offset": message.offset,
+        "timestamp": message.timestamp,
+        "delivery_count": message.delivery_count,
+        **bytes_fields("key", message.key),
+        "headers": headers_map(message.headers),
+        **bytes_fields("body", message.body),
+    }

@@ -1,0 +1,204 @@
+"""What `raftq send` reads: whole files, lines as editors save them, and messages as JSON."""
+
+import asyncio
+import codecs
+import os
+import re
+import stat
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import suppress
+from itertools import compress
+from typing import Any, Final, NamedTuple, cast
+
+from raftq.cli.messages.send_json import MessageParser
+from raftq.errors import InvalidArgument, MessageTooLarge
+from raftq.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
+from raftq.parsing import BYTE_ORDER_MARKS, detect_encoding
+
+READ_BYTES = 256 * 1024
+"""Read at once, so that input of any length takes bounded memory."""
+
+JSON_LINE_BYTES: Final = 6 * MAX_BATCH_BYTES
+"""JSON escapes a control character in six bytes."""
+
+_UNMARKED_UTF16: Final = re.compile(rb"\0?(?:[\t\r -~]\0){2,}\n(?:\0|$)")
+_RAW_ADVICE: Final = "save it as UTF-8, or use --raw to send its bytes unchanged"
+
+
+class Portion(NamedTuple):
+    """Consecutive messages of the input.
+
+    Attributes:
+        messages: All bodies, or all `Outgoing`.
+        numbers: The line of each message.
+        ordinal: The position of the first among all messages of the input, from 1.
+        end: The first line after this portion.
+    """
+
+    messages: list[Any]
+    numbers: Sequence[int]
+    ordinal: int
+    end: int
+
+
+async def read_whole(stream: Any) -> bytes:
+    """All of a stream, unchanged.
+
+    Raises: MessageTooLarge.
+    """
+    body = bytearray()
+    async for chunk in _chunks(stream):
+        body += chunk
+        if len(body) > MAX_MESSAGE_BYTES:
+            raise MessageTooLarge(
+                f"the input is larger than {MAX_MESSAGE_BYTES} bytes, the limit for one message; "
+                "use --lines to send each line"
+            )
+    return bytes(body)
+
+
+async def read_lines(
+    stream: Any,
+    *,
+    raw: bool = False,
+    first_line: int = 1,
+    is_message: Callable[[bytes], object] | None = None,
+    limit: int = MAX_MESSAGE_BYTES,
+) -> AsyncIterator[Portion]:
+    """Yield lines as they arrive, from `first_line` on, without those that `is_message` rejects.
+
+    Raises: InvalidArgument, MessageTooLarge, after yielding every line before the bad one.
+    """
+    end = ordinal = 1
+    async for chunk in _split(stream, raw=raw, first_line=first_line, limit=limit):
+        lines, numbers = chunk, cast("Sequence[int]", range(end, end + len(chunk)))
+        end += len(chunk)
+        if is_message is not None:
+            numbers = list(compress(numbers, map(is_message, chunk)))
+            lines = list(filter(is_message, chunk))
+        skipped = bisect_left(numbers, first_line)
+        yield Portion(lines[skipped:], numbers[skipped:], ordinal + skipped, end)
+        ordinal += len(lines)
+
+
+async def read_messages(
+    stream: Any, parser: MessageParser, *, first_line: int = 1
+) -> AsyncIterator[Portion]:
+    """Like `read_lines`, for messages as JSON. Blank lines are skipped."""
+
+    def has_text(line: bytes) -> bytes:
+        return line.removeprefix(codecs.BOM_UTF8).strip()
+
+    lines = read_lines(stream, first_line=first_line, is_message=has_text, limit=JSON_LINE_BYTES)
+    async for portion in lines:
+        messages = []
+        for line, number in zip(portion.messages, portion.numbers, strict=True):
+            try:
+                messages.append(parser.parse(line, number))
+            except InvalidArgument:
+                yield Portion(messages, portion.numbers[: len(messages)], portion.ordinal, number)
+                raise
+        yield portion._replace(messages=messages)
+
+
+async def _split(
+    stream: Any, *, raw: bool, first_line: int, limit: int
+) -> AsyncIterator[list[bytes]]:
+    """Lines end in LF or CRLF, or in CR if the input has no LF at all.
+
+    With `raw` only LF ends a line, and nothing is converted.
+    """
+    rest, count = bytearray(), 0
+    try:
+        async for chunk in _chunks(stream) if raw else _as_utf8(_chunks(stream)):
+            *lines, tail = chunk.split(b"\n")
+            if lines:
+                lines[0] = bytes(rest) + lines[0]
+                rest.clear()
+                count += len(lines)
+                yield lines if raw else [line.removesuffix(b"\r") for line in lines]
+            rest += tail
+            if len(rest) > limit + len(b"\r"):
+                may_be_many = not (count or raw) and b"\r" in rest
+                if count + 1 >= first_line or may_be_many:
+                    raise MessageTooLarge(f"line {count + 1} has no line feed within {limit} bytes")
+                del rest[READ_BYTES:]  # The line is skipped anyway.
+    except InvalidArgument as error:
+        raise InvalidArgument(f"line {count + 1}: {error}") from error
+    if rest:
+        yield [bytes(rest)] if raw or count else bytes(rest).splitlines()
+
+
+async def _as_utf8(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Convert input that starts with a byte order mark. Other input passes unchanged."""
+    start = b""
+    async for chunk in chunks:
+        start += chunk
+        if not any(mark.startswith(start) for mark in BYTE_ORDER_MARKS):
+            break
+    encoding = detect_encoding(start)
+    if encoding is None or start.startswith(codecs.BOM_UTF8):
+        if _UNMARKED_UTF16.match(start):
+            raise InvalidArgument(
+                f"the input looks like UTF-16 without a byte order mark; {_RAW_ADVICE}"
+            )
+        yield start.removeprefix(codecs.BOM_UTF8)
+        async for chunk in chunks:
+            yield chunk
+        return
+    decoder = codecs.getincrementaldecoder(encoding)()
+    try:
+        for text in _decode(decoder, start):
+            yield text
+        async for chunk in chunks:
+            for text in _decode(decoder, chunk):
+                yield text
+        decoder.decode(b"", final=True)
+    except UnicodeError as error:
+        raise InvalidArgument(
+            f"the input starts like {encoding} but is not valid {encoding}; {_RAW_ADVICE}"
+        ) from error
+
+
+def _decode(decoder: codecs.IncrementalDecoder, chunk: bytes) -> Iterator[bytes]:
+    """Yield the chunk as UTF-8. Raises: UnicodeError, after yielding the text before the error."""
+    state = decoder.getstate()
+    try:
+        yield decoder.decode(chunk).encode()
+    except UnicodeError:
+        decoder.setstate(state)
+        valid = []
+        with suppress(UnicodeError):
+            for position in range(len(chunk)):
+                valid.append(decoder.decode(chunk[position : position + 1]))
+        yield "".join(valid).encode()
+        raise
+
+
+async def _chunks(stream: Any) -> AsyncIterator[bytes]:
+    while True:
+        await _readable(stream)
+        if not (chunk := stream.read1(READ_BYTES)):
+            return
+        yield chunk
+
+
+async def _readable(stream: Any) -> None:
+    """Until a pipe or a terminal has something, or its end: the connections live on meanwhile, and
+    one Ctrl-C is enough.
+    """
+    try:
+        number = stream.fileno()
+        mode = os.fstat(number).st_mode
+    except OSError:
+        return  # It is no file at all.
+    if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or stream.isatty()):
+        return
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
+    loop.add_reader(number, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(number)

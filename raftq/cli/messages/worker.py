@@ -1,0 +1,154 @@
+"""`raftq worker`: call a Python function for each message."""
+
+from dataclasses import asdict
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from raftq.cli.framework.connect import advised, client_options
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DEFAULT_SUBSCRIPTION,
+    DURATION,
+    JsonOption,
+    Servers,
+    SubscriptionOption,
+)
+from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.replication.federation import cluster_logins
+from raftq.env.signals import survive_hangup
+from raftq.worker import Worker
+from raftq.worker.dispatch import WorkerStats
+from raftq.worker.loading import NamedHandler
+from raftq.worker.logs import log_to_stderr
+
+HandlerArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="MODULE:FUNCTION",
+        help="A sync or async function that takes a message. The current directory is searched first.",
+    ),
+]
+QueueOption = Annotated[
+    list[str],
+    typer.Option(
+        "--queue", "-q", help="The queue to consume. For several, repeat it or use commas."
+    ),
+]
+ProcessesOption = Annotated[
+    int | None,
+    typer.Option(
+        help="Run the handlers in this many child processes, and restart those that die. Default: none."
+    ),
+]
+ConcurrencyOption = Annotated[
+    int,
+    typer.Option(
+        "--concurrency", "-c", help="Handlers that run at once in each process (1 to 1000)."
+    ),
+]
+BackoffOption = Annotated[
+    float | None,
+    typer.Option(
+        help="Delay before the first retry; it doubles. Default: the queue's backoff, or 1s.",
+        **DURATION,
+    ),
+]
+MaxBackoffOption = Annotated[float, typer.Option(help="Longest delay before a retry.", **DURATION)]
+ShutdownOption = Annotated[
+    float, typer.Option(help="Time that running handlers get after SIGTERM.", **DURATION)
+]
+HandlingOption = Annotated[
+    float | None,
+    typer.Option(
+        help="Nack a message whose handler takes longer; with --processes, kill it. Default: the queue's.",
+        **DURATION,
+    ),
+]
+VisibilityOption = Annotated[
+    float | None,
+    typer.Option(
+        help="Time until an unreachable worker's messages are redelivered. Default: the queue's.",
+        **DURATION,
+    ),
+]
+PrefetchOption = Annotated[
+    int | None,
+    typer.Option(help="Most unacknowledged messages per queue. Default: sized automatically."),
+]
+FederationOption = Annotated[
+    bool,
+    typer.Option("--federation", help="Consume from the federation whose home cluster is --url."),
+]
+
+
+def worker(
+    handler: HandlerArgument,
+    *,
+    queue: QueueOption,
+    concurrency: ConcurrencyOption = 1,
+    processes: ProcessesOption = None,
+    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    backoff: BackoffOption = None,
+    max_backoff: MaxBackoffOption = 300.0,
+    shutdown_timeout: ShutdownOption = 25.0,
+    max_handling_time: HandlingOption = None,
+    visibility_timeout: VisibilityOption = None,
+    prefetch: PrefetchOption = None,
+    federation: FederationOption = False,
+    servers: Servers = DEFAULT_SERVERS,
+    json: JsonOption = False,
+) -> None:
+    """Call a Python function for each message of one or more queues.
+
+    A message is acknowledged when the function returns, and retried with back-off when it raises.
+    Messages with the same key are handled one at a time. The worker reconnects without limit.
+
+    SIGTERM or Ctrl-C lets running handlers finish; a second signal does not wait for them. The exit
+    status is 1 if a handler was abandoned.
+
+    ```
+    raftq worker tasks:resize --queue pictures --concurrency 8
+    raftq worker tasks:render --queue reports --queue invoices --processes 4 --max-handling-time 5m
+    raftq worker shop.mail:send --queue mails --backoff 10s --shutdown-timeout 2m
+    ```
+    """
+    survive_hangup()
+    named = _named(handler)
+    running = Worker(
+        named.load() if processes is None else named,
+        [name.strip() for names in queue for name in names.split(",")],
+        processes=processes,
+        concurrency=concurrency,
+        subscription=subscription,
+        backoff=backoff,
+        max_backoff=max_backoff,
+        shutdown_timeout=shutdown_timeout,
+        max_handling_time=max_handling_time,
+        visibility_timeout=visibility_timeout,
+        prefetch=prefetch,
+        federation=federation,
+        cluster_options=cluster_logins() if federation else None,
+        **client_options(servers),
+    )
+    log_to_stderr()
+    with advised():
+        running.run_as_command(partial(_print_stats, running.stats, as_json=json))
+    if running.stats.abandoned:
+        raise typer.Exit(1)
+
+
+def _named(text: str) -> NamedHandler:
+    module, _, function = (part.strip() for part in text.rpartition(":"))
+    if not module or not function:
+        raise typer.BadParameter(f"expected MODULE:FUNCTION, such as tasks:resize, not {text!r}")
+    return NamedHandler(module, function)
+
+
+def _print_stats(stats: WorkerStats, *, as_json: bool) -> None:
+    counts = asdict(stats)
+    if as_json:
+        print_json(counts)
+    else:
+        print_text(", ".join(f"{count} {name}" for name, count in counts.items()))

@@ -1,0 +1,1 @@
+"""`raftq queue` and `raftq top`."""

@@ -1,0 +1,347 @@
+"""`raftq queue`: make, look at, change and remove queues."""
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Annotated, Any
+
+import typer
+
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.declared import App, takes
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DEFAULT_SUBSCRIPTION,
+    JsonOption,
+    QueueArgument,
+    Servers,
+    SubscriptionOption,
+)
+from raftq.cli.framework.output import iso, print_json, print_result, print_table, print_text
+from raftq.cli.queues import deliveries, moves, past, standby
+from raftq.cli.queues.queue_options import CHANGEABLE, FIXED, given
+from raftq.client.client import AsyncClient
+from raftq.client.results import Outlook, QueueDescription, QueueSummary
+from raftq.errors import QueueExists, QueueNotEmpty
+from raftq.parsing import exact_duration, exact_size
+from raftq.wire import operations as ops
+
+app = App(
+    no_args_is_help=True,
+    rich_markup_mode="markdown",
+    help="Create, inspect, update, pause, move, promote and delete queues.",
+)
+app.command("at")(past.at)
+app.command("history")(past.history)
+app.command()(deliveries.pause)
+app.command()(deliveries.resume)
+app.command()(deliveries.keys)
+app.command()(moves.move)
+app.command()(moves.moves)
+app.command()(standby.promote)
+
+
+@app.command()
+@takes(FIXED | CHANGEABLE)
+def create(
+    name: QueueArgument,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+    **options: Any,
+) -> None:
+    """Create a queue. This succeeds if it already exists with the same configuration.
+
+    ```
+    raftq queue create orders
+    raftq queue create orders --partitions 4 --ordering key --visibility-timeout 60
+    raftq queue create mails --backoff 10 --delivery-limit 8 --message-ttl 86400
+    raftq queue create reports --fair --max-in-flight-per-key 5 --delivery-rate 600/m
+    raftq queue create readings --retain-seconds 604800 --label team=shop
+    ```
+    """
+    try:
+        made = with_client(servers, lambda client: client.create_queue(name, **given(options)))
+    except QueueExists as error:
+        problem = str(error).partition(";")[0]
+        raise QueueExists(
+            f"{problem}; see `raftq queue describe {name}`, or change it with `raftq queue update {name}`"
+        ) from error
+    _show_summary(made, "created", as_json=as_json)
+
+
+@app.command()
+@takes(CHANGEABLE)
+def update(
+    name: QueueArgument,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+    **options: Any,
+) -> None:
+    """Change the given options of a queue and keep the others.
+
+    ```
+    raftq queue update orders --visibility-timeout 120
+    raftq queue update orders --max-in-flight 50 --delivery-rate 0
+    ```
+    """
+    changes = given(options)
+    if not changes:
+        raise typer.BadParameter("no option to change was given; see raftq queue update --help")
+    changed = with_client(servers, lambda client: client.update_queue(name, **changes))
+    _show_summary(changed, "updated", as_json=as_json)
+
+
+@app.command("list")
+def list_queues(
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """List queues. With --json, one line per queue.
+
+    ```
+    raftq queue list --json | jq -r .name
+    ```
+    """
+    queues = with_client(servers, lambda client: client.list_queues())
+    queues.sort(key=lambda queue: queue.name)
+    if as_json:
+        for queue in queues:
+            print_json(summary_map(queue))
+    elif queues:
+        rows = [(q.name, q.partitions, _state(q), q.id, _delivery(q.config)) for q in queues]
+        headers = ("queue", "partitions", "state", "id", "delivery")
+        width = len(headers) - (not any(row[-1] for row in rows))
+        print_table(headers[:width], [row[:width] for row in rows])
+    else:
+        print_text("there are no queues; create one: raftq queue create NAME")
+
+
+@app.command()
+def describe(
+    name: QueueArgument,
+    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show a queue's configuration, partitions and message counts.
+
+    ```
+    raftq queue describe orders
+    raftq queue describe orders --json | jq .depth
+    ```
+    """
+    found = with_client(
+        servers,
+        lambda client: client.describe_queue(name, subscription=subscription),
+    )
+    if as_json:
+        print_json(description_map(found))
+        return
+    if found.restoring_from:
+        print_text(ops.unfinished_restore(found.name, found.restoring_from))
+    if found.is_standby:
+        print_text(
+            f"{found.name} is a {standby.state_text(found.standby_lag)}; it serves no client until `raftq queue promote`"
+        )
+    if found.config.get("paused"):
+        print_text(f"{found.name} is paused; to deliver again: raftq queue resume {found.name}")
+    counts = found.counts
+    print_text(
+        f"{found.name}: {found.depth} unacknowledged for {found.subscription!r} "
+        f"({counts.ready} ready, {counts.in_flight} in flight, {counts.delayed} delayed), "
+        f"{counts.settled} settled, {counts.dead} dead, {counts.discarded} discarded"
+    )
+    _show_outlook(found.outlook)
+    if target := found.config.get("dead_letter_queue"):
+        print_text(f"  forwarded dead letters are counted in `raftq queue describe {target}`")
+    for other, its in sorted(found.subscriptions.items()):
+        if other != found.subscription:
+            print_text(f"  subscription {other}: {its.depth} unacknowledged, {its.dead} dead")
+    for partition in found.partitions:
+        for other, problem in partition.not_forwarded.items():
+            print_text(f"  dead letters of {other}, partition {partition.partition}: {problem}")
+    if found.open_partitions < len(found.partitions):
+        print_text(f"  messages without a key go to {found.open_partitions} of its partitions now")
+    for option, value in sorted(found.config.items()):
+        print_text(f"  {_setting(option, value)}")
+    print_table(
+        ("partition", "group", "leader", "released below", "first offset", "next offset"),
+        [
+            (p.partition, p.group, p.leader, p.released, p.first_offset, p.next_offset)
+            for p in found.partitions
+        ],
+    )
+
+
+def _state(queue: QueueSummary) -> str:
+    state = standby.state_text(queue.standby_lag) if queue.state == "standby" else queue.state
+    if not queue.config.get("paused"):
+        return state
+    return "paused" if state == "active" else f"{state}, paused"
+
+
+def _delivery(config: Mapping[str, object]) -> str:
+    """A queue's fairness and delivery limits."""
+    names = sorted(each for each in config if each.startswith(("max_in_flight", "delivery_rate")))
+    limits = [_setting(name, config[name]).replace(" ", "") for name in names]
+    return " ".join(["fair"] * ("fair" in config) + limits)
+
+
+def _setting(name: str, value: object) -> str:
+    """A stored option, with its name and units as users write them."""
+    if name.endswith("_us") and isinstance(value, int):
+        name, value = name.removesuffix("_us"), exact_duration(value / 1e6)
+    elif name.endswith(("_bytes", "_size")) and isinstance(value, int):
+        value = exact_size(value)
+    elif (name, value) == ("delivery_limit", 0):
+        value = "unlimited"
+    elif name.startswith("delivery_rate") and isinstance(value, int):
+        value = f"{value}/s"
+    return f"{name} = {value}"
+
+
+@app.command()
+def why(
+    name: QueueArgument,
+    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Explain why a queue is stuck and what to do, or show its rates if it is not.
+
+    ```
+    raftq queue why orders
+    raftq queue why orders --json | jq -r '.reasons[0].code'
+    ```
+    """
+    found = with_client(servers, lambda client: client.why(name, subscription=subscription))
+    if as_json:
+        reasons = [{"code": each.code, "text": each.text, "facts": each.facts} for each in found]
+        print_json({"name": name, "subscription": subscription, "reasons": reasons})
+        return
+    for reason in found:
+        print_text(f"{reason.code}: {reason.text}")
+
+
+@app.command()
+def delete(
+    name: QueueArgument,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Delete it even if it holds messages. They go to its dead-letter queue, or are lost.",
+        ),
+    ] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete a queue and its messages.
+
+    ```
+    raftq queue delete orders
+    raftq queue delete orders --force
+    ```
+    """
+
+    async def work(client: AsyncClient) -> None:
+        try:
+            await client.delete_queue(name, force=force)
+        except QueueNotEmpty as error:
+            found = await client.describe_queue(name)
+            held = [
+                f"{its.depth} unacknowledged and {its.dead} dead for {subscription!r}"
+                for subscription, its in sorted(found.subscriptions.items())
+                if its.depth or its.dead
+            ]
+            raise QueueNotEmpty(
+                f"queue {name!r} still holds messages{': ' * bool(held)}{', '.join(held)}; "
+                f"receive or purge them, or delete it anyway: raftq queue delete {name} "
+                "--force"
+            ) from error
+
+    with_client(servers, work)
+    print_result(as_json, f"deleted {name}", name=name, deleted=True)
+
+
+@app.command()
+def purge(
+    name: QueueArgument,
+    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Permanently discard a subscription's ready and delayed messages.
+
+    ```
+    raftq queue purge orders
+    ```
+    """
+    purged = with_client(
+        servers, lambda client: client.purge_queue(name, subscription=subscription)
+    )
+    text = f"purged {purged} messages of {name}"
+    print_result(as_json, text, name=name, subscription=subscription, purged=purged)
+
+
+def _show_outlook(outlook: Outlook) -> None:
+    """What is known of it, in one line."""
+    known = [f"{outlook.waiting_consumers} consumers wait"]
+    if outlook.oldest_ready_age is not None:
+        known.append(f"the oldest ready message arrived {outlook.oldest_ready_age:.0f} s ago")
+    if outlook.next_deadline is not None:
+        known.append(f"the next deadline is {iso(outlook.next_deadline)}")
+    print_text("; ".join(known))
+
+
+def summary_map(queue: QueueSummary) -> dict[str, Any]:
+    """A queue as JSON shows it in a list."""
+    return {
+        "name": queue.name,
+        "id": queue.id,
+        "partitions": queue.partitions,
+        "state": queue.state,
+        "config": dict(queue.config),
+        **({"creator": queue.creator} if queue.creator else {}),
+        **({"standby_lag": queue.standby_lag} if queue.state == "standby" else {}),
+    }
+
+
+def description_map(found: QueueDescription) -> dict[str, Any]:
+    """A queue as JSON shows it in full."""
+    return {
+        "name": found.name,
+        "id": found.id,
+        "config": dict(found.config),
+        **({"restoring_from": found.restoring_from} if found.restoring_from else {}),
+        **({"state": "standby", "standby_lag": found.standby_lag} if found.is_standby else {}),
+        "subscription": found.subscription,
+        "depth": found.depth,
+        **_counts_map(found.counts),
+        **asdict(found.outlook),
+        "open_partitions": found.open_partitions,
+        "partitions": [
+            {
+                "partition": partition.partition,
+                "group": partition.group,
+                "leader": partition.leader,
+                "first_offset": partition.first_offset,
+                "next_offset": partition.next_offset,
+                "released": partition.released,
+                "not_forwarded": dict(partition.not_forwarded),
+                "subscriptions": {
+                    name: _counts_map(counts) for name, counts in partition.subscriptions.items()
+                },
+            }
+            for partition in found.partitions
+        ],
+    }
+
+
+def _counts_map(counts: Any) -> Mapping[str, int]:
+    names = ("ready", "in_flight", "delayed", "settled", "dead", "discarded")
+    return {name: getattr(counts, name) for name in names}
+
+
+def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
+    text = f"{verb} {queue.name}: {queue.partitions} partitions, {_state(queue)}"
+    print_result(as_json, text, **summary_map(queue))

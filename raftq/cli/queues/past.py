@@ -1,0 +1,263 @@
+"""`raftq queue at` and `raftq queue history`: what was, replayed from the log of a cluster or from files."""
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Annotated, Final, TypeVar
+
+import typer
+
+from raftq.cli.framework.connect import advised
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DIRECTORY,
+    JsonOption,
+    QueueArgument,
+    Servers,
+)
+from raftq.cli.framework.output import print_json, print_table, print_text
+from raftq.cli.framework.progress import Progress
+from raftq.env import loop
+from raftq.parsing import parse_timestamp
+from raftq.past.cluster import Cluster
+from raftq.past.difference import Event
+from raftq.past.files import Files
+from raftq.past.lives import history as ask_history
+from raftq.past.record import Source, Told, utc
+from raftq.past.states import AWAY, STATES, PartitionThen, Standing, queue_at
+
+Answer = TypeVar("Answer")
+
+PartitionOption = Annotated[
+    int | None, typer.Option("--partition", "-p", min=0, help="Only this partition of the queue.")
+]
+OneSubscriptionOption = Annotated[
+    str | None, typer.Option("--subscription", "-s", help="Only this subscription. Default: all.")
+]
+DataOption = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--data",
+        **DIRECTORY,
+        help="Read this data directory instead of a cluster. Its node may be running. Repeatable.",
+    ),
+]
+LIMIT: Final = 20
+
+
+def _ask(
+    servers: Servers, data: list[Path] | None, question: Callable[[Source, Told], Awaitable[Answer]]
+) -> Answer:
+    """Put a question to a cluster or to files; a replay that takes long shows where it is."""
+
+    async def main() -> Answer:
+        with ExitStack() as stack:
+            progress: list[Progress] = []
+
+            def told(done: int, total: int) -> None:
+                if not progress:
+                    progress.append(stack.enter_context(Progress()))
+                    progress[0].phase("replaying the log", total=total)
+                progress[0].advance(done, "entries")
+
+            if data:
+                return await question(Files(*data), told)
+            async with Cluster(servers.url, timeout=servers.timeout) as cluster:
+                return await question(cluster, told)
+
+    with advised():
+        return loop.run(main())
+
+
+def at(
+    name: QueueArgument,
+    index: Annotated[
+        int | None,
+        typer.Option("--index", help="After this log entry of the queue's group."),
+    ] = None,
+    time: Annotated[
+        str | None,
+        typer.Option("--time", help="At this time: ISO 8601 (UTC), or seconds since 1970."),
+    ] = None,
+    partition: PartitionOption = None,
+    group: Annotated[
+        int | None,
+        typer.Option(
+            "--group", min=1, help="The group of --index. Default: the partition's current group."
+        ),
+    ] = None,
+    subscription: OneSubscriptionOption = None,
+    limit: Annotated[
+        int,
+        typer.Option(
+            "--limit", "-n", min=0, help="Maximum number of offset ranges to show; 0 shows all."
+        ),
+    ] = LIMIT,
+    data: DataOption = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the state of a queue's messages at an earlier time or log index.
+
+    The state is replayed from the log. With --json, one line per partition.
+
+    ```
+    raftq queue at orders --time 2025-03-01T12:00:00Z
+    raftq queue at orders --index 1042 --partition 0
+    raftq queue at orders --time 1740830400 --data raftq-data/n1
+    ```
+    """
+    if (index is None) == (time is None):
+        raise typer.BadParameter("give exactly one of --index and --time")
+    moment = None if time is None else parse_timestamp(time)
+    found = _ask(
+        servers,
+        data,
+        lambda source, told: queue_at(
+            source, name, index=index, time=moment, partition=partition, group=group, told=told
+        ),
+    )
+    found = [each.only(subscription) for each in found] if subscription is not None else found
+    if as_json:
+        for each in found:
+            print_json({"name": name, **each.to_map()})
+        return
+    _show_counts(found)
+    _show_ranges(found, limit)
+
+
+def _show_counts(found: list[PartitionThen]) -> None:
+    if any(each.subscriptions for each in found):
+        print_table(
+            ("partition", "subscription", *STATES),
+            [
+                (each.partition, counts.name, *(getattr(counts, state) for state in STATES))
+                for each in found
+                for counts in each.subscriptions
+            ],
+        )
+    for each in found:
+        if each.transit == AWAY:
+            print_text(f"partition {each.partition} was not in group {each.group}")
+        elif each.transit:
+            print_text(f"partition {each.partition} was fenced for a move")
+        elif each.next_offset is None:
+            print_text(f"partition {each.partition} did not exist")
+    for group, index, log_time in sorted({each[1:4] for each in found}):
+        print_text(f"as of entry {index} of group {group}, written at {utc(log_time)}")
+
+
+def _show_ranges(found: list[PartitionThen], limit: int) -> None:
+    """What somebody still needed, range by range."""
+    lines = [
+        f"partition {each.partition}, {name}, {_offsets(standing)}: {_described(standing)}"
+        for each in found
+        for name, standings in each.standings.items()
+        for standing in standings
+        if standing.state in {"ready", "in_flight", "delayed", "dead"}
+    ]
+    shown = lines[:limit] if limit else lines
+    for line in shown:
+        print_text(line)
+    if len(shown) < len(lines):
+        print_text(f"and {len(lines) - len(shown)} more ranges; --limit 0 shows all")
+
+
+def _offsets(standing: Standing) -> str:
+    first, last = standing.start, standing.stop - 1
+    return f"offset {first}" if first == last else f"offsets {first} to {last}"
+
+
+def _described(standing: Standing) -> str:
+    parts = [standing.state.replace("_", " ")]
+    if standing.state == "in_flight":
+        parts[0] += f" with session {standing.session} until {utc(standing.until)}"
+        parts.append(f"delivery {standing.delivery}")
+    elif standing.state == "delayed":
+        parts[0] += f" until {utc(standing.until)}"
+    elif standing.state == "dead":
+        parts[0] += f" since {utc(standing.since)}"
+        parts.append(f"{standing.reason}: {standing.error}" if standing.error else standing.reason)
+    if standing.delivery_count:
+        parts.append(f"delivery count {standing.delivery_count}")
+    return ", ".join(parts)
+
+
+def history(
+    name: QueueArgument,
+    offset: Annotated[int, typer.Option("--offset", min=0, help="Offset of the message.")],
+    partition: PartitionOption = None,
+    subscription: OneSubscriptionOption = None,
+    data: DataOption = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show what happened to a message: its publish, deliveries, requeues and settlement.
+
+    With --json, one line per event.
+
+    ```
+    raftq queue history orders --offset 17
+    raftq queue history orders --offset 17 --partition 2 --json
+    raftq queue history orders --offset 17 --data raftq-data/n1
+    ```
+    """
+    events = _ask(
+        servers,
+        data,
+        lambda source, told: ask_history(source, name, offset, partition=partition, told=told),
+    )
+    if subscription is not None:
+        events = [each for each in events if each.subscription in {None, subscription}]
+    if as_json:
+        for event in events:
+            print_json({"name": name, "offset": offset, **event.to_map()})
+        return
+    for event in events:
+        entry = "" if event.index is None else str(event.index)
+        if entry and event.group:
+            entry = f"{event.group}:{entry}"
+        parts = (utc(event.log_time), f"{entry:>8}", event.subscription or "-", *_told(event))
+        print_text(f"{'  '.join(parts[:3])}  {', '.join(parts[3:])}")
+
+
+_SENTENCES: Final = {
+    "extended": "visibility timeout extended",
+    "expired": "requeued: its visibility timeout expired",
+    "given_back": "requeued: its consumer left",
+    "ready": "ready again",
+    "dead": "became a dead letter",
+    "redriven": "ready again: redriven",
+    "forwarded": "forwarded to the dead-letter queue",
+    "subscribed": "offered to a new subscription",
+    "unsubscribed": "the subscription ended",
+    "exported": "moved to another cluster",
+    "imported": "arrived from another cluster",
+    "found": "retained log begins here; earlier events may be missing",
+}
+"""The others are told by their names."""
+
+
+def _told(event: Event) -> Iterator[str]:
+    """An event in parts of a sentence."""
+    yield _SENTENCES.get(event.what, event.what)
+    if event.source is not None:
+        yield f"from group {event.source} to group {event.group}"
+    if event.state is not None:
+        yield f"it was {event.state}"
+    if event.session is not None:
+        yield f"session {event.session}, delivery {event.delivery}"
+    elif event.delivery:
+        yield f"delivery {event.delivery}"
+    if event.delivery_count is not None and event.what == "delivered":
+        yield f"delivery count {event.delivery_count}"
+    if event.until is not None:
+        is_back = event.what not in {"delivered", "extended"}
+        yield f"{'ready again at' if is_back else 'until'} {utc(event.until)}"
+    if event.producer is not None:
+        yield f"by producer {event.producer}, epoch {event.epoch}, sequence {event.sequence}"
+    if event.what == "published" and event.term is not None:
+        yield f"term {event.term}"
+    for text in (event.reason, event.error):
+        if text:
+            yield text

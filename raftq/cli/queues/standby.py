@@ -1,0 +1,187 @@
+"""`raftq mirror --standby` and `raftq queue promote`."""
+
+import asyncio
+import signal
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
+from raftq.cli.framework.output import (
+    iso,
+    print_failure,
+    print_json,
+    print_note,
+    print_result,
+    print_table,
+)
+from raftq.cli.framework.progress import Progress
+from raftq.client.administration import standbys
+from raftq.client.client import AsyncClient
+from raftq.env.signals import stop_on_signal
+from raftq.errors import InvalidArgument
+from raftq.federation.receiving import race
+from raftq.limits import SECOND
+
+if TYPE_CHECKING:
+    from raftq.standby.mirror import StandbyMirror
+    from raftq.standby.progress import StandbyProgress
+    from raftq.wire.operations import StandbyStatus
+
+_SHUTDOWN_SECONDS: Final = 10.0
+_REPORT_SECONDS: Final = 1.0
+
+
+def promote(
+    names: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="QUEUE...", help="Names or patterns, such as 'orders.*'."),
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", help="All standby queues.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Open queues empty if they have no complete copy.")
+    ] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Put standby queues and their dead-letter queues into service. It is safe to repeat.
+
+    It needs neither the primary nor the mirror, and no mirror can change the queues afterwards.
+    Promote queues that belong together in one command: they are then copies of one moment.
+
+    ```
+    raftq queue promote orders --url raftq://west:7400
+    raftq queue promote --all --url raftq://west:7400
+    ```
+    """
+    if bool(names) == everything:
+        raise typer.BadParameter("give the names of queues, or --all")
+
+    async def work(client: AsyncClient) -> "list[StandbyStatus]":
+        router = client._router  # noqa: SLF001 - `cluster.promote` returns all queues or none.
+        return await standbys.promote(router, client.timeout, names or ["*"], force=force)
+
+    rows = sorted(with_client(servers, work), key=lambda row: row["name"])
+    if promoted := [row for row in rows if row["state"] == "promoted"]:
+        _print_promoted(promoted, as_json=as_json)
+    try:
+        standbys.check_promoted(rows)
+    except InvalidArgument as error:
+        print_failure(error, as_json=as_json, is_partial=bool(promoted))
+        raise typer.Exit(1) from None
+
+
+def _print_promoted(rows: "list[StandbyStatus]", *, as_json: bool) -> None:
+    times = [iso(row["cut_at"] / SECOND) if row["generation"] else None for row in rows]
+    if note := _moments_note(rows):
+        print_note(note)
+    if as_json:
+        for row, time in zip(rows, times, strict=True):
+            print_json(
+                {"name": row["name"], "promoted": True, "as_of": time, "next_offsets": row["ends"]}
+            )
+        return
+    print_table(
+        ("promoted", "as of", "next offsets"),
+        [
+            (row["name"], time or "(empty)", " ".join(map(str, row["ends"])))
+            for row, time in zip(rows, times, strict=True)
+        ],
+    )
+
+
+def _moments_note(rows: "list[StandbyStatus]") -> str | None:
+    """Names the copies that are older than another of the same primary."""
+    copies = [row for row in rows if row["generation"]]
+    newest: dict[str, int] = {}
+    for row in copies:
+        newest[row["source"]] = max(row["cut_at"], newest.get(row["source"], 0))
+    if older := [row["name"] for row in copies if row["cut_at"] < newest[row["source"]]]:
+        return (
+            f"warning: the copies of {', '.join(older)} are older than the others; messages that "
+            "passed to them from the others in the meantime are missing"
+        )
+    return None
+
+
+def state_text(lag_seconds: float | None) -> str:
+    lag = "first copy in progress" if lag_seconds is None else f"lag {lag_seconds:.1f} s"
+    return f"standby ({lag})"
+
+
+async def follow(job: "StandbyMirror", patterns: str, *, once: bool, as_json: bool) -> None:
+    """Run the mirror and report on it, until it ends or is stopped."""
+    stopping, progress = asyncio.Event(), job.progress
+    noted: set[str] = set()
+
+    def note_news() -> None:
+        nonlocal noted
+        notes = _notes(progress, patterns)
+        for note in notes:
+            if note not in noted:
+                print_note(note)
+        noted = set(notes)
+
+    async def report() -> None:
+        with Progress() as bar:
+            if not as_json:
+                bar.phase(f"following {patterns}")
+            while True:
+                await asyncio.sleep(_REPORT_SECONDS)
+                note_news()
+                bar.advance(progress.generations, _summary(progress))
+                if as_json and not once:
+                    print_json(_as_map(progress, patterns))
+
+    numbers = () if once else (signal.SIGTERM,)
+    with stop_on_signal(stopping.set, seconds=_SHUTDOWN_SECONDS, numbers=numbers):
+        await race([lambda: job.run(once=once), report, stopping.wait])
+    if once and stopping.is_set():
+        print_note("interrupted; the standby may be behind")
+        raise typer.Exit(130)
+    note_news()
+    print_result(as_json, _summary(progress), **_as_map(progress, patterns))
+
+
+def _notes(progress: "StandbyProgress", patterns: str) -> list[str]:
+    notes = [f"{name} is not followed: {text}" for name, text in progress.problems.items()]
+    notes += [
+        f"the standby of {name} has no dead-letter queue: {each.warning}"
+        for name, each in progress.queues.items()
+        if each.warning
+    ]
+    if progress.error:
+        notes.append(f"retrying: {progress.error}")
+    elif not progress.queues:
+        notes.append(f"no queue matches {patterns!r} yet")
+    return notes
+
+
+def _summary(progress: "StandbyProgress") -> str:
+    seconds = progress.largest_lag_seconds()
+    lag = "first copy in progress" if seconds is None else f"lag {seconds:.1f} s"
+    return (
+        f"queues: {len(progress.followed):,}, {lag}, {progress.lag_messages():,} messages "
+        f"behind, {progress.copied_bytes:,} bytes copied"
+    )
+
+
+def _as_map(progress: "StandbyProgress", patterns: str) -> dict[str, Any]:
+    queues = [
+        {
+            "name": name,
+            "lag": each.messages,
+            "lag_seconds": progress.lag_seconds(name),
+            "problem": each.problem,
+        }
+        for name, each in sorted(progress.queues.items())
+    ]
+    return {
+        "queue": patterns,
+        "lag": progress.lag_messages(),
+        "lag_seconds": progress.largest_lag_seconds(),
+        "copied_bytes": progress.copied_bytes,
+        "error": progress.error,
+        "queues": queues,
+    }

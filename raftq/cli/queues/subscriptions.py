@@ -1,0 +1,138 @@
+"""Verbs of `raftq queue` about what reads from a queue: subscriptions, cursors, and what is still to come."""
+
+from typing import Annotated
+
+import typer
+
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DURATION,
+    JsonOption,
+    QueueArgument,
+    Servers,
+    read_places,
+    read_start,
+)
+from raftq.cli.framework.output import (
+    print_json,
+    print_result,
+    print_table,
+    print_text,
+    print_warning,
+)
+from raftq.client.client import AsyncClient
+
+SubscriptionArgument = Annotated[
+    str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")
+]
+
+
+def subscribe(
+    name: QueueArgument,
+    subscription: SubscriptionArgument,
+    start: Annotated[
+        str, typer.Option(help="earliest, latest, an offset, or a time like 2025-12-01T08:00Z.")
+    ] = "earliest",
+    expires_after: Annotated[
+        float | None,
+        typer.Option(help="Delete the subscription after this long without a receive.", **DURATION),
+    ] = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Create a subscription, which gets every message. An existing one is left unchanged.
+
+    ```
+    raftq queue subscribe orders billing
+    raftq queue subscribe orders debugging --start latest --expires-after 86400
+    raftq receive orders --subscription billing
+    ```
+    """
+    first = read_start(start)
+
+    async def work(client: AsyncClient) -> None:
+        has_options = first != "earliest" or expires_after is not None
+        if has_options and subscription in (await client.describe_queue(name)).subscriptions:
+            text = f"{subscription} exists already, so --start and --expires-after are ignored"
+            print_warning(f"{text}; unsubscribe it first to change them", as_json=as_json)
+        await client.subscribe(name, subscription, start=first, expires_after=expires_after)
+
+    with_client(servers, work)
+    text = f"{subscription} is subscribed to {name}"
+    print_result(as_json, text, name=name, subscription=subscription, subscribed=True)
+
+
+def unsubscribe(
+    name: QueueArgument,
+    subscription: SubscriptionArgument,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.
+
+    ```
+    raftq queue unsubscribe orders debugging
+    ```
+    """
+    with_client(servers, lambda client: client.unsubscribe(name, subscription))
+    text = f"{subscription} is not subscribed to {name} any more"
+    print_result(as_json, text, name=name, subscription=subscription, subscribed=False)
+
+
+def cancel(
+    name: QueueArgument,
+    places: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="PARTITION/OFFSET...", help="Positions of the messages, from their receipts."
+        ),
+    ],
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Cancel scheduled messages. Messages that are already ready are not affected.
+
+    ```
+    raftq send reminders --delay 3600 "call back"
+    raftq queue cancel reminders 0/17
+    ```
+    """
+    chosen = read_places(places)
+    cancelled = with_client(servers, lambda client: client.cancel(name, chosen))
+    text = f"cancelled {cancelled} of {len(chosen)} messages of {name}"
+    print_result(as_json, text, name=name, cancelled=cancelled)
+
+
+def cursors(
+    name: QueueArgument,
+    drop: Annotated[str | None, typer.Option(help="Delete this cursor.", metavar="CURSOR")] = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the committed offsets of reader cursors.
+
+    ```
+    raftq tail orders --cursor audit --start earliest --no-follow
+    raftq queue cursors orders
+    raftq queue cursors orders --drop audit
+    ```
+    """
+    if drop is not None:
+        with_client(servers, lambda client: client.drop_cursor(name, drop))
+        text = f"dropped cursor {drop} of {name}"
+        print_result(as_json, text, name=name, cursor=drop, dropped=True)
+        return
+    found = with_client(servers, lambda client: client.cursors(name))
+    rows = [
+        (cursor, partition, offset)
+        for cursor, places in sorted(found.items())
+        for partition, offset in sorted(places.items())
+    ]
+    if as_json:
+        for cursor, partition, offset in rows:
+            print_json({"cursor": cursor, "partition": partition, "offset": offset})
+    elif rows:
+        print_table(("cursor", "partition", "next offset"), rows)
+    else:
+        print_text(f"{name} has no cursors")

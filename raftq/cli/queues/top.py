@@ -1,0 +1,195 @@
+"""`raftq top`: a live view of nodes and queues."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from fnmatch import fnmatchcase
+from typing import Annotated, Final
+
+import typer
+from rich.console import Group
+from rich.filesize import decimal
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, Servers, choice
+from raftq.cli.framework.output import console, escape_controls, iso, print_json
+from raftq.client.administration.stats import QueueStats
+from raftq.client.client import AsyncClient
+from raftq.errors import RaftqError
+from raftq.wire import operations as ops
+
+INTERVAL_SECONDS_MIN: Final = 0.1
+
+
+def _highest(field: str) -> Callable[[QueueStats], float]:
+    return lambda queue: max(
+        (getattr(each, field) for each in queue.subscriptions.values()), default=0
+    )
+
+
+_SORT_KEYS: Final[dict[str, Callable[[QueueStats], float]]] = {
+    "depth": _highest("depth"),
+    "age": _highest("oldest_age"),
+    "dead": lambda queue: _highest("dead")(queue) + (queue.dead_letter_queue_depth or 0),
+    "rate": lambda queue: queue.publish_rate,
+    "name": lambda _: 0,
+}
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The cluster at `time`, in seconds since 1970."""
+
+    time: float
+    nodes: list[ops.NodeStatus]
+    queues: list[QueueStats]
+
+
+def top(
+    pattern: Annotated[str, typer.Argument(help="Show only matching queues, like 'mail.*'.")] = "*",
+    sort: Annotated[str, typer.Option(help="The order of queues.", **choice(_SORT_KEYS))] = "depth",
+    interval: Annotated[
+        float | None, typer.Option(help="Time between updates; 2s on a terminal.", **DURATION)
+    ] = None,
+    once: Annotated[bool, typer.Option("--once", help="Print all queues once and exit.")] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Watch nodes and queues: depth, age of the oldest message, rates and consumers.
+
+    DEAD includes the messages in a queue's dead-letter queue. Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
+
+    ```
+    raftq top
+    raftq top 'mail.*' --sort age
+    raftq top --json --interval 10s
+    ```
+    """
+    if interval is not None and interval < INTERVAL_SECONDS_MIN:
+        raise typer.BadParameter(f"--interval is at least {INTERVAL_SECONDS_MIN} s")
+    screen = console()
+    is_live = screen.is_terminal and not (once or as_json or screen.is_dumb_terminal)
+
+    async def fetch(client: AsyncClient) -> Snapshot:
+        queues = [each for each in await client.queue_stats() if fnmatchcase(each.name, pattern)]
+        queues.sort(key=lambda each: (not each.unavailable_partitions, -_SORT_KEYS[sort](each)))
+        return Snapshot(time.time(), (await client.status())["nodes"], queues)
+
+    async def watch(client: AsyncClient) -> None:
+        snapshot, problem = await fetch(client), ""
+        with ExitStack() as stack:
+            if is_live:
+                live = stack.enter_context(Live(console=screen, screen=True, auto_refresh=False))
+            while True:
+                if is_live:
+                    live.update(render(snapshot, problem, screen.height), refresh=True)
+                elif as_json:
+                    print_json(asdict(snapshot) | {"time": iso(snapshot.time)})
+                else:
+                    screen.print(render(snapshot))
+                if once or (interval is None and not is_live):
+                    return
+                await asyncio.sleep(interval or 2.0)
+                try:
+                    snapshot, problem = await fetch(client), ""
+                except RaftqError as error:
+                    if not (is_live and error.retriable):
+                        raise
+                    problem = f"Not up to date, retrying: {error}"
+
+    with_client(servers, watch)
+
+
+def render(snapshot: Snapshot, problem: str = "", height: int | None = None) -> Group:
+    """The screen, cut to `height` lines if given."""
+    nodes = sorted(snapshot.nodes, key=lambda node: node["up"])
+    title = (
+        f"{iso(snapshot.time)[11:19]} UTC   nodes up: {sum(node['up'] for node in nodes)}/{len(nodes)}"
+        f"   queues: {len(snapshot.queues)}"
+        f"   backlog: {decimal(sum(each.backlog_bytes for each in snapshot.queues))}"
+    )
+    if missing := sum(each.unavailable_partitions for each in snapshot.queues):
+        problem = problem or f"Unavailable partitions: {missing}. Rows marked ! are incomplete."
+    rows = [row for queue in snapshot.queues for row in _queue_rows(queue)]
+    footer = "" if rows else "No queues to show."
+    if height is not None:
+        nodes = nodes[: height // 3]
+        room = max(height - len(nodes) - 6, 1)
+        if len(rows) > room:
+            rows, footer = rows[:room], f"{len(rows) - room} more; give a pattern, or use --once"
+    return Group(
+        Text(title, style="bold"),
+        Text(escape_controls(problem), style="bold red", no_wrap=True),
+        _table("NODE,STATE,LEADS,CLIENTS,IN/S,ACK/S,DISK FREE", list(map(_node_row, nodes))),
+        Text(),
+        _table("QUEUE,DEPTH,IN FLIGHT,DELAYED,DEAD,OLDEST,IN/S,ACK/S,CONS", rows),
+        Text(footer, style="dim"),
+    )
+
+
+def _table(headers: str, rows: list[list[str]]) -> Table:
+    table = Table(box=None, pad_edge=False, header_style="bold reverse")
+    first, *others = headers.split(",")
+    table.add_column(first, overflow="ellipsis")
+    for name in others:
+        table.add_column(name, justify="right", no_wrap=True)
+    for row in rows:
+        table.add_row(*(Text(escape_controls(cell)) for cell in row))
+    return table
+
+
+def _node_row(node: ops.NodeStatus) -> list[str]:
+    load = node["load"]
+    if not node["up"] or load is None:
+        return [node["name"], "up" if node["up"] else "DOWN"]
+    return [
+        node["name"],
+        "DISK FULL" if load["is_full"] else "up",
+        *(_number(load[name]) for name in ("leads", "connections", "published", "settled")),
+        decimal(load["free_bytes"]),
+    ]
+
+
+def _queue_rows(queue: QueueStats) -> list[list[str]]:
+    label = "!" * bool(queue.unavailable_partitions) + queue.name + " (standby)" * queue.is_standby
+    if queue.restoring_from:
+        return [[f"{queue.name} (restoring)"]]
+    return [
+        [
+            (label if name == "default" else f"{label}/{name}") + _held(each.held_by),
+            *map(_number, (each.depth, each.in_flight, each.delayed)),
+            _dead(queue, each.dead),
+            _age(each.oldest_age),
+            *map(_number, (queue.publish_rate, each.settle_rate, each.consumers)),
+        ]
+        for name, each in queue.subscriptions.items()
+    ] or [[label]]
+
+
+def _held(option: str | None) -> str:
+    return "" if option is None else " (paused)" if option == "paused" else " (limited)"
+
+
+def _dead(queue: QueueStats, own: int) -> str:
+    """Includes the messages in the queue's dead-letter queue."""
+    if queue.dead_letter_queue and queue.dead_letter_queue_depth is None:
+        return f"{_number(own)}+?" if own else "?"
+    return _number(own + (queue.dead_letter_queue_depth or 0))
+
+
+def _number(value: float) -> str:
+    if value >= 1e6:
+        return f"{value / 1e6:.1f}M"
+    return f"{value:.2g}" if value < 10 else f"{value:.0f}"
+
+
+def _age(seconds: float) -> str:
+    for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length:.0f}{unit}"
+    return f"{seconds:.0f}s" if seconds else "-"

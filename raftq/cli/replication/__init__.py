@@ -1,0 +1,1 @@
+"""Commands that span clusters: federations and mirrors."""

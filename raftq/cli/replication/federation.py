@@ -1,0 +1,253 @@
+"""`raftq federation`: several clusters behind one name."""
+
+import os
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, Final, TypeVar
+from urllib.parse import unquote
+
+import typer
+
+from raftq.cli.framework.connect import client_options
+from raftq.cli.framework.declared import App, takes
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers, choice
+from raftq.cli.framework.output import print_json, print_note, print_result, print_table, print_text
+from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.spark_jobs import steps
+from raftq.cli.queues.queue_options import CHANGEABLE, FIXED, given
+from raftq.client.transport.url import parse_url
+from raftq.env import loop
+from raftq.errors import InvalidArgument
+from raftq.federation.client import AsyncFederatedClient
+
+LOGINS_VARIABLE: Final = "RAFTQ_CLUSTER_LOGINS"
+Result = TypeVar("Result")
+
+app = App(
+    no_args_is_help=True,
+    rich_markup_mode="markdown",
+    help="""Use several clusters behind one name.
+
+    --url names the home cluster, which keeps the registry. Its credentials are used on every cluster,
+    except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD`, `NAME=TOKEN` or `NAME=/PATH` of a token
+    file, separated by commas.
+    """,
+)
+
+_Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")]
+_Redrive = Annotated[
+    bool, typer.Option("--redrive", help="If messages are published again, include dead letters.")
+]
+
+
+def cluster_logins() -> dict[str, dict[str, str]]:
+    """Read RAFTQ_CLUSTER_LOGINS. Raises: InvalidArgument, which never quotes it."""
+    logins = {}
+    entries = filter(str.strip, os.environ.get(LOGINS_VARIABLE, "").split(","))
+    for position, entry in enumerate(entries, 1):
+        name, _, login = map(str.strip, entry.partition("="))
+        if not name or not login:
+            raise InvalidArgument(
+                f"entry {position} of {LOGINS_VARIABLE} is not NAME=USER:PASSWORD or NAME=TOKEN"
+            )
+        user, colon, password = map(unquote, login.partition(":"))
+        if login.startswith("/"):
+            logins[name] = {"token_file": login}
+        else:
+            logins[name] = {"user": user, "password": password} if colon else {"token": login}
+    return logins
+
+
+def _run(servers: Servers, work: Callable[[AsyncFederatedClient], Awaitable[Result]]) -> Result:
+    async def main() -> Result:
+        options = client_options(servers)
+        async with AsyncFederatedClient(cluster_options=cluster_logins(), **options) as client:
+            return await work(client)
+
+    return loop.run(main())
+
+
+@app.command()
+def add(
+    name: _Name,
+    cluster_url: Annotated[str, typer.Argument(metavar="CLUSTER_URL", help="Some of its nodes.")],
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Register a cluster and pin its id, or change its URL. Credentials are never stored.
+
+    ```
+    raftq federation add east raftq://east-1:7400,east-2:7400 --url raftq://home:7400
+    ```
+    """
+    added = _run(servers, lambda client: client.add_cluster(name, cluster_url))
+    print_result(
+        as_json, f"added cluster {name} ({added.id})", name=name, id=added.id, url=added.url
+    )
+    if parse_url(cluster_url).user and not as_json:
+        print_note(f"the credentials were not stored; other commands read {LOGINS_VARIABLE}")
+
+
+@app.command()
+def remove(
+    name: _Name,
+    force: Annotated[
+        bool, typer.Option("--force", help="Give up its messages, as for a cluster lost for good.")
+    ] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Unregister a cluster that holds no messages. Its empty queues move to other clusters.
+
+    ```
+    raftq federation remove east
+    ```
+    """
+    _run(servers, lambda client: client.remove_cluster(name, force=force))
+    print_result(as_json, f"removed cluster {name}", name=name, removed=True)
+
+
+@app.command()
+def status(
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show each cluster's health and utilization, and where the queues are.
+
+    ```
+    raftq federation status
+    ```
+    """
+    found = _run(servers, AsyncFederatedClient.status)
+    clusters, numbers = found["clusters"], ("nodes", "queues", "messages", "utilization", "url")
+    if as_json:
+        print_json(found)
+        return
+    if not clusters:
+        print_text("no clusters; add one with `raftq federation add NAME CLUSTER_URL`")
+        return
+    print_table(
+        ("cluster", "state", *numbers),
+        [
+            (c["name"], c["state"] + ", draining" * c["draining"], *map(c.get, numbers))
+            for c in clusters
+        ],
+    )
+    for cluster in clusters:
+        if cluster["state"] == "denied":
+            print_note(f"login refused; set {LOGINS_VARIABLE}={cluster['name']}=USER:PASSWORD")
+        elif cluster["error"]:
+            print_note(f"{cluster['name']}: {cluster['error']}")
+    moving = "{source} to {target}: {phase}".format_map
+    rows = [
+        (q["name"], ", ".join(q["clusters"]), q["prefer"], q["move"] and moving(q["move"]))
+        for q in found["queues"]
+    ]
+    if rows:
+        print_text("")
+        print_table(("queue", "clusters", "prefer", "move"), rows)
+
+
+@app.command()
+def drain(
+    name: _Name,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Accept new queues again.")] = False,
+    redrive: _Redrive = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Close a cluster to new queues and move its queues to the least utilized clusters.
+
+    ```
+    raftq federation drain east
+    ```
+    """
+    with Progress() as progress:
+        how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
+        moved = _run(servers, lambda client: client.drain_cluster(name, cancel=cancel, **how))
+    text = f"cluster {name} accepts queues" if cancel else f"drained cluster {name}"
+    print_result(as_json, text, name=name, draining=not cancel, moved=moved)
+
+
+@app.command()
+def move(
+    queue: QueueArgument,
+    to: Annotated[str | None, typer.Option(metavar="NAME", help="The target cluster.")] = None,
+    source: Annotated[
+        str | None, typer.Option("--from", metavar="NAME", help="Only the part on this cluster.")
+    ] = None,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Abandon an interrupted move.")] = False,
+    redrive: _Redrive = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Move a live queue to another cluster without loss.
+
+    Between clusters at feature level 3, an administrator's move is exact: the queue keeps all its
+    state, and clients wait only for the last step. Otherwise, and when two parts merge, the messages
+    are published again and delivery pauses meanwhile. If the command is killed, repeat or cancel it.
+
+    ```
+    raftq federation move orders --to west
+    raftq federation move orders --from east --to north
+    ```
+    """
+    if cancel == (to is not None):
+        raise typer.BadParameter("give either --to or --cancel")
+    if to is None:
+        _run(servers, lambda client: client.cancel_move(queue))
+        print_result(as_json, f"{queue} is not being moved", queue=queue, cancelled=True)
+        return
+    with Progress() as progress:
+        how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
+        copied = _run(servers, lambda client: client.move_queue(queue, to, source=source, **how))
+    way = "and all its state" if copied.is_exact else "by publishing them again"
+    text = f"moved {queue} to {to}, with {copied:,} messages, {way}"
+    print_result(as_json, text, queue=queue, to=to, messages=int(copied), exact=copied.is_exact)
+
+
+@app.command()
+@takes(FIXED | CHANGEABLE)
+def create(
+    name: QueueArgument,
+    cluster: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Repeat to split it. Default: the least utilized one."),
+    ] = None,
+    prefer: Annotated[
+        str,
+        typer.Option(
+            **choice(("order", "availability")),
+            help="Whether the keys of a lost cluster wait for it or use another.",
+        ),
+    ] = "order",
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+    **options: Any,
+) -> None:
+    """Create a federated queue, or adopt an existing one. Partitions and limits are per cluster.
+
+    ```
+    raftq federation create orders --cluster east --cluster west --partitions 4
+    ```
+    """
+    how: dict[str, Any] = {"clusters": cluster or None, "prefer": prefer, **given(options)}
+    made = _run(servers, lambda client: client.create_queue(name, **how))
+    text = f"created {name} on {', '.join(made.clusters)}"
+    print_result(as_json, text, name=name, clusters=made.clusters, prefer=made.prefer)
+
+
+@app.command()
+def delete(
+    name: QueueArgument,
+    force: Annotated[bool, typer.Option("--force", help="Even if it holds messages.")] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete a federated queue on all its clusters.
+
+    ```
+    raftq federation delete orders
+    ```
+    """
+    _run(servers, lambda client: client.delete_queue(name, force=force))
+    print_result(as_json, f"deleted {name}", name=name, deleted=True)

@@ -1,0 +1,295 @@
+"""`raftq mirror`: a continuous copy of a queue on another cluster."""
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+
+import typer
+
+from raftq.cli.framework import spark_jobs
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers
+from raftq.cli.framework.output import print_json, print_note, print_result, print_table, print_text
+from raftq.cli.framework.progress import Progress
+from raftq.cli.queues.standby import follow
+from raftq.cli.replication.federation import cluster_logins
+from raftq.embedded.address import parse_address
+from raftq.env import loop
+from raftq.env.descriptors import open_file_limit
+from raftq.env.network import RealNetwork
+from raftq.env.signals import stop_on_signal, survive_hangup
+from raftq.errors import InvalidArgument
+from raftq.federation.holds import HoldStatus, list_holds, remove_hold
+from raftq.federation.member import ClusterClient
+from raftq.federation.mirror import Mirror, MirrorStats, unknown_hold
+from raftq.federation.receiving import race
+from raftq.federation.registry import Registry
+from raftq.observability.admin_port import METRICS_TYPE, AdminPort, Answer
+from raftq.pending import small_port_limit
+
+if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
+
+_SHUTDOWN_SECONDS: Final = 10.0
+_REPORT_SECONDS: Final = 1.0
+
+_Target = Annotated[
+    str | None, typer.Option(metavar="CLUSTER", help="A URL, or a name in the federation at --url.")
+]
+_Source = Annotated[
+    str | None, typer.Option("--from", metavar="CLUSTER", help="Like --to. Default: --url itself.")
+]
+_TargetQueue = Annotated[
+    str | None, typer.Option(metavar="NAME", help="The name of the copy. Default: QUEUE.")
+]
+_Hold = Annotated[
+    str | None, typer.Option(metavar="NAME", help="With --remove: a hold's name, instead of --to.")
+]
+_Standby = Annotated[
+    bool, typer.Option("--standby", help="Follow acks too, and deliver nothing until promoted.")
+]
+_Metrics = Annotated[
+    str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics here.")
+]
+
+
+class _Side(NamedTuple):
+    options: dict[str, Any]
+    pinned_id: str = "0"
+
+    def client(self) -> ClusterClient:
+        client = ClusterClient(**self.options)
+        client.pin(self.pinned_id)
+        return client
+
+
+async def _resolve(cluster: str | None, servers: Servers) -> _Side:
+    if cluster is None or ":" in cluster:
+        return _Side({"url": cluster or servers.url, "timeout": servers.timeout})
+    registry = Registry(servers.url, {"timeout": servers.timeout}, cluster_logins())
+    async with registry.home:
+        record = await registry.registered(cluster)
+    options = registry.options_for(cluster, record.url)
+    return _Side(
+        {"url": record.url, **{k: v for k, v in options.items() if v is not None}}, record.id
+    )
+
+
+def mirror(
+    queue: QueueArgument,
+    to: _Target = None,
+    source: _Source = None,
+    target_queue: _TargetQueue = None,
+    metrics: _Metrics = None,
+    once: Annotated[bool, typer.Option("--once", help="Stop at the present end.")] = False,
+    audit: Annotated[bool, typer.Option("--audit", help="Compare both sides with Spark.")] = False,
+    remove: Annotated[bool, typer.Option("--remove", help="End a stopped mirror.")] = False,
+    allow_gaps: spark_jobs.AllowGapsOption = False,
+    master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+    show: Annotated[bool, typer.Option("--list", help="List the source's holds.")] = False,
+    hold: _Hold = None,
+    standby: _Standby = False,
+) -> None:
+    """Copy a queue to another cluster continuously, exactly once and in order.
+
+    It keeps no local state and continues where it stopped. Meanwhile a hold keeps uncopied messages
+    on the source's disk, until you run it with --remove, which works without the target. The copy
+    follows the source's options. --audit exits with 1 unless the copy delivers what the source does.
+
+    With --standby, QUEUE can be several names or patterns, separated by commas. The copies get the
+    queues' whole state, and serve no client until `raftq queue promote`. The source needs no hold.
+
+    ```
+    raftq mirror orders --from raftq://east:7400 --to raftq://west:7400
+    raftq mirror orders --from east --to west --metrics 127.0.0.1:9400
+    raftq mirror orders --from east --to west --audit
+    raftq mirror orders --from east --list
+    raftq mirror orders --from east --to west --remove
+    raftq mirror 'orders*,mails' --from east --to west --standby
+    ```
+    """
+    if once + audit + remove + show > 1:
+        raise typer.BadParameter("give at most one of --once, --audit, --remove and --list")
+    if standby and (audit or remove or show or allow_gaps):
+        raise typer.BadParameter(
+            "--standby takes no --audit, --remove, --list or --allow-gaps; to end it, stop it and "
+            "delete or promote its queues"
+        )
+    if hold is not None and not remove:
+        raise typer.BadParameter("--hold needs --remove")
+    if show or hold is not None:
+        if to or target_queue:
+            raise typer.BadParameter("--list and --hold take no --to or --target-queue")
+    elif to is None and not remove:
+        raise typer.BadParameter("give --to, the cluster to copy to")
+    if not (once or audit or remove or show):
+        survive_hangup()
+    origin = loop.run(_resolve(source, servers))
+    if show:
+        _list(origin, queue, as_json=as_json)
+        return
+    if remove:
+        target = None
+        with suppress(InvalidArgument):  # A lost cluster may have left the federation.
+            target = loop.run(_resolve(to, servers)) if to else None
+        loop.run(_remove(origin, target, queue, target_queue, hold))
+        text = f"the source no longer keeps messages of {queue} for this mirror"
+        print_result(as_json, text, queue=queue, removed=True)
+        return
+    sides = [origin, loop.run(_resolve(to, servers))]
+    if audit:
+        _audit(sides, queue, target_queue, master, as_json=as_json)
+        return
+    if standby:
+        loop.run(_follow(sides, queue, target_queue, metrics, once=once, as_json=as_json))
+        return
+    loop.run(
+        _copy(
+            sides, queue, target_queue, metrics, allow_gaps=allow_gaps, once=once, as_json=as_json
+        )
+    )
+
+
+async def _copy(
+    sides: list[_Side],
+    queue: str,
+    target_queue: str | None,
+    metrics: str | None,
+    *,
+    allow_gaps: bool,
+    once: bool,
+    as_json: bool,
+) -> None:
+    async with sides[0].client() as reader, sides[1].client() as writer:
+        job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
+        async with _serving(metrics, _collector(queue, job.stats)) if metrics else nullcontext():
+            await _run(job, queue, once=once, as_json=as_json)
+        await writer.close(flush=False)  # The next run resumes after what was stored.
+
+
+async def _follow(
+    sides: list[_Side],
+    patterns: str,
+    target_queue: str | None,
+    metrics: str | None,
+    *,
+    once: bool,
+    as_json: bool,
+) -> None:
+    from raftq.standby.metrics import StandbyCollector  # noqa: PLC0415
+    from raftq.standby.mirror import StandbyMirror  # noqa: PLC0415
+
+    async with sides[0].client() as reader, sides[1].client() as writer:
+        job = StandbyMirror(reader, writer, patterns, target_queue)
+        async with _serving(metrics, StandbyCollector(job.progress)) if metrics else nullcontext():
+            await follow(job, patterns, once=once, as_json=as_json)
+
+
+def _list(source: _Side, queue: str, *, as_json: bool) -> None:
+    async def fetch() -> list[HoldStatus]:
+        async with source.client() as client:
+            return await list_holds(client, queue)
+
+    holds = loop.run(fetch())
+    if as_json:
+        print_json({"queue": queue, "holds": list(map(asdict, holds))})
+    elif holds:
+        rows = [(each.name, each.target or "(a subscription)", each.messages) for each in holds]
+        print_table(("hold", "target", "messages"), rows)
+    else:
+        print_text(f"{queue} has no holds")
+
+
+async def _remove(
+    source: _Side, target: _Side | None, queue: str, target_queue: str | None, hold: str | None
+) -> None:
+    async with source.client() as reader:
+        if target is not None:
+            # Not connected up front, because it may be gone.
+            writer = target.client()
+            try:
+                await Mirror(reader, writer, queue, target_queue).remove()
+            finally:
+                await writer.close()
+        elif holds := await list_holds(reader, queue):
+            if hold is None or hold not in [each.name for each in holds]:
+                problem = f"there is no hold {hold!r}" if hold else "--to names no known cluster"
+                raise unknown_hold(queue, problem, holds)
+            await remove_hold(reader, queue, hold)
+        if others := await list_holds(reader, queue):
+            print_note(f"{queue} still has holds for other targets ({len(others)}); see --list")
+
+
+async def _run(job: Mirror, queue: str, *, once: bool, as_json: bool) -> None:
+    stopping = asyncio.Event()
+
+    async def report() -> None:
+        shown: dict[str, Any] = {}
+        with Progress() as progress:
+            if not as_json:
+                progress.phase(f"mirroring {queue}")
+            while True:
+                await asyncio.sleep(_REPORT_SECONDS)
+                stats = await job.measure()
+                progress.advance(stats.copied, _lag(stats))
+                if as_json and not once and shown != (shown := asdict(stats)):
+                    print_json({"queue": queue, **shown})
+
+    numbers = () if once else (signal.SIGTERM,)
+    with stop_on_signal(stopping.set, seconds=_SHUTDOWN_SECONDS, numbers=numbers):
+        await race([lambda: job.run(once=once), report, stopping.wait])
+    stats = await job.measure() if once else job.stats
+    text = f"copied {stats.copied:,} messages, skipped {stats.skipped:,}, {_lag(stats)}"
+    print_result(as_json, text, queue=queue, **asdict(stats))
+
+
+def _lag(stats: MirrorStats) -> str:
+    return "lag unknown" if stats.lag is None else f"lag {stats.lag:,}"
+
+
+def _collector(queue: str, stats: MirrorStats) -> "Collector":
+    from raftq.federation.metrics import MirrorCollector  # noqa: PLC0415
+
+    return MirrorCollector(queue, stats)
+
+
+@asynccontextmanager
+async def _serving(listen: str, collector: "Collector") -> AsyncIterator[None]:
+    from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415
+
+    registry, address = CollectorRegistry(), parse_address(listen)
+    registry.register(collector)
+    pages = dict.fromkeys(
+        ("/metrics", "/"), lambda: Answer(200, METRICS_TYPE, generate_latest(registry))
+    )
+    port = AdminPort(pages, small_port_limit(open_file_limit()))
+    listener = await RealNetwork().listen(address.host, address.port, port)
+    print_note(f"metrics at http://{address.host}:{listener.address[1]}/metrics")
+    try:
+        yield
+    finally:
+        listener.close()
+        port.close()
+
+
+def _audit(
+    sides: list[_Side], queue: str, target_queue: str | None, master: str, *, as_json: bool
+) -> None:
+    with spark_jobs.spark_errors(), Progress() as progress:
+        from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
+        from raftq.spark.pipeline.mirror_audit import audit_mirror  # noqa: PLC0415
+
+        progress.phase("comparing both sides")
+        source, target = (Connection.resolve(**side.options) for side in sides)
+        report = audit_mirror(source, target, queue, target_queue, master=master)
+    if as_json:
+        print_json({"queue": queue, "verdict": report.verdict, **asdict(report)})
+    else:
+        print_table(("finding", "messages"), asdict(report).items())
+        print_text(f"verdict: {report.verdict}")
+    if report.verdict != "match":
+        raise typer.Exit(1)

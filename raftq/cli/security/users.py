@@ -1,0 +1,373 @@
+"""`raftq user` and `raftq quota`: users, permissions, tokens, access keys and quotas."""
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.declared import App
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, SIZE, JsonOption, Servers
+from raftq.cli.framework.output import iso, print_note, print_result, print_table
+from raftq.cli.framework.passwords import new_password
+from raftq.client.administration.users import Quota
+from raftq.security.permissions import CLUSTER_PERMISSIONS, User
+
+app = App(
+    no_args_is_help=True,
+    help="""Manage users, permissions, tokens and access keys.
+
+    Start the nodes with RAFTQ_ADMIN_PASSWORD to create the user `admin`. Every command logs in with
+    RAFTQ_USER and RAFTQ_PASSWORD, with RAFTQ_TOKEN, or with USER:PASSWORD@ in the URL.
+    """,
+)
+tokens = App(no_args_is_help=True, help="Revocable credentials for services.")
+access_keys = App(no_args_is_help=True, help="Credentials for the SQS gateway.")
+quotas = App(no_args_is_help=True, help="Limit what users and queues may use.")
+app.add_typer(tokens, name="token")
+app.add_typer(access_keys, name="access-key")
+
+Name = Annotated[str, typer.Argument(metavar="USER", help="The user's name.")]
+AnyName = Annotated[str | None, typer.Argument(metavar="[USER]", help="The user's name.")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")]
+Permissions = Annotated[
+    list[str],
+    typer.Argument(metavar="PERMISSION...", help="send, receive, manage, audit or admin."),
+]
+Queues = Annotated[
+    str,
+    typer.Option(
+        "--queues", "--queue", metavar="PATTERN", help="A queue name; `*` matches any characters."
+    ),
+]
+PasswordFile = Annotated[
+    Path | None,
+    typer.Option(**FILE, help="Read the password from this file instead of a prompt or a pipe."),
+]
+
+
+def _rows(as_json: bool, key: str, rows: list[dict[str, Any]]) -> None:
+    if rows and not as_json:
+        print_table([name.replace("_", " ") for name in rows[0]], [[*row.values()] for row in rows])
+    else:
+        print_result(as_json, f"no {key.replace('_', ' ')}", **{key: rows})
+
+
+def _user_map(user: User) -> dict[str, Any]:
+    return {"name": user.name, "grants": [grant._asdict() for grant in user.grants]}
+
+
+def _grants(user: User) -> str:
+    texts = [
+        name if name in CLUSTER_PERMISSIONS else f"{name} on {queues}"
+        for name, queues in user.grants
+    ]
+    return ", ".join(texts) or "no permissions"
+
+
+@app.command("create")
+def create(
+    name: Name,
+    password_file: PasswordFile = None,
+    no_password: Annotated[
+        bool, typer.Option("--no-password", help="For tokens and access keys only.")
+    ] = False,
+    staged: Annotated[
+        bool, typer.Option("--staged", help="Leave an open cluster open, to prepare its users.")
+    ] = False,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Create a user without permissions.
+
+    On an open cluster, unless --staged, this turns access control on for good and makes the user an
+    administrator.
+
+    ```
+    raftq user create alice
+    raftq user create shop --password-file shop.txt
+    ```
+    """
+    if no_password and password_file:
+        raise typer.BadParameter("give either --no-password or --password-file")
+    password = None if no_password else new_password(password_file)
+    user = with_client(servers, lambda client: client.create_user(name, password, staged=staged))
+    print_result(as_json, f"created user {name}: {_grants(user)}", **_user_map(user))
+    if user.grants:
+        print_note("the cluster now requires a login: set RAFTQ_USER and RAFTQ_PASSWORD")
+
+
+@app.command("delete")
+def delete(
+    name: Name,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete a user with their tokens and access keys, and disconnect them.
+
+    ```
+    raftq user delete alice
+    ```
+    """
+    with_client(servers, lambda client: client.delete_user(name))
+    print_result(as_json, f"deleted user {name}", deleted=name)
+
+
+@app.command("list")
+def list_users(
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """List the users and their permissions.
+
+    ```
+    raftq user list
+    ```
+    """
+    users = with_client(servers, lambda client: client.list_users())
+    rows = [
+        _user_map(user) if as_json else {"user": user.name, "permissions": _grants(user)}
+        for user in users
+    ]
+    _rows(as_json, "users", rows)
+
+
+@app.command("whoami")
+def whoami(
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Show who you are logged in as, and your permissions.
+
+    ```
+    raftq user whoami
+    ```
+    """
+    user = with_client(servers, lambda client: client.whoami())
+    text = f"{user.name}: {_grants(user)}" if user.name else "this cluster is open to everyone"
+    print_result(as_json, text, **_user_map(user))
+
+
+@app.command("passwd")
+def passwd(
+    name: Name,
+    password_file: PasswordFile = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Change a password. Clients that logged in with the old one are disconnected.
+
+    ```
+    raftq user passwd alice
+    ```
+    """
+    password = new_password(password_file)
+    with_client(servers, lambda client: client.set_password(name, password))
+    print_result(as_json, f"changed the password of {name}", user=name)
+
+
+@app.command("grant")
+def grant(
+    name: Name,
+    permissions: Permissions,
+    queues: Queues = "*",
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Give permissions on queues (send, receive, manage) or on the cluster (audit, admin).
+
+    ```
+    raftq user grant shop send receive --queues 'orders*'
+    raftq user grant alice audit
+    ```
+    """
+    names = " ".join(permissions).replace(",", " ").split()
+    with_client(servers, lambda client: client.grant(name, names, queues))
+    text = f"granted {', '.join(names)} on {queues} to {name}"
+    print_result(as_json, text, user=name, granted=names, queues=queues)
+
+
+@app.command("revoke")
+def revoke(
+    name: Name,
+    permissions: Permissions,
+    queues: Queues = "*",
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Take permissions away, also from open connections.
+
+    ```
+    raftq user revoke shop send receive --queues 'orders*'
+    raftq user revoke shop send
+    ```
+    """
+    names = " ".join(permissions).replace(",", " ").split()
+    with_client(servers, lambda client: client.revoke(name, names, queues))
+    text = f"revoked {', '.join(names)} on {queues} from {name}"
+    print_result(as_json, text, user=name, revoked=names, queues=queues)
+
+
+@tokens.command("create")
+def create_token(
+    name: AnyName = None,
+    expires_in: Annotated[
+        float | None, typer.Option(**DURATION, help="Like 12h or 90d. Default: never.")
+    ] = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Print a new token for RAFTQ_TOKEN, by default for yourself. It is shown only once.
+
+    ```
+    raftq user token create shop --expires-in 90d
+    ```
+    """
+    token = with_client(servers, lambda client: client.create_token(name, expires_in=expires_in))
+    expiry = {"expires_at": token.expires_at and iso(token.expires_at)}
+    print_result(as_json, str(token.secret), **asdict(token) | expiry)
+
+
+@tokens.command("list")
+def list_tokens(
+    name: AnyName = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """List the valid tokens, without their secrets.
+
+    ```
+    raftq user token list shop
+    ```
+    """
+    found = with_client(servers, lambda client: client.list_tokens(name))
+    rows = [
+        {"id": each.id, "user": each.user, "expires_at": each.expires_at and iso(each.expires_at)}
+        for each in found
+    ]
+    _rows(as_json, "tokens", rows)
+
+
+@tokens.command("revoke")
+def revoke_token(
+    token: Id,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Revoke a token and close the connections that use it.
+
+    ```
+    raftq user token revoke rqt_0123456789abcdef
+    ```
+    """
+    token_id = token.partition(".")[0]
+    with_client(servers, lambda client: client.revoke_token(token_id))
+    print_result(as_json, f"revoked token {token_id}", revoked=token_id)
+
+
+@access_keys.command("create")
+def create_access_key(
+    name: Name,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Print a new access key for SQS clients. The secret is shown only once.
+
+    ```
+    raftq user access-key create shop
+    ```
+    """
+    key = with_client(servers, lambda client: client.create_access_key(name))
+    text = f"export AWS_ACCESS_KEY_ID={key.id} AWS_SECRET_ACCESS_KEY={key.secret}"
+    print_result(as_json, text, **asdict(key))
+
+
+@access_keys.command("list")
+def list_access_keys(
+    name: AnyName = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """List the access keys, without their secrets.
+
+    ```
+    raftq user access-key list
+    ```
+    """
+    keys = with_client(servers, lambda client: client.list_access_keys(name))
+    _rows(as_json, "access_keys", [{"id": key.id, "user": key.user} for key in keys])
+
+
+@access_keys.command("delete")
+def delete_access_key(
+    key_id: Id,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete an access key.
+
+    ```
+    raftq user access-key delete RQABCDEFGHIJKLMNOPQR
+    ```
+    """
+    with_client(servers, lambda client: client.delete_access_key(key_id))
+    print_result(as_json, f"deleted access key {key_id}", deleted=key_id)
+
+
+@quotas.command("set")
+def set_quota(
+    user: Annotated[str | None, typer.Option(help="The user to limit.")] = None,
+    queue: Annotated[str | None, typer.Option(help="The queue to limit.")] = None,
+    messages_per_second: Annotated[
+        int | None, typer.Option(min=1, help="Messages sent, in the whole cluster.")
+    ] = None,
+    bytes_per_second: Annotated[
+        int | None, typer.Option(**SIZE, help="Bytes sent, in the whole cluster.")
+    ] = None,
+    connections: Annotated[
+        int | None, typer.Option(min=1, help="Connections to each node.")
+    ] = None,
+    queues: Annotated[
+        int | None, typer.Option(min=1, help="Queues that the user has created.")
+    ] = None,
+    stored_bytes: Annotated[
+        int | None,
+        typer.Option(**SIZE, help="Bytes stored in the queues that the user has created."),
+    ] = None,
+    producers: Annotated[
+        int | None, typer.Option(min=1, help="The user's named producers in each group.")
+    ] = None,
+    sessions: Annotated[
+        int | None, typer.Option(min=1, help="The user's sessions in each group.")
+    ] = None,
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Replace the quota of a user or a queue. A limit that is left out is lifted.
+
+    ```
+    raftq quota set --user shop --messages-per-second 1000 --connections 20
+    raftq quota set --user billing --queues 50 --stored-bytes 10GB
+    raftq quota set --queue orders --bytes-per-second 10MB
+    ```
+    """
+    limits = (messages_per_second, bytes_per_second, connections)
+    quota = asdict(Quota(user, queue, *limits, queues, stored_bytes, producers, sessions))
+    with_client(servers, lambda client: client.set_quota(**quota))
+    _rows(as_json, "quotas", [quota])
+
+
+@quotas.command("list")
+def list_quotas(
+    servers: Servers = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """List the quotas.
+
+    ```
+    raftq quota list
+    ```
+    """
+    found = with_client(servers, lambda client: client.list_quotas())
+    _rows(as_json, "quotas", [asdict(quota) for quota in found])

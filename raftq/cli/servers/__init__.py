@@ -1,0 +1,1 @@
+"""Commands that run a server: a node, a local cluster or the gateway."""
