@@ -30,7 +30,7 @@ from raftq.errors import (
     QueueNotFound,
     Timeout,
 )
-from raftq.federation.copying import options_of
+from raftq.federation.copying.partition import options_of
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.wire import operations as ops
 

@@ -16,8 +16,8 @@ from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.launcher.processes import Processes
 from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.recordings.sources import Source
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.sources import Source
 
 
 @contextmanager

@@ -1,13 +1,13 @@
 """Independent clusters behind one name. There is no federation process: all of this runs in clients.
 
-- `member`: the connection to one cluster, and its health.
-- `registry`: the home cluster's tables, cached.
-- `sending`, `producer`, `receiving`, `consumer`, `polled`, `message`, `queues`: operations across the parts of a queue.
-- `copying`, with `repeats`, `cancellations` and `publish_options`: the exactly-once copy of a partition.
-- `mirror`, with `holds`, `lineage` and `following`; `comparison` audits it.
-- `exact_move`, with `move_ending`, `stalled_moves` and `origin`: a part moves with all its state.
-  `part_producer` finishes a client's sends in the new cluster.
-- `move`, with `move_checks`: a part moves by publishing its messages again.
-- `admin`: adding, draining and removing clusters.
 - `client`, `blocking`: the public clients.
+- `sending`, `producer`, `receiving`, `consumer`, `polled`, `message`, `queues`: operations across the parts of a queue.
+- `admin`: adding, draining and removing clusters.
+- `moves/`: moves a part to another cluster.
+- `mirrors/`: keeps a continuous copy of a queue on another cluster.
+- `copying/`: copies a partition by publishing its messages again, for mirrors and for some moves.
+- `clusters/`: the registry of member clusters, and their health.
+- `member`: the connection to one cluster. `part_producer` follows a part to its new cluster.
+
+A module that defines a public class stays where it is, because pickles name it.
 """

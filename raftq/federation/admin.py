@@ -20,17 +20,17 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.federation import move_ending
-from raftq.federation.exact_move import held_messages, move_exactly, obstacle
-from raftq.federation.health import ClusterRow, FederationStatus, least_utilized, survey
+from raftq.federation.clusters.health import ClusterRow, FederationStatus, least_utilized, survey
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.clusters.tenancy import check_quotas
 from raftq.federation.member import ClusterClient, Member, log
-from raftq.federation.move import PartMove, Progress, adopt_copy, close_part
-from raftq.federation.move_checks import check_move
+from raftq.federation.moves import ending
+from raftq.federation.moves.checks import check_move
+from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
+from raftq.federation.moves.republishing import PartMove, Progress, adopt_copy, close_part
+from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
-from raftq.federation.registry import Registry
 from raftq.federation.sending import moving_error
-from raftq.federation.stalled_moves import is_paused
-from raftq.federation.tenancy import check_quotas
 from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
 from raftq.wire import operations as ops
 
@@ -55,8 +55,8 @@ async def _why_not_exact(queue: QueueRecord, source: Member, target: Member) -> 
     move = queue.layout.move
     if target.name in queue.layout.parts:
         return f"cluster {target.name!r} has a part of it already"
-    copy = await move_ending.find_queue(target, queue.name) if move else None
-    is_marked = copy is not None and move_ending.attempt_of(copy) is not None
+    copy = await ending.find_queue(target, queue.name) if move else None
+    is_marked = copy is not None and ending.attempt_of(copy) is not None
     if move and (move.phase == "switching" or (copy is not None and not is_marked)):
         return "the move was begun that way"
     reason = await obstacle(source, target)
@@ -67,11 +67,11 @@ async def _why_not_exact(queue: QueueRecord, source: Member, target: Member) -> 
 
 async def _keep_copy(target: Member, copy: QueueInfo) -> bool:
     """After the loss of its source. An exact copy is of use only if it is complete."""
-    if move_ending.attempt_of(copy) is None:
+    if ending.attempt_of(copy) is None:
         await adopt_copy(target, copy.name)
         return True
-    if imported := await move_ending.import_of(target, copy.id):
-        await move_ending.copy_config(target, copy.id, copy.config, None)
+    if imported := await ending.import_of(target, copy.id):
+        await ending.copy_config(target, copy.id, copy.config, None)
         with suppress(InvalidArgument):
             reply = await target.call(ops.END_MOVE(move=imported["move"], switch=True))
             if reply["move"]["phase"] == "switched":
@@ -82,7 +82,7 @@ async def _keep_copy(target: Member, copy: QueueInfo) -> bool:
 
 async def _reopen(queue: QueueRecord, member: Member) -> None:
     """Release 0.2.0 ends a move in the registry without telling a source that is fenced or closed."""
-    await move_ending.clean_source(queue, member)
+    await ending.clean_source(queue, member)
     part = queue.layout.parts[member.name]
     found = await member.departure(queue.name, part)
     if found.has_left and not found.move:
@@ -240,9 +240,9 @@ class FederationAdministration:
     async def _without_ending(self, queue: QueueRecord) -> QueueRecord:
         """The record after finishing an exact move that is decided or cancelled."""
         if queue.layout.is_switching_exactly:
-            return await move_ending.finish(self._registry, queue)
+            return await ending.finish(self._registry, queue)
         if queue.layout.is_cancelling:
-            return await move_ending.finish_cancelling(self._registry, queue)
+            return await ending.finish_cancelling(self._registry, queue)
         return queue
 
     async def _prepare_move(
@@ -251,8 +251,8 @@ class FederationAdministration:
         """Check all remaining parts, so that none moves if a later one cannot."""
         target, *sources = members = [self._registry.member(each) for each in (to, *parts)]
         await gather(member.reach() for member in members)
-        await gather(move_ending.clean_source(queue, each) for each in sources)
-        await move_ending.remove_copy(queue, target)
+        await gather(ending.clean_source(queue, each) for each in sources)
+        await ending.remove_copy(queue, target)
         is_merge = to in queue.layout.parts
         await check_move(
             queue.name, sources, target, is_merge=is_merge, is_exact=is_exact, redrive=redrive
@@ -279,9 +279,9 @@ class FederationAdministration:
         elif move.phase == "switching":
             raise moving_error(name, queue.layout)
         elif queue.layout.is_cancelling:
-            await move_ending.finish_cancelling(registry, queue)
+            await ending.finish_cancelling(registry, queue)
         elif move.target not in queue.layout.parts and await self._may_be_exact(name, move):
-            ended = await move_ending.give_up(registry, queue)
+            ended = await ending.give_up(registry, queue)
             if move.source not in ended.layout.parts:
                 raise Busy(f"queue {name!r} has moved meanwhile; move it back instead")
             await self._delete_copy(ended, move.target)
@@ -293,8 +293,8 @@ class FederationAdministration:
         if move.phase == "copying":
             target = self._registry.member(move.target)
             with suppress(RaftqError):
-                copy = await target.run(move_ending.find_queue(target, name))
-                return copy is None or move_ending.attempt_of(copy) is not None
+                copy = await target.run(ending.find_queue(target, name))
+                return copy is None or ending.attempt_of(copy) is not None
         return True
 
     async def _delete_copy(self, queue: QueueRecord, cluster: str) -> None:
@@ -302,9 +302,9 @@ class FederationAdministration:
             return
         target, name = self._registry.member(cluster), queue.name
         try:
-            await target.run(move_ending.remove_copy(queue, target))
-            copy = await move_ending.find_queue(target, name)
-            if copy is None or move_ending.attempt_of(copy) is not None:
+            await target.run(ending.remove_copy(queue, target))
+            copy = await ending.find_queue(target, name)
+            if copy is None or ending.attempt_of(copy) is not None:
                 return
             if cluster in (await self._registry.fetch(name)).layout.involved:
                 return  # A later move has made it.
@@ -394,16 +394,16 @@ class FederationAdministration:
     async def _abandon(self, queue: QueueRecord, cluster: str) -> None:
         registry, move = self._registry, queue.layout.move
         if move and queue.layout.is_switching_exactly and cluster == move.source:
-            await move_ending.finish(registry, queue, is_source_lost=True)
+            await ending.finish(registry, queue, is_source_lost=True)
             return
         if move and queue.layout.is_switching_exactly and cluster == move.target:
-            queue = await move_ending.without_target(registry, queue)
+            queue = await ending.without_target(registry, queue)
         layout, move = queue.layout, queue.layout.move
         parts = {name: part for name, part in layout.parts.items() if name != cluster}
         others = sorted(parts)
         if move and move.source == cluster != move.target:
             target = registry.member(move.target)
-            copy = await move_ending.find_queue(target, queue.name)
+            copy = await ending.find_queue(target, queue.name)
             if copy is not None and await _keep_copy(target, copy):
                 parts[move.target], others = copy.id, [move.target]
         if not parts:

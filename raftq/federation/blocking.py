@@ -11,9 +11,9 @@ from raftq.client.blocking.producer import BlockingPendingReceipt, BlockingProdu
 from raftq.client.blocking.wrappers import blocking, blocking_factory, documented_by
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.federation.client import AsyncFederatedClient, BaseFederatedClient
+from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage
 from raftq.federation.producer import FederatedProducer
-from raftq.federation.registry import ClusterOptions
 from raftq.federation.sending import FederatedReceipt
 from raftq.parsing import Duration
 

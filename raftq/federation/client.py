@@ -19,14 +19,15 @@ from raftq.client.options import ManyOptions, MessageOptions, text_bytes
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt
-from raftq.federation import receiving, stalled_moves
+from raftq.federation import receiving
 from raftq.federation.admin import FederationAdministration
+from raftq.federation.clusters.registry import ClusterOptions, Registry
 from raftq.federation.consumer import FederatedConsumer
 from raftq.federation.member import Member
 from raftq.federation.message import AnyFederated, FederatedMessage, cluster_of
+from raftq.federation.moves import stalled
 from raftq.federation.producer import FederatedProducer
 from raftq.federation.queues import QueueAdministration
-from raftq.federation.registry import ClusterOptions, Registry
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, Sender
 from raftq.parsing import Duration, Size
 
@@ -52,7 +53,7 @@ class BaseFederatedClient(
         self.timeout = registry.timeout
         self._sender = Sender(registry)
         self._manage(registry.resources)
-        registry.watch_move = stalled_moves.watch
+        registry.watch_move = stalled.watch
         registry.keep_open = self._finalizer
 
     def _reopen(self) -> None:

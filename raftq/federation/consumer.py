@@ -10,10 +10,10 @@ from typing import Any, Final, Generic, Self
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
+from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import Member
 from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
-from raftq.federation.registry import Registry
 
 _FOLLOW_SECONDS: Final = 0.2
 

@@ -13,10 +13,10 @@ from raftq.client.message import BaseMessage, Nack
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.client import BaseFederatedClient
+from raftq.federation.clusters.registry import Registry
 from raftq.federation.consumer import FederatedConsumer
 from raftq.federation.member import Member
 from raftq.federation.receiving import rotated
-from raftq.federation.registry import Registry
 
 
 class PolledParts(FederatedConsumer[Any]):

@@ -17,9 +17,9 @@ from raftq.client.producing.producer import BUFFER_BYTES, FAILURES_MAX, too_larg
 from raftq.client.transport.retry import final_error
 from raftq.env.process import thread_id
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import Member
 from raftq.federation.receiving import race
-from raftq.federation.registry import Registry
 from raftq.federation.sending import Call, FederatedReceipt, FederatedReceipts, Sender
 
 _MESSAGE_OVERHEAD: Final = 512

@@ -27,12 +27,12 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.federation.copying import options_of
-from raftq.federation.health import least_utilized
+from raftq.federation.clusters.health import least_utilized
+from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
+from raftq.federation.clusters.tenancy import create_part
+from raftq.federation.copying.partition import options_of
 from raftq.federation.member import Member
-from raftq.federation.registry import REFRESH_SECONDS, Registry
 from raftq.federation.sending import moving_error
-from raftq.federation.tenancy import create_part
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq.errors import QueueNotFound, RaftqError
+from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.member import Member
-from raftq.federation.registry import REFRESH_SECONDS, Registry
 
 _RETRY_SECONDS: Final = 0.05
 Item = TypeVar("Item")

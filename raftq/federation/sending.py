@@ -10,9 +10,9 @@ from raftq.client.producing.many import check_extras
 from raftq.client.producing.producer import DEFAULT_WINDOW, Results
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
+from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import Member, ProducerKey
 from raftq.federation.part_producer import MovedReceipts
-from raftq.federation.registry import Registry
 from raftq.placement.federation import Layout
 
 _RETRY_SECONDS: Final = 0.05

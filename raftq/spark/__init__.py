@@ -1,16 +1,15 @@
 """Spark for raftq: an embedded local Spark, the data source "raftq", audits and replay.
 
-    java.py      finds a Java that Spark can run on, and a JAVA_HOME that Spark can start
-    session.py   starts a Spark session in this process, and cleans up after it
-    source.py    the data source; file_options.py, file_reader.py and tables.py serve file reads
-    options.py   parses the options of all reads and writes
-    plan.py      from replicas to tasks; remote.py fetches their files from running nodes
-    rows.py, columns.py, messages.py, events.py    from log entries to Arrow record batches
-    run.py       `audit`: logs.py scans, ledger.py loads ledgers, questions.py runs audits/
-    tasks.py     runs functions on executors; machine_replay.py replays logs in one
-    report.py, activity.py, html_report.py    an audit's result
-    backups/     reads and audits a backup; backup_tables.py serves it to the data source
+    run.py       `audit`; report.py is its result, and ledger.py loads its client ledgers
+    source.py    the data source; tables.py has its schemas, and options.py parses its options
+    usage.py     adds up usage records
+    audits/      audits data directories
+    files/       the data source's reads of data directories and backups
     pipeline/    the live source, the sink, export and replay
+    backups/     reads and audits a backup
+    logs/        reads Raft logs from data directories
+    tasks.py     runs functions on executors
+    session.py   starts and stops a Spark session in this process; java.py finds a Java for it
 
 Rules:
 

@@ -17,7 +17,7 @@ from raftq.errors import InvalidArgument
 from raftq.limits import MIB
 from raftq.parsing import normalize_choice
 from raftq.past.inventory import NodeFiles, data_directories, local_nodes
-from raftq.spark.logs import Logs, read_logs
+from raftq.spark.audits.scanned_logs import Logs, read_logs
 from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
 from raftq.spark.session import is_local, missing_package, session
 from raftq.spark.tasks import IN_PROCESS, Tasks
@@ -175,7 +175,7 @@ def _prepare_backup(
     try:
         from raftq.spark.backups.audit import BackupAudit, LedgerClaims, chosen_audits  # noqa: PLC0415
         from raftq.spark.backups.location import find_backup  # noqa: PLC0415
-        from raftq.spark.file_options import source_path  # noqa: PLC0415 - optional dependencies.
+        from raftq.spark.files.options import source_path  # noqa: PLC0415 - optional dependencies.
         from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
     except ImportError as error:
         raise missing_package(error) from error
@@ -211,13 +211,13 @@ def _prepare(
         raise InvalidArgument("give either data directories or the URL of a cluster (--url)")
     try:
         # Before there are threads: two that import at once may each see half a package.
-        import_module("raftq.spark.questions")
+        import_module("raftq.spark.audits.runner")
     except ImportError as error:
         raise missing_package(error) from error
-    from raftq.spark.file_options import local_path  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.files.options import local_path  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.files.remote import remote_nodes  # noqa: PLC0415
     from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
     from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
-    from raftq.spark.remote import remote_nodes  # noqa: PLC0415
 
     # Ledgers are read before logs, so that a running client's newest rows are in the logs too.
     ledgers = None if ledger is None else read_ledgers(_listed(ledger))
@@ -238,7 +238,7 @@ def _run(
     *,
     is_complete: bool,
 ) -> AuditReport:
-    from raftq.spark.questions import questions  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.audits.runner import questions  # noqa: PLC0415 - optional dependencies.
 
     sources, nodes, ledgers, chosen, begun = request
     steps = len(chosen) + 2

@@ -17,10 +17,11 @@ from pyspark.sql.datasource import DataSource, DataSourceReader
 from pyspark.sql.types import StructType
 
 from raftq.errors import InvalidArgument
-from raftq.spark.file_options import parse_options
-from raftq.spark.file_reader import RaftqReader
+from raftq.spark.files.options import parse_options
+from raftq.spark.files.reader import RaftqReader
 from raftq.spark.options import is_live
-from raftq.spark.pipeline import live, sink
+from raftq.spark.pipeline import live
+from raftq.spark.pipeline.writing import sink
 from raftq.spark.tables import arrow_schema, schema_of
 
 __all__ = ["FORMAT", "RaftqDataSource", "RaftqReader", "arrow_schema", "read_table", "register"]

@@ -21,7 +21,7 @@ Rules:
    row with what its stamp says (queue, partition, base_offset, count) and `body_released`; what only
    the body knew is null. It has no rows in `messages`.
 7. `error` is null but for `onError=row`, where it says why the rest of a row is missing.
-8. A move copies batches. `batches` and `messages` have only the `chosen` copy (`raftq.spark.copies`),
+8. A move copies batches. `batches` and `messages` have only the `chosen` copy (`raftq.spark.logs.copies`),
    unless `copies=all`; the `batches` of an entry are all of them.
 """
 

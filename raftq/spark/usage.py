@@ -12,8 +12,8 @@ from raftq.parsing import parse_choice
 from raftq.security.permissions import USAGE_QUEUE
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.connection import iterate
-from raftq.spark.pipeline.recording import Cursor, Recording
-from raftq.spark.pipeline.sources import Source, open_recording
+from raftq.spark.pipeline.recordings.recording import Cursor, Recording
+from raftq.spark.pipeline.recordings.sources import Source, open_recording
 
 COUNTERS: Final = ("sent", "sent_bytes", "received", "received_bytes", "throttled")
 PERIODS: Final = {"minute": 60, "hour": 3_600, "day": 86_400}

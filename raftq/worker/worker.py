@@ -17,9 +17,9 @@ from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
+from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
-from raftq.federation.registry import ClusterOptions
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration
 from raftq.worker.dispatch import Dispatcher, Policy, Runner, WorkerStats

@@ -9,9 +9,9 @@ from itertools import count
 from xxhash import xxh3_64_intdigest
 
 from raftq import AsyncFederatedClient
-from raftq.federation.comparison import Comparison
 from raftq.federation.member import ClusterClient
-from raftq.federation.mirror import producer_name
+from raftq.federation.mirrors.comparison import Comparison
+from raftq.federation.mirrors.mirror import producer_name
 from raftq.host.identity import Member
 from raftq.host.tuning import Tuning
 from raftq.limits import SECOND

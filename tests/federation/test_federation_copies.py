@@ -17,9 +17,9 @@ from federation_world import (
 )
 
 import raftq
-from raftq.federation.holds import list_holds
 from raftq.federation.member import ClusterClient
-from raftq.federation.mirror import Mirror
+from raftq.federation.mirrors.holds import list_holds
+from raftq.federation.mirrors.mirror import Mirror
 from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.sampled

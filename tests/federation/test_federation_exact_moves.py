@@ -20,11 +20,11 @@ from federation_world import (
 
 import raftq
 from raftq.client.transport.routing import Router
-from raftq.federation import move_ending
-from raftq.federation.exact_move import ExactMove
-from raftq.federation.holds import list_holds
-from raftq.federation.mirror import Mirror
-from raftq.federation.move import PartMove
+from raftq.federation.mirrors.holds import list_holds
+from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.moves import ending
+from raftq.federation.moves.exact import ExactMove
+from raftq.federation.moves.republishing import PartMove
 from raftq.partition_copy import PartitionCopy
 from raftq.wire import operations as ops
 
@@ -269,7 +269,7 @@ async def test_a_deleted_copy_is_reported_with_its_cluster(world, client):
 async def test_the_old_part_refuses_everything_until_it_is_deleted(world, client):
     await client.create_queue("q", clusters=["a"], protected=True)
     async with world.direct("a") as a, a.consumer("q") as waiting:
-        await killed_move(world, move_ending, "_complete_config")
+        await killed_move(world, ending, "_complete_config")
         for call in (
             a.send("q", b"x"),
             a.receive("q", wait=1),
@@ -318,13 +318,13 @@ async def test_changes_during_the_copy_arrive(world, client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", ["repeat", "cancel"])
+@pytest.mark.parametrize("sequel", ["repeat", "cancel"])
 @pytest.mark.parametrize(
     "steps",
     [range(15, 48, 4), pytest.param(range(50), marks=pytest.mark.soak)],
     ids=["some", "all"],
 )
-def test_a_mover_can_be_killed_after_any_request(ending, steps):
+def test_a_mover_can_be_killed_after_any_request(sequel, steps):
     async def scenario(world, client):
         for requests in steps:
             await client.create_queue("q", clusters=["a"])
@@ -333,11 +333,11 @@ def test_a_mover_can_be_killed_after_any_request(ending, steps):
                 with killed_after(mover, requests):
                     await mover.move_queue("q", "b")
             sides = await writable(world)
-            if ending == "cancel":
+            if sequel == "cancel":
                 with suppress(raftq.Busy):
                     await client.cancel_move("q")
             queue = await client.get_queue("q")
-            if ending == "repeat" or queue.state == "moving":
+            if sequel == "repeat" or queue.state == "moving":
                 await client.move_queue("q", "b")
                 queue = await client.get_queue("q")
             await assert_only_on(world, client, *queue.clusters)
@@ -489,7 +489,7 @@ async def test_a_cancellation_stays_visible_until_the_source_is_back(world, clie
     await assert_only_on(world, client, "a")
 
 
-@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (move_ending, "finish")])
+@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (ending, "finish")])
 def test_a_running_client_finishes_a_stalled_move(owner, step):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
@@ -523,7 +523,7 @@ def test_the_source_stays_if_a_cluster_has_cancelled_its_side(side):
 
 
 @pytest.mark.parametrize("lost", "ab")
-@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (move_ending, "finish")])
+@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (ending, "finish")])
 def test_removing_a_lost_cluster_keeps_the_other_side(owner, step, lost):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
@@ -585,9 +585,9 @@ def test_without_the_admin_permission_messages_are_published_again(caplog):
         simulate(scenario, members="ab")
 
 
-@pytest.mark.parametrize("ending", ["repeat", "cancel"])
+@pytest.mark.parametrize("sequel", ["repeat", "cancel"])
 @pytest.mark.parametrize("step", ["_enter", "_wait_for_consumers"])
-def test_a_move_that_began_the_old_way_ends_that_way(step, ending, without_admin, monkeypatch):
+def test_a_move_that_began_the_old_way_ends_that_way(step, sequel, without_admin, monkeypatch):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
         await client.send_many("q", numbered(3))
@@ -600,11 +600,11 @@ def test_a_move_that_began_the_old_way_ends_that_way(step, ending, without_admin
         with pytest.raises(Killed):
             await client.move_queue("q", "b")
         monkeypatch.undo()
-        if ending == "repeat":
+        if sequel == "repeat":
             assert not (await client.move_queue("q", "b")).is_exact
         else:
             await client.cancel_move("q")
-        await assert_only_on(world, client, "b" if ending == "repeat" else "a")
+        await assert_only_on(world, client, "b" if sequel == "repeat" else "a")
         assert bodies(await take_all(client)) == numbered(3)
 
     simulate(scenario, members="ab")

@@ -12,7 +12,7 @@ import pytest
 from federation_world import FORGETFUL, simulate, take_all
 
 import raftq
-from raftq.federation.holds import list_holds
+from raftq.federation.mirrors.holds import list_holds
 from raftq.limits import SECOND
 from raftq.wire import operations as ops
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from federation_world import at_level_2, bodies, numbered, simulate, take_all
 
-from raftq.federation.mirror import Mirror
-from raftq.federation.move import PartMove
-from raftq.federation.registry import Registry
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.moves.republishing import PartMove
 
 pytestmark = pytest.mark.sampled
 

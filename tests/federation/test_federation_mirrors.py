@@ -10,9 +10,9 @@ import raftq
 from raftq.batch import ALWAYS_REPEATED
 from raftq.client.options import QueueOptions
 from raftq.client.partitions import Columns
-from raftq.federation.following import _FIXED, _NOT_MIRRORED, _PARTITIONING
-from raftq.federation.holds import hold_name, list_holds, remove_hold
-from raftq.federation.mirror import Mirror, producer_name
+from raftq.federation.mirrors.following import _FIXED, _NOT_MIRRORED, _PARTITIONING
+from raftq.federation.mirrors.holds import hold_name, list_holds, remove_hold
+from raftq.federation.mirrors.mirror import Mirror, producer_name
 from raftq.limits import DELAY_MICROS_MAX
 
 pytestmark = pytest.mark.sampled

@@ -6,7 +6,7 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all
 
 import raftq
-from raftq.federation.mirror import Mirror
+from raftq.federation.mirrors.mirror import Mirror
 
 pytestmark = [pytest.mark.sampled, pytest.mark.usefixtures("without_admin")]
 

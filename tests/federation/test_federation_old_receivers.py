@@ -8,8 +8,8 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, until
 
 from raftq.client.transport import pool
-from raftq.federation.exact_move import ExactMove
 from raftq.federation.member import ClusterClient
+from raftq.federation.moves.exact import ExactMove
 from raftq.partition_copy import PartitionCopy
 from raftq.wire import operations as ops
 

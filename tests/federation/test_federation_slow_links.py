@@ -6,7 +6,7 @@ import random
 import pytest
 from federation_world import simulate
 
-from raftq.federation.mirror import Mirror
+from raftq.federation.mirrors.mirror import Mirror
 from raftq.sim.environment.line import Line
 
 

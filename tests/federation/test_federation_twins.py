@@ -24,8 +24,8 @@ import pytest
 from federation_world import FORGETFUL, audit, simulate, take_all
 
 import raftq
-from raftq.federation.following import _NOT_MIRRORED
-from raftq.federation.mirror import Mirror
+from raftq.federation.mirrors.following import _NOT_MIRRORED
+from raftq.federation.mirrors.mirror import Mirror
 
 pytestmark = pytest.mark.slow
 

@@ -25,9 +25,9 @@ from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
 from raftq.queue.moving import pieces
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import find_backup
-from raftq.spark.file_reader import RaftqReader
-from raftq.spark.pipeline.recording import Cursor
-from raftq.spark.pipeline.sources import backup_at, open_recording
+from raftq.spark.files.reader import RaftqReader
+from raftq.spark.pipeline.recordings.recording import Cursor
+from raftq.spark.pipeline.recordings.sources import backup_at, open_recording
 from raftq.spark.run import audit, audit_with
 from raftq.spark.source import register
 from raftq.spark.tables import arrow_schema, columns_of, schema_of

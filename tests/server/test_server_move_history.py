@@ -41,13 +41,14 @@ from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.structures.chunks import finish
 from raftq.spark.audits import lifecycle
 from raftq.spark.audits import moves as moves_audit
-from raftq.spark.copies import find_copies
-from raftq.spark.history import read_history
-from raftq.spark.logs import read_logs
-from raftq.spark.pipeline import archive, blocks, log_files
+from raftq.spark.audits.history import read_history
+from raftq.spark.audits.scanned_logs import read_logs
+from raftq.spark.logs.copies import find_copies
+from raftq.spark.logs.plan import by_group
+from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import _export, _prepare
-from raftq.spark.pipeline.recording import Cursor
-from raftq.spark.plan import by_group
+from raftq.spark.pipeline.recordings import archive, log_files
+from raftq.spark.pipeline.recordings.recording import Cursor
 from raftq.spark.run import audit_with
 from raftq.spark.source import RaftqDataSource
 from raftq.spark.tables import arrow_schema, schema_of

@@ -38,7 +38,7 @@ def test_a_history_shows_old_handles_and_dead_lettering_by_a_receive(data):
 def test_the_audit_of_deliveries_passes(data):
     pytest.importorskip("pyspark", reason="pyspark is not installed")
     from raftq.spark.audits.lifecycle import audit_group
-    from raftq.spark.plan import plan
+    from raftq.spark.logs.plan import plan
 
     outcome = audit_group([each for each in plan([data]) if each.group == 1])
     assert outcome.findings == []

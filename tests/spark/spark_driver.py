@@ -6,9 +6,9 @@ import sys
 import time
 from pathlib import Path
 
-from raftq.spark.pipeline import sink
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.replay import replay
+from raftq.spark.pipeline.writing import sink
 from raftq.spark.run import audit_with
 from raftq.spark.session import session
 from raftq.spark.source import RaftqDataSource, register

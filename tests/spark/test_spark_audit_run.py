@@ -15,11 +15,13 @@ from raftq.queue import commands
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Command
-from raftq.spark import machine_replay, questions, run
+from raftq.spark import run
 from raftq.spark.audits import machine as machine_audit
+from raftq.spark.audits import runner
 from raftq.spark.audits.machine import machine
-from raftq.spark.logs import read_logs
-from raftq.spark.plan import plan
+from raftq.spark.audits.scanned_logs import read_logs
+from raftq.spark.logs import machine_replay
+from raftq.spark.logs.plan import plan
 from raftq.spark.run import audit_with
 from raftq.spark.source import FORMAT, read_table, register
 from raftq.spark.tasks import IN_PROCESS
@@ -143,7 +145,7 @@ def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, 
     """One missing acknowledgement, one producer's key out of order; found through headers that were
     read without Spark, and messages that Spark read. Findings are cut, not their count.
     """
-    monkeypatch.setattr(questions, "FINDINGS_MAX", 2)
+    monkeypatch.setattr(runner, "FINDINGS_MAX", 2)
     author = build_author(5)
     for sequence in (90, 80, 70, 60):
         author.publish({"bodies": [b"m"], "keys": [b"k"], "producer": 6, "sequence": sequence})

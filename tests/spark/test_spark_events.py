@@ -24,13 +24,13 @@ from raftq.queue.commands.commit import encode_commit
 from raftq.queue.consuming import deliver, settle
 from raftq.queue.structures.spans import Span
 from raftq.raft.entry import Command
-from raftq.spark.activity import Activity
+from raftq.spark.audits.activity import Activity
+from raftq.spark.audits.html_report import render_html
 from raftq.spark.audits.lifecycle import NAMES, Outcome, audit_group, check
-from raftq.spark.html_report import render_html
-from raftq.spark.logs import read_logs
+from raftq.spark.audits.scanned_logs import read_logs
+from raftq.spark.files.remote import remote_nodes
+from raftq.spark.logs.plan import plan
 from raftq.spark.pipeline.connection import Connection, loop_thread
-from raftq.spark.plan import plan
-from raftq.spark.remote import remote_nodes
 from raftq.spark.report import AUDITS, AuditReport
 from raftq.spark.run import audit_with
 from raftq.spark.tasks import IN_PROCESS

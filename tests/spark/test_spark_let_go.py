@@ -17,16 +17,16 @@ from xxhash import xxh3_64_intdigest
 
 from raftq import batch
 from raftq.errors import Corrupted
-from raftq.spark import machine_replay
 from raftq.spark.audits.acknowledged import LetGo, acknowledged
+from raftq.spark.audits.history import read_history
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.offsets import offsets
 from raftq.spark.audits.released import released
 from raftq.spark.audits.replicas import replicas
-from raftq.spark.history import read_history
+from raftq.spark.audits.runner import _BOUNDS
 from raftq.spark.ledger import read_ledger
-from raftq.spark.plan import plan
-from raftq.spark.questions import _BOUNDS
+from raftq.spark.logs import machine_replay
+from raftq.spark.logs.plan import plan
 from raftq.spark.run import audit_with
 from raftq.spark.tables import columns_of, signed
 
@@ -231,7 +231,7 @@ def test_entries_that_are_gone_without_a_command_are_found(tmp_path):
 
 
 def test_nothing_is_replayed_where_nothing_is_gone(cluster, monkeypatch):
-    monkeypatch.setattr("raftq.spark.history.states", None)
+    monkeypatch.setattr("raftq.spark.audits.history.states", None)
     assert read_history(plan([cluster / "n3"])) == ((), (), 0)
 
 

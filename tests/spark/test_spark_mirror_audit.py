@@ -7,7 +7,7 @@ import pytest
 from raftq.client.partitions import Columns
 from raftq.embedded import Node
 from raftq.federation.member import ClusterClient
-from raftq.federation.mirror import Mirror, producer_name
+from raftq.federation.mirrors.mirror import Mirror, producer_name
 
 audit = pytest.importorskip("raftq.spark.pipeline.mirror_audit", reason="needs the spark extra")
 

@@ -15,7 +15,7 @@ from spark_live import live_cluster, read, rows_of, shipped, wait_until
 from raftq.errors import OffsetOutOfRange
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.sink import QueueWriter
+from raftq.spark.pipeline.writing.sink import QueueWriter
 from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.sampled

@@ -32,7 +32,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.batch import key_hash
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.spark import plan
+from raftq.spark.logs import plan
 from raftq.spark.source import RaftqDataSource, RaftqReader
 from raftq.spark.tables import TABLES, columns_of, schema_of, signed
 from raftq.storage.patch import Patch

@@ -20,10 +20,12 @@ from raftq.cli.main import app
 from raftq.errors import Busy, ClusterMismatch, Corrupted
 from raftq.placement.partitioner import partition_for
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline import archive, blocks, live, player
+from raftq.spark.pipeline import blocks, live
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.measurements import Histogram
+from raftq.spark.pipeline.recordings import archive
 from raftq.spark.pipeline.replay import replay
+from raftq.spark.pipeline.replaying import player
 from raftq.wire.reading import StoredBatch
 
 pytestmark = pytest.mark.sampled

@@ -24,11 +24,11 @@ from spark_live import InProcess, live_cluster, wait_until
 from raftq import batch
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.archive import MANIFEST, read_manifest
-from raftq.spark.pipeline.dedup_ids import IS_REPEAT, Repeats, TargetIds
 from raftq.spark.pipeline.export import export
+from raftq.spark.pipeline.recordings.archive import MANIFEST, read_manifest
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.time_order import TimeOrder
+from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, Repeats, TargetIds
+from raftq.spark.pipeline.replaying.time_order import TimeOrder
 from raftq.wire.reading import StoredBatch
 
 pytestmark = pytest.mark.sampled
@@ -315,7 +315,7 @@ def test_an_id_is_sent_again_only_when_the_target_surely_knows_or_has_forgotten_
 
 @pytest.mark.parametrize("small_bytes", [1, 1 << 20])
 def test_timestamp_order_does_not_depend_on_block_boundaries(monkeypatch, small_bytes):
-    monkeypatch.setattr("raftq.spark.pipeline.time_order._SMALL_BYTES", small_bytes)
+    monkeypatch.setattr("raftq.spark.pipeline.replaying.time_order._SMALL_BYTES", small_bytes)
     chance = random.Random(1)
     times = [(at, at + chance.randint(-15, 15)) for at in range(100, 300)]
     block = block_of([(at, b"", None, timestamp) for at, timestamp in times])

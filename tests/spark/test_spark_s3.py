@@ -22,10 +22,10 @@ from raftq.env.s3_store import S3Store
 from raftq.env.stores import open_store
 from raftq.errors import AccessDenied, Busy, Corrupted, InvalidArgument, OffsetOutOfRange
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline import archive
 from raftq.spark.pipeline.export import export
+from raftq.spark.pipeline.recordings import archive
+from raftq.spark.pipeline.recordings.s3_files import LOCKS
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.s3_files import LOCKS
 
 
 @pytest.fixture(scope="module")

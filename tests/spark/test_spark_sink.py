@@ -16,9 +16,9 @@ import raftq
 from raftq.client.partitions import Columns
 from raftq.client.transport.url import parse_url
 from raftq.placement.partitioner import partition_for
-from raftq.spark.pipeline import sink
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.sink import QueueStreamWriter, QueueWriter, Written
+from raftq.spark.pipeline.writing import sink
+from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter, Written
 
 pytestmark = pytest.mark.sampled
 
@@ -107,7 +107,7 @@ def test_headers(cluster, column, expected):
 def test_killed_tasks_store_each_row_once_in_whatever_order_rows_come(
     cluster, encrypted, monkeypatch
 ):
-    monkeypatch.setattr("raftq.spark.pipeline.write_history._SEARCH_MESSAGES", 7)
+    monkeypatch.setattr("raftq.spark.pipeline.writing.write_history._SEARCH_MESSAGES", 7)
     name, chance = cluster.queue(partitions=3, encrypted=encrypted), random.Random(2)
     if encrypted:
         monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"{name}={KEY.hex()}")

@@ -11,8 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftq.backup.cluster import Cluster
 from raftq.embedded import Node
-from raftq.federation.metrics import MirrorCollector
-from raftq.federation.mirror import MirrorStats
+from raftq.federation.mirrors.metrics import MirrorCollector
+from raftq.federation.mirrors.mirror import MirrorStats
 from raftq.gateway.metrics import Metrics
 from raftq.ids import QueueId
 from raftq.observability.certificates import CertificateCollector

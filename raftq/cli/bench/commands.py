@@ -281,7 +281,8 @@ def _replay(
     with spark_jobs.spark_errors(), ExitStack() as stack:
         from raftq.bench.recorded import local_cluster, measure_replay  # noqa: PLC0415
         from raftq.spark import tasks as spark_tasks  # noqa: PLC0415
-        from raftq.spark.pipeline import replay, sources  # noqa: PLC0415
+        from raftq.spark.pipeline import replay  # noqa: PLC0415
+        from raftq.spark.pipeline.recordings import sources  # noqa: PLC0415
 
         # Refuse wrong arguments before starting anything.
         replay.parse_speed(speed)

@@ -10,7 +10,7 @@ from raftq.cli.framework.progress import Progress
 from raftq.errors import NotInstalled, RaftqError
 
 if TYPE_CHECKING:
-    from raftq.spark.pipeline.sources import Source
+    from raftq.spark.pipeline.recordings.sources import Source
 
 DEFAULT_MASTER: Final = "local[*,3]"
 SOURCE_HELP: Final = (
@@ -71,7 +71,7 @@ def read_source(
     given: list[str] | None, timeout: float, *, default_url: str = "", backup: str | None = None
 ) -> "Source":
     from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
-    from raftq.spark.pipeline.sources import backup_at, is_url  # noqa: PLC0415
+    from raftq.spark.pipeline.recordings.sources import backup_at, is_url  # noqa: PLC0415
 
     if backup is not None and (found := backup_at(given or (), backup)):
         return found

@@ -148,7 +148,7 @@ def audit(
 def _html_writer(path: Path) -> Callable[["AuditReport"], object]:
     """Fails before the audit runs if its report could not be written."""
     try:
-        from raftq.spark.html_report import render_html  # noqa: PLC0415 - optional dependency.
+        from raftq.spark.audits.html_report import render_html  # noqa: PLC0415 - optional dependency.
     except ImportError as error:
         raise NotInstalled(f'--html needs {error.name}: pip install ".[spark]"') from error
     if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):

@@ -92,7 +92,7 @@ def replay(
     else:
         _show(report)
     if plot is not None:
-        from raftq.spark.pipeline.plots import plot_replay  # noqa: PLC0415
+        from raftq.spark.pipeline.replaying.plots import plot_replay  # noqa: PLC0415
 
         plot_replay(report, plot)
     if report.mismatches:

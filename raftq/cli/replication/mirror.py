@@ -21,11 +21,11 @@ from raftq.env.descriptors import open_file_limit
 from raftq.env.network import RealNetwork
 from raftq.env.signals import stop_on_signal, survive_hangup
 from raftq.errors import InvalidArgument
-from raftq.federation.holds import HoldStatus, list_holds, remove_hold
+from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import ClusterClient
-from raftq.federation.mirror import Mirror, MirrorStats, unknown_hold
+from raftq.federation.mirrors.holds import HoldStatus, list_holds, remove_hold
+from raftq.federation.mirrors.mirror import Mirror, MirrorStats, unknown_hold
 from raftq.federation.receiving import race
-from raftq.federation.registry import Registry
 from raftq.observability.admin_port import METRICS_TYPE, AdminPort, Answer
 from raftq.pending import small_port_limit
 
@@ -252,7 +252,7 @@ def _lag(stats: MirrorStats) -> str:
 
 
 def _collector(queue: str, stats: MirrorStats) -> "Collector":
-    from raftq.federation.metrics import MirrorCollector  # noqa: PLC0415
+    from raftq.federation.mirrors.metrics import MirrorCollector  # noqa: PLC0415
 
     return MirrorCollector(queue, stats)
 

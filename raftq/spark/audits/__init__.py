@@ -3,5 +3,8 @@
 Most are functions from DataFrames of log headers to an `Answer`, and read no files. `machine`,
 `released` and those in `lifecycle` replay logs, which they do in executor tasks.
 
+`runner` runs them over `scanned_logs`. `history` reads what compaction has removed from the logs,
+`activity` counts traffic, and `html_report` renders the result.
+
 A finding is a violation or a note. Only violations change the verdict.
 """

@@ -39,7 +39,7 @@ class LetGo(NamedTuple):
     """What tells which entries are gone, and that they were released."""
 
     bounds: DataFrame
-    """One row for each partition of a group: `raftq.spark.history.Bound`."""
+    """One row for each partition of a group: `raftq.spark.audits.history.Bound`."""
     entries: DataFrame
     """What is held; needed of it: group, index, chain."""
 

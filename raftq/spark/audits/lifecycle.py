@@ -14,9 +14,9 @@ from typing import Final
 from raftq.errors import Corrupted
 from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, Event
 from raftq.queue.structures.ranges import RangeSet
-from raftq.spark.activity import Activity
-from raftq.spark.events import group_events
-from raftq.spark.plan import Planned
+from raftq.spark.audits.activity import Activity
+from raftq.spark.logs.events import group_events
+from raftq.spark.logs.plan import Planned
 from raftq.spark.report import FINDINGS_MAX, Finding
 
 NAMES: Final = ("deliveries", "settled", "transactions")

@@ -23,14 +23,14 @@ from typing import Any, Final, NamedTuple
 from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP, Index
 from raftq.limits import CHECKPOINT_ENTRIES
-from raftq.spark.machine_replay import starts
-from raftq.spark.plan import Planned, by_group
+from raftq.spark.logs.machine_replay import starts
+from raftq.spark.logs.plan import Planned, by_group
 from raftq.spark.report import Finding
 from raftq.spark.session import python_path
 from raftq.spark.tasks import IN_PROCESS, Tasks
 
 NAME: Final = "machine"
-REPLAY: Final = ("-m", "raftq.spark.machine_replay")
+REPLAY: Final = ("-m", "raftq.spark.logs.machine_replay")
 """What the Python of each node is told to run."""
 
 _OWN_TASK_ENTRIES: Final = 10_000

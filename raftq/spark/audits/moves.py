@@ -41,9 +41,9 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.totals import totals_digest
 from raftq.queue.state.partition import Partition
 from raftq.spark.audits import owners
-from raftq.spark.copies import GroupCopies, Series
-from raftq.spark.events import group_replay
-from raftq.spark.plan import Planned, by_group
+from raftq.spark.logs.copies import GroupCopies, Series
+from raftq.spark.logs.events import group_replay
+from raftq.spark.logs.plan import Planned, by_group
 from raftq.spark.report import Finding
 from raftq.spark.tasks import IN_PROCESS, Tasks
 

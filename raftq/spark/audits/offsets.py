@@ -34,7 +34,7 @@ def offsets(
     bounds: DataFrame | None = None,
 ) -> Answer:
     """Needs of batches: node, group, index, queue, partition, base_offset, count, arrival, imported.
-    `bounds` has a row for each partition of groups that have let go of something: `raftq.spark.history.Bound`.
+    `bounds` has a row for each partition of groups that have let go of something: `raftq.spark.audits.history.Bound`.
     """
     known = batches.where("base_offset is not null")
     in_order = Window.partitionBy(*_PARTITION, "arrival", "imported").orderBy(

@@ -6,10 +6,10 @@ the machine says that all their messages are settled. What was let go of without
 so is a log from which no machine can be made that could say it. Each replica whose history does not begin
 at its beginning, or that has let go of bodies, is named in a note.
 
-No query either: a machine is asked (`raftq.spark.history`).
+No query either: a machine is asked (`raftq.spark.audits.history`).
 """
 
-from raftq.spark.history import History
+from raftq.spark.audits.history import History
 from raftq.spark.report import Finding
 
 

@@ -1,14 +1,12 @@
 """Moving messages with Spark: the live source, the sink, export and replay.
 
-    connection   how a driver or an executor reaches a cluster, with a `client`
-    blocks       stored batches to Arrow and back
-    live, sink   `format("raftq")` with the option `servers`.
-                 The sink recognizes repeated rows with `write_history` and `stored_rows`
-    recording    a recorded log; `sources` opens one in a cluster, `log_files`, `backup_files` or an export (`archive`)
-    export       a recording to partitioned Parquet, in a directory or in `s3_files`
-    replay       a recording to a cluster: `player` runs on executors, `measurements` is what it returns.
-                 `dedup_ids`, `repeat_records` and `time_order` repeat the source's decisions;
-                 `deliverable` checks the target's
+    export.py          copies a recording to partitioned Parquet
+    replay.py          publishes a recording to a cluster, with replaying/; measurements.py is its result
+    mirror_audit.py    compares a mirror with its source
+    recordings/        the inputs of export and replay
+    live.py, writing/  `format("raftq")` with the option `servers`: the source and the sink
+    blocks.py          converts stored batches to Arrow and back
+    connection.py      how a driver or an executor reaches a cluster, with the requests in client.py
 
 Everything that runs in a task is plain Python and Arrow, and needs no JVM.
 """

@@ -16,10 +16,10 @@ from raftq.env.stores import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.parsing import is_empty
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline import archive, s3_files
-from raftq.spark.pipeline.archive import Location
-from raftq.spark.pipeline.recording import Cursor, QueuePartition, Recording
-from raftq.spark.pipeline.sources import Source, local_path, open_recording
+from raftq.spark.pipeline.recordings import archive, s3_files
+from raftq.spark.pipeline.recordings.archive import Location
+from raftq.spark.pipeline.recordings.recording import Cursor, QueuePartition, Recording
+from raftq.spark.pipeline.recordings.sources import Source, local_path, open_recording
 
 _LOCK: Final = ".raftq-lock"
 

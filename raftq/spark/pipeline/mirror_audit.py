@@ -9,8 +9,8 @@ from pyspark.sql import SparkSession
 from xxhash import xxh3_64_intdigest
 
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.federation.comparison import Comparison, dropped_copies
-from raftq.federation.mirror import producer_name
+from raftq.federation.mirrors.comparison import Comparison, dropped_copies
+from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.connection import Connection
 

@@ -19,13 +19,13 @@ from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.limits import SECOND
 from raftq.parsing import parse_choice
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline import player
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.deliverable import Outcomes
 from raftq.spark.pipeline.measurements import Measurements, ReplayReport
-from raftq.spark.pipeline.player import Check, Played, Schedule, Target
-from raftq.spark.pipeline.recording import QueuePartition, RecordedQueue, Recording
-from raftq.spark.pipeline.sources import Source, open_recording
+from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording
+from raftq.spark.pipeline.recordings.sources import Source, open_recording
+from raftq.spark.pipeline.replaying import player
+from raftq.spark.pipeline.replaying.deliverable import Outcomes
+from raftq.spark.pipeline.replaying.player import Check, Played, Schedule, Target
 
 _NOT_COPIED: Final = frozenset(
     (

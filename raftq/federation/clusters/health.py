@@ -1,0 +1,130 @@
+"""The health and utilization of member clusters."""
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Final, Literal, TypedDict
+
+from raftq.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    ClusterMismatch,
+    ConnectionFailed,
+    InvalidArgument,
+    RaftqError,
+)
+from raftq.federation.clusters.registry import Registry
+
+_PROBE_SECONDS: Final = 3.0
+State = Literal["healthy", "degraded", "unreachable", "denied", "mismatch"]
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    """One cluster as seen from here. Numbers cover the queues that the user may see.
+
+    A degraded cluster has a node down or a partition without a leader. Without a response the
+    numbers are None and `error` says why.
+    """
+
+    name: str
+    id: str
+    url: str
+    draining: bool
+    state: State = "unreachable"
+    healthy: bool = False
+    error: str | None = None
+    nodes: int | None = None
+    queues: int | None = None
+    messages: int | None = None
+    backlog_bytes: int | None = None
+    publish_rate: float | None = None
+    """Messages per second."""
+    utilization: float | None = None
+    """A relative score per running node: partitions + MiB of backlog + messages per second / 100."""
+
+
+class ClusterRow(TypedDict):
+    """A `ClusterStatus` as a dict."""
+
+    name: str
+    id: str
+    url: str
+    draining: bool
+    state: State
+    healthy: bool
+    error: str | None
+    nodes: int | None
+    queues: int | None
+    messages: int | None
+    backlog_bytes: int | None
+    publish_rate: float | None
+    utilization: float | None
+
+
+class QueueRow(TypedDict):
+    """Where a federated queue is. `move` has the keys `source`, `target` and `phase`."""
+
+    name: str
+    clusters: list[str]
+    prefer: str | None
+    move: dict[str, str] | None
+
+
+class FederationStatus(TypedDict):
+    """The result of a federated client's `status`."""
+
+    clusters: list[ClusterRow]
+    queues: list[QueueRow]
+
+
+async def survey(registry: Registry, names: Iterable[str]) -> list[ClusterStatus]:
+    return await asyncio.gather(*(_status(registry, name) for name in names))
+
+
+async def _status(registry: Registry, name: str) -> ClusterStatus:
+    record, member = registry.cluster(name), registry.member(name)
+    row = ClusterStatus(name, record.id, record.url, record.draining)
+    try:
+        await member.probe(min(member.allow(_PROBE_SECONDS), registry.timeout))
+        member.problem = None
+        nodes, queues = (await member.status())["nodes"], await member.queue_stats()
+    except (AuthenticationFailed, AccessDenied) as error:
+        return replace(row, state="denied", error=str(error))
+    except ClusterMismatch:
+        return replace(row, state="mismatch", error="another cluster responds at this URL")
+    except RaftqError as error:
+        return replace(row, error=str(error))
+    queues = [queue for queue in queues if not queue.name.startswith("__")]
+    running = sum(node["up"] for node in nodes)
+    healthy = running == len(nodes) and not any(each.unavailable_partitions for each in queues)
+    backlog, rate = sum(q.backlog_bytes for q in queues), sum(q.publish_rate for q in queues)
+    load = sum(queue.partitions for queue in queues) + backlog / 2**20 + rate / 100
+    return replace(
+        row,
+        state="healthy" if healthy else "degraded",
+        healthy=healthy,
+        nodes=running,
+        queues=len(queues),
+        messages=sum(
+            max((each.depth + each.dead for each in queue.subscriptions.values()), default=0)
+            for queue in queues
+        ),
+        backlog_bytes=backlog,
+        publish_rate=round(rate, 1),
+        utilization=round(load / max(running, 1), 4),
+    )
+
+
+async def least_utilized(registry: Registry, avoid: Iterable[str] = ()) -> str:
+    """The best cluster for a new part. Those in `avoid` are the last resort."""
+    names = [name for name, each in (await registry.list_clusters()).items() if not each.draining]
+    if not names:
+        raise InvalidArgument(
+            "no cluster accepts queues; add one with `raftq federation add NAME CLUSTER_URL`"
+        )
+    rows, avoided = await survey(registry, names), list(avoid)
+    working = [row for row in rows if row.error is None]
+    if not working:
+        raise ConnectionFailed(f"no cluster is available; {rows[0].name!r}: {rows[0].error}")
+    return min(working, key=lambda r: (r.name in avoided, not r.healthy, r.utilization)).name

@@ -1,0 +1,283 @@
+"""A client's cached copy of the registry, and its connections to the clusters in it.
+
+A stale layout loses nothing: a part is deleted only when it is empty, and producers check its id.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Final, Self
+
+import msgspec
+
+from raftq.client.lifetime import take_over
+from raftq.client.message import BaseMessage, WrapSettler
+from raftq.client.ports import SECOND_US, Outside, real_outside
+from raftq.client.transport.url import Servers, parse_url
+from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
+from raftq.federation.clusters.releasing import release_moved
+from raftq.federation.member import ClusterClient, Member
+from raftq.federation.message import FederatedMessage
+from raftq.placement.federation import (
+    ClusterRecord,
+    Destination,
+    Layout,
+    QueueRecord,
+    unknown_cluster,
+)
+from raftq.wire import operations as ops
+
+REFRESH_SECONDS: Final = 0.5
+STALE_SECONDS: Final = 1.5
+"""An older layout is used only if the home cluster does not respond."""
+
+ClusterOptions = Mapping[str, Mapping[str, Any]]
+_LOGIN: Final = ("user", "password", "token", "credentials", "token_file")
+_TLS: Final = ("tls_ca", "ssl_context")
+_UNSUPPORTED: Final = {
+    "dead_letter_queue": "a part that is missing may only be moving, so sends wait for it",
+    "ledger": "a ledger records, and an audit checks, the log positions of one cluster",
+}
+
+
+def _login_options(login: Servers) -> dict[str, Any]:
+    given = {"user": login.user, "password": login.secret, "credentials": login.provider}
+    return dict.fromkeys(_LOGIN) | given
+
+
+class Registry:
+    """`options` are those of `AsyncClient`; `overrides` replaces some for single clusters.
+
+    `kind` and `wrap_settler` are as for `BaseClient`. Closing `resources` or `home` also closes the
+    connections to the members.
+    """
+
+    def __init__(
+        self,
+        url: str | None,
+        options: dict[str, Any],
+        overrides: ClusterOptions,
+        kind: type[BaseMessage] = FederatedMessage,
+        wrap_settler: WrapSettler = lambda settler: settler,
+    ) -> None:
+        for name, reason in _UNSUPPORTED.items():
+            if options.get(name) is not None:
+                raise InvalidArgument(f"a federated client does not support {name}: {reason}")
+        self.home = ClusterClient(url, **options)
+        self.timeout = self.home.timeout
+        self.outside: Outside = options.get("outside") or real_outside()
+        self.resources = take_over(self.home)
+        self.resources.members = self
+        self.keep_open: object = None
+        """Keeps the client open while the program holds only a producer, consumer or message."""
+        self._url, self._home_options = url, options
+        self._kind, self._wrap_settler = kind, wrap_settler
+        self.clusters: dict[str, ClusterRecord] = {}
+        login = parse_url(url).with_login(**{name: options.get(name) for name in _LOGIN})
+        self._options = options | _login_options(login)
+        self._overrides = {name: dict(given) for name, given in overrides.items()}
+        self._members: dict[str, Member] = {}
+        self._replaced: dict[Member, asyncio.Task[None]] = {}
+        """Members that are shutting down."""
+        self._queues: dict[str, tuple[QueueRecord, float]] = {}
+        self._refreshing: dict[str, tuple[asyncio.Task[None], float]] = {}
+        self.watch_move: Callable[[Registry, QueueRecord], Coroutine[Any, Any, None]] | None = None
+        """Runs in the background while a queue that is in use has a move."""
+        self._watches: dict[str, asyncio.Task[None]] = {}
+        self._moves: dict[asyncio.Task[Any], asyncio.Event] = {}
+        self._is_closed = False
+
+    def after_fork(self) -> Self:
+        """A registry for a forked child, with the same logins and layouts and new connections."""
+        new = type(self)(
+            self._url, self._home_options, self._overrides, self._kind, self._wrap_settler
+        )
+        new.resources.router.cluster = self.resources.router.cluster
+        new.clusters, new._queues = dict(self.clusters), dict(self._queues)  # noqa: SLF001
+        return new
+
+    def check_open(self) -> None:
+        """Raises: InvalidArgument if the client is closed or belongs to another event loop."""
+        router = self.resources.router
+        if self._is_closed or router.is_closed:
+            raise router.closed_error()
+        router.check_loop()
+
+    def now(self) -> float:
+        return self.outside.clock.monotonic() / SECOND_US
+
+    def options_for(self, name: str, url: str) -> dict[str, Any]:
+        """The client options for a cluster. Credentials in `url` come first."""
+        servers, own = parse_url(url), self._overrides.get(name, {})
+        options = dict(self._options)
+        for group in (_LOGIN, _TLS):
+            if any(each in own for each in group):
+                options |= dict.fromkeys(group)
+        if not servers.tls:
+            options |= dict.fromkeys(_TLS)
+        options |= own
+        if servers.user is not None:
+            options |= _login_options(servers.with_login())
+        return options
+
+    def remember_login(self, name: str, options: Mapping[str, Any]) -> None:
+        self._overrides.setdefault(name, {}).update({each: options[each] for each in _LOGIN})
+
+    def cluster(self, name: str) -> ClusterRecord:
+        if not isinstance(name, str) or name not in self.clusters:
+            raise unknown_cluster(name, self.clusters)
+        return self.clusters[name]
+
+    def member(self, name: str) -> Member:
+        self.check_open()
+        record = self.cluster(name)
+        if name not in self._members:
+            options = self.options_for(name, record.url)
+            self._members[name] = Member(
+                record, self._kind, self._wrap_settler, options, self.member_at
+            )
+            self._members[name].keep_open = self.keep_open
+        return self._members[name]
+
+    async def member_at(self, destination: Destination) -> Member | None:
+        """None unless that cluster is registered: no other is given this client's credentials."""
+        if destination.cluster not in self.clusters:
+            await self.list_clusters()
+        record = self.clusters.get(destination.cluster)
+        return self.member(record.name) if record and record.id == destination.cluster_id else None
+
+    def suspect_move(self, name: str) -> None:
+        """A part was not found, so the next `lookup` waits briefly for the home cluster."""
+        if name in self._queues:
+            self._queues[name] = self._queues[name][0], self.now() - 2 * STALE_SECONDS
+
+    def learn_cluster(self, record: ClusterRecord) -> None:
+        """Cache `record`, and stop using the cluster's previous URL."""
+        self.clusters[record.name] = record
+        member = self._members.get(record.name)
+        if member is None or (member.record.id, member.record.url) == (record.id, record.url):
+            return
+        if not member.follow(record, self.options_for(record.name, record.url)):
+            del self._members[record.name]
+            task = self._replaced[member] = asyncio.create_task(member.retire())
+            task.add_done_callback(lambda _: self._replaced.pop(member))
+
+    def available(self, names: list[str]) -> list[str]:
+        return [name for name in names if self.member(name).problem is None]
+
+    def _learn(self, reply: ops.Registry) -> list[QueueRecord]:
+        for cluster in msgspec.convert(reply["clusters"], list[ClusterRecord]):
+            self.learn_cluster(cluster)
+        queues = msgspec.convert(reply["queues"], list[QueueRecord])
+        for queue in queues:
+            known = self._queues.get(queue.name)
+            if known is None or known[0].revision <= queue.revision:
+                self._queues[queue.name] = queue, self.now()
+        return queues
+
+    async def list_clusters(self) -> dict[str, ClusterRecord]:
+        """The registered clusters. `clusters` also keeps removed ones, for stale layouts."""
+        reply = await self.home.call(ops.FEDERATION())
+        self._learn(reply)
+        return {name: self.clusters[name] for name, *_ in reply["clusters"]}
+
+    async def registered(self, name: str) -> ClusterRecord:
+        clusters = await self.list_clusters()
+        if not isinstance(name, str) or name not in clusters:
+            raise unknown_cluster(name, clusters)
+        return clusters[name]
+
+    async def list_queues(self, *, first_page: bool = False) -> list[QueueRecord]:
+        found: dict[str, QueueRecord] = {}
+        after: int | None = 0
+        while after is not None:
+            reply = await self.home.call(ops.FEDERATION(after=after))
+            found |= {queue.name: queue for queue in self._learn(reply)}
+            after = None if first_page else reply["next"]
+        return [found[name] for name in sorted(found)]
+
+    async def fetch(self, name: str) -> QueueRecord:
+        """The current record. Raises: QueueNotFound."""
+        found = self._learn(await self.home.call(ops.FEDERATION(name=name)))
+        if not found:
+            self._queues.pop(name, None)
+            raise QueueNotFound(
+                f"the federation has no queue {name!r}; create it with "
+                f"`raftq federation create {name}`, or see `raftq federation status`"
+            )
+        return found[0]
+
+    async def lookup(self, name: str) -> QueueRecord:
+        """The cached record, refreshed in the background. Raises: QueueNotFound."""
+        self.check_open()
+        if name in self._queues and (age := self.now() - self._queues[name][1]) > REFRESH_SECONDS:
+            if name not in self._refreshing or self._refreshing[name][0].cancelled():
+                self._refreshing[name] = asyncio.create_task(self._refresh(name)), self.now()
+            task, begun = self._refreshing[name]
+            if age > STALE_SECONDS and (left := begun + REFRESH_SECONDS - self.now()) > 0:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(left):
+                        await asyncio.shield(task)
+        return self._queues[name][0] if name in self._queues else await self.fetch(name)
+
+    async def _refresh(self, name: str) -> None:
+        try:
+            self._watch(await self.fetch(name))
+        except RaftqError:
+            if name in self._queues:
+                self._queues[name] = self._queues[name][0], self.now()
+        finally:
+            del self._refreshing[name]
+
+    def _watch(self, queue: QueueRecord) -> None:
+        if queue.layout.move and self.watch_move and queue.name not in self._watches:
+            task = self._watches[queue.name] = asyncio.create_task(self.watch_move(self, queue))
+            task.add_done_callback(lambda _: self._watches.pop(queue.name))
+
+    @contextmanager
+    def moving(self) -> Iterator[None]:
+        """Around a move. If its task is cancelled, closing waits until it has reopened the queue."""
+        task, ended = asyncio.current_task(), asyncio.Event()
+        assert task is not None
+        self._moves[task] = ended
+        try:
+            yield
+        finally:
+            del self._moves[task]
+            ended.set()
+
+    async def write(self, name: str, revision: int, layout: Layout | None) -> int:
+        """Compare and swap. Returns the new revision. Raises: Busy after a conflict."""
+        request = ops.PUT_FEDERATION_QUEUE(
+            name=name, revision=revision, layout=msgspec.to_builtins(layout)
+        )
+        new = (await self.home.call(request))["revision"]
+        if new is None:
+            raise Busy(f"another client changed queue {name!r} meanwhile; check it and retry")
+        if layout is None:
+            self._queues.pop(name, None)
+        else:
+            self._queues[name] = QueueRecord(name, new, layout), self.now()
+        return new
+
+    async def update(self, queue: QueueRecord, **changes: Any) -> QueueRecord:
+        layout = msgspec.structs.replace(queue.layout, **changes)
+        return QueueRecord(queue.name, await self.write(queue.name, queue.revision, layout), layout)
+
+    async def close(self, *, flush: bool, goodbye: bool) -> None:
+        """Disconnect from the members. `resources` calls this."""
+        for task in self._watches.values():
+            task.cancel()
+        for ended in [ended for task, ended in self._moves.items() if task.cancelling()]:
+            await ended.wait()
+        if flush or goodbye:
+            await release_moved(list(self._members.values()), goodbye=goodbye)
+        self._is_closed = True
+        tasks = [task for task, _ in self._refreshing.values()] + list(self._watches.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(
+            *(each.shut_down(flush=flush, goodbye=goodbye) for each in self._members.values()),
+            *self._replaced.values(),
+        )

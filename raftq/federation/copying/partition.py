@@ -1,0 +1,263 @@
+"""Copies one partition to another cluster, exactly once and in order.
+
+The copy is written by a named producer whose sequence numbers are the source's offsets. So the
+target stores the position together with the messages, and opening the producer both fences an
+earlier copier and says where to continue. Bodies are copied as stored, without decryption.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final, Self
+
+from raftq.batch import (
+    ALWAYS_REPEATED,
+    DEDUP,
+    DUE,
+    HEADERS,
+    KEEPS_AGE,
+    KEYS,
+    Batch,
+    EncodedHeaders,
+    encode_headers,
+    read_header,
+)
+from raftq.client.partitions import Columns, PartitionWriter, StoredBatch
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.outgoing import full_at
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import Busy, OffsetOutOfRange
+from raftq.federation.copying.cancellations import Cancellations
+from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
+from raftq.federation.copying.repeats import Repeats
+from raftq.federation.member import ClusterClient
+from raftq.limits import DELAY_MICROS_MAX
+
+Side = tuple[ClusterClient, QueueInfo]
+
+_LONG_AGO: Final = DELAY_MICROS_MAX + 1
+"""The earliest value of a due column that is a time and not a delay."""
+
+
+def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
+    """A stored configuration as arguments of `create_queue` on another cluster."""
+    options: dict[str, Any] = {"labels": {}}
+    for name, value in config.items():
+        if name.startswith("label:"):
+            options["labels"][name.removeprefix("label:")] = value
+        elif name.endswith("_us"):
+            options[name.removesuffix("_us")] = value / SECOND_US
+        elif name != "colocate_with":
+            options[name] = value
+    return options
+
+
+class PartitionCopy:
+    """`position` is the next source offset. After an error, make a new one."""
+
+    def __init__(
+        self,
+        source: Side,
+        target: Side,
+        partition: int,
+        name: str,
+        on_copied: Callable[[int], None],
+    ) -> None:
+        self._source, self._from = source
+        self._target, self.target_queue = target
+        self._name = name
+        self._on_copied = on_copied
+        self._writer: PartitionWriter
+        self.partition = partition
+        self.position = 0
+        self.history = OptionHistory(PublishOptions.of(self._from.config))
+        self.on_gap: Callable[[range], None] = self._refuse_gap
+        """Called with offsets that the source no longer stores. They are skipped unless it raises."""
+        self.repeats = Repeats(*source, partition)
+        self._cancellations = Cancellations(self._source, self._from.name, partition)
+        self.copied_ids: set[bytes] | None = None
+        """Every dedup id that the target was given. With None, no ids are copied."""
+        self.dedup_since = 0
+        """Batches appended before this time, in microseconds, lose their dedup ids."""
+
+    @property
+    def producer(self) -> int:
+        return self._writer.producer
+
+    async def open(self, skip_to: int = 0) -> Self:
+        self._writer = await self._target.writer(
+            self.target_queue, self.partition, self._name, min_sequence=skip_to
+        )
+        self.position = self._writer.first_sequence
+        return self
+
+    async def copy(self, start: int, stop: int) -> None:
+        """Copy these offsets, except those below `position`. Raises: OffsetOutOfRange for a gap."""
+        if self.position < start < stop:
+            await self.open(start)
+        if max(start, self.position) >= stop:
+            return
+        responses = self._source.batches(self._from, self.partition, range(self.position, stop))
+        async with aclosing(responses):
+            async for response in responses:
+                offsets = range(self.position, stop)
+                repeats = await self.repeats.among(response, offsets, self.history)
+                if repeats and not self.target_queue.config.get("dedup_window_us"):
+                    self._cancellations.pending |= repeats  # The target cannot discard them itself.
+                if any(map(self._has_delays, response)):
+                    end = response[-1].base_offset + read_header(response[-1].data).count
+                    await self._cancellations.find(self.position, min(end, stop))
+                for stored in response:
+                    if stored.base_offset > self.position:
+                        await self._skip_to(stored.base_offset)
+                    await self._write(stored, stop, repeats)
+        await self._writer.flush()
+        if self.position < stop:
+            if (await self._source.bounds(self._from))[self.partition].stop < stop:
+                raise Busy(f"queue {self._from.name!r} is changing its leader; try again")
+            await self._skip_to(stop)
+        await self._cancel_pending()
+
+    async def _skip_to(self, offset: int) -> None:
+        await self._writer.flush()
+        self.on_gap(range(self.position, offset))
+        await self.open(offset)
+
+    def _has_delays(self, stored: StoredBatch) -> bool:
+        header, options = read_header(stored.data), self.history.at(stored.base_offset)
+        return bool(header.delay or header.flags & DUE or options.delay_us)
+
+    async def copy_cancellations(self) -> None:
+        """Cancel the copies of messages that the source has cancelled since."""
+        await self._cancellations.find_new(self.position)
+        await self._cancel_pending()
+
+    async def _cancel_pending(self) -> None:
+        if pending := self._cancellations.pending:
+            offsets = await self.locate(sorted(pending))
+            await self._target.cancel(
+                self.target_queue.name, [(self.partition, at) for at in offsets]
+            )
+            pending.clear()
+
+    async def locate(self, offsets: list[int]) -> list[int]:
+        """Where the target retains copies of these ascending source offsets, in no order.
+
+        It is a binary search, because skipped messages and other producers shift the offsets.
+        """
+        found: list[int] = []
+        searches = [(offsets, (await self._target.bounds(self.target_queue))[self.partition])]
+        while searches:
+            wanted, span = searches.pop()
+            if not (wanted and span):
+                continue
+            middle = span[len(span) // 2]
+            if copies := await self._first_copies(range(middle, span.stop)):
+                for base, source in copies:
+                    low, high = bisect_left(wanted, source.start), bisect_left(wanted, source.stop)
+                    found += [base + each - source.start for each in wanted[low:high]]
+                searches.append((wanted[high:], range(base + len(source), span.stop)))
+                wanted = wanted[: bisect_left(wanted, copies[0][1].start)]
+            searches.append((wanted, range(span.start, middle)))
+        return found
+
+    async def _first_copies(self, span: range) -> Sequence[tuple[int, range]]:
+        """The first few copied batches in `span`, each as its offset and its source offsets."""
+        async with aclosing(
+            self._target.batches(self.target_queue, self.partition, span)
+        ) as responses:
+            async for response in responses:
+                if copies := [
+                    (stored.base_offset, range(header.sequence, header.sequence + header.count))
+                    for stored in response
+                    if (header := read_header(stored.data)).producer == self.producer
+                ]:
+                    return copies
+        return []
+
+    def _refuse_gap(self, gap: range) -> None:
+        raise OffsetOutOfRange(
+            f"offsets {gap.start} to {gap[-1]} of queue {self._from.name!r}, partition "
+            f"{self.partition} were removed before they were copied"
+        )
+
+    async def _write(self, stored: StoredBatch, stop: int, repeats: set[int]) -> None:
+        batch, config = Batch(bytes(stored.data)), self.target_queue.config
+        options = self.history.at(stored.base_offset)
+        appended = self.history.wall_time(stored.log_time)
+        end = min(stop - stored.base_offset, batch.count)
+        step = full_at(config, len(self.target_queue.groups)).messages
+        for first in range(self.position - stored.base_offset, end, step):
+            last = min(first + step, end)
+            await self._writer.ready()
+            columns = copied_columns(batch, appended, options, slice(first, last))
+            is_sqs = config.get("semantics") == self._from.config.get("semantics") == "sqs"
+            if is_sqs and options.message_ttl_us:
+                columns = _with_age(columns, batch, appended, slice(first, last))
+            if batch.header.flags & DEDUP and config.get("dedup_window_us"):
+                if appended >= self.dedup_since:
+                    ids = self._new_ids(batch.dedup_hashes[first:last])
+                    columns = columns._replace(dedup_hashes=ids)
+                if repeats:
+                    columns = _mark_repeats(columns, self.position, repeats)
+            self._writer.write(self._schedule(columns), partial(self._on_copied, last - first))
+            self.position += last - first
+
+    def _schedule(self, columns: Columns) -> Columns:
+        """Keep the target's delay off the copies, and make those wait that are to be cancelled."""
+        cancelled = self._cancellations.pending
+        usual = _LONG_AGO if self.target_queue.config.get("delay_us") else 0
+        if not (cancelled or usual):
+            return columns
+        dues = enumerate(columns.due or [0] * len(columns.bodies), self.position)
+        return columns._replace(
+            due=[DELAY_MICROS_MAX if at in cancelled else due or usual for at, due in dues]
+        )
+
+    def _new_ids(self, ids: list[bytes]) -> list[bytes | None] | None:
+        """Each id is copied once, or the target would discard a message that reuses it."""
+        if self.copied_ids is None:
+            return None
+        new = [None if each in self.copied_ids else each for each in ids]
+        self.copied_ids.update(ids)
+        return new
+
+
+def copied_columns(batch: Batch, appended: int, options: PublishOptions, part: slice) -> Columns:
+    """Some messages of a batch, without their dedup ids.
+
+    Delays and lifetimes become absolute times, so copying does not extend them.
+    """
+    flags, start, stop = batch.header.flags, part.start, part.stop
+    due, expiry = options.due(batch, appended, part), options.expiry(batch, appended, part)
+    return Columns(
+        batch.bodies(start, stop),
+        batch.keys(start, stop) if flags & KEYS else None,
+        EncodedHeaders(map(encode_headers, batch.headers(start, stop)))
+        if flags & HEADERS
+        else None,
+        list(batch.times[part]),
+        list(batch.priorities[part]),
+        None,
+        due,
+        expiry,
+    )
+
+
+def _with_age(columns: Columns, batch: Batch, appended: int, part: slice) -> Columns:
+    """For an SQS queue: the messages' age instead of their expiry, so that a new retention applies."""
+    earliest = _LONG_AGO if batch.header.ttl == KEEPS_AGE else appended
+    dues = columns.due or [0] * len(columns.bodies)
+    return columns._replace(
+        ttl_us=KEEPS_AGE,
+        due=[max(due or appended, earliest) for due in dues],
+        expire=PublishOptions().expiry(batch, appended, part),
+    )
+
+
+def _mark_repeats(columns: Columns, first: int, offsets: set[int]) -> Columns:
+    """The messages at `offsets` keep their place in the log, but the target discards them."""
+    ids = columns.dedup_hashes or [None] * len(columns.bodies)
+    marked = [ALWAYS_REPEATED if at in offsets else each for at, each in enumerate(ids, first)]
+    return columns._replace(dedup_hashes=marked)

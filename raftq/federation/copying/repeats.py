@@ -1,0 +1,74 @@
+"""Finds the messages with a dedup id that the source of a copy has discarded.
+
+The target cannot decide that: its `dedup_window` runs by the time of copying.
+"""
+
+from collections import OrderedDict
+
+from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
+from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.federation.copying.publish_options import OptionHistory
+from raftq.wire import operations as ops
+
+
+class Repeats:
+    """For one partition, read in order. `holds` names subscriptions that settle nothing uncopied."""
+
+    def __init__(self, source: PartitionClient, queue: QueueInfo, partition: int) -> None:
+        self.holds: list[str] = []
+        self._source = source
+        self._place: ops.OfPartition = {"name": queue.name, "partition": partition}
+        self._drops = "overflow" in queue.config
+        self._first_seen: OrderedDict[bytes, int] = OrderedDict()
+
+    async def among(
+        self, batches: list[StoredBatch], offsets: range, history: OptionHistory
+    ) -> set[int]:
+        """Those of `offsets` in these batches that must not be delivered."""
+        messages = [
+            (offset, dedup, stored.log_time)
+            for stored in batches
+            if read_header(stored.data).flags & DEDUP
+            for offset, dedup in enumerate(
+                Batch(bytes(stored.data)).dedup_hashes, stored.base_offset
+            )
+            if dedup != NO_DEDUP and offset in offsets
+        ]
+        if not messages:
+            return set()
+        start, stop = messages[0][0], messages[-1][0] + 1
+        discarded: set[int] = set()
+        while start < stop:
+            page = await self._source.call(ops.UNSETTLED(start=start, **self._place))
+            ranges = page.get("repeated", page["discarded"])
+            for low, high in ranges:
+                discarded.update(range(low, min(high, stop)))
+            start = max((high for _, high in ranges), default=stop)
+        recorded_from = page.get("recorded_from")
+        if recorded_from is None:
+            # Release 0.2.0 forgets what lies below `earliest`. A held message gets there only if it
+            # was discarded, which in a queue that drops nothing means repeated or expired.
+            earliest = page["earliest"]
+            held = [begin for name, begin in page["starts"] if name in self.holds]
+            recorded_from = earliest if self._drops else min([earliest, *held])
+            discarded.update(at for at, _, _ in messages if recorded_from <= at < earliest)
+        return {
+            offset
+            for offset, dedup, time in messages
+            if offset in discarded
+            or (
+                offset < recorded_from
+                and self._is_repeat(dedup, time, history.at(offset).dedup_window_us)
+            )
+        }
+
+    def _is_repeat(self, dedup: bytes, time: int, window: int) -> bool:
+        """Apply the window to settled history, by the source's log time."""
+        seen = self._first_seen
+        while seen and next(iter(seen.values())) <= time - window:
+            seen.popitem(last=False)
+        if dedup in seen or dedup == ALWAYS_REPEATED:
+            return True
+        seen[dedup] = time
+        return False

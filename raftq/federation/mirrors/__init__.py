@@ -1,0 +1,8 @@
+"""A continuous copy of a queue on another cluster.
+
+- `mirror`: runs the copy. `metrics` exports its progress.
+- `holds`: makes the source keep the messages that are not copied yet.
+- `following`: copies changes of the queue's options.
+- `lineage`: refuses a loop of mirrors.
+- `comparison`: audits a target against its source.
+"""

@@ -1,0 +1,176 @@
+"""Compares a range of a mirror's target with its source: the content, and whether it is delivered.
+
+A mirrored batch's sequence number is its offset in the source, so the comparison reads the target
+and then the source messages that it claims to be.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import aclosing
+from typing import Any, Final, NamedTuple
+
+from raftq.batch import Batch, read_header
+from raftq.client.partitions import PartitionClient, StoredBatch, gather
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.federation.copying.cancellations import Cancellations
+from raftq.federation.copying.publish_options import OptionHistory
+from raftq.federation.copying.repeats import Repeats
+from raftq.federation.mirrors.holds import partition_state
+from raftq.limits import DELAY_MICROS_MAX, SECOND
+from raftq.wire import operations as ops
+
+_CLOCK_SKEW_MICROS: Final = 2 * SECOND
+
+
+class _Message(NamedTuple):
+    """Times are microseconds since 1970, or 0 for none."""
+
+    offset: int
+    content: tuple[Any, ...]
+    appended: int
+    due: int
+    expiry: int
+    is_exact: bool
+    """The options that it was published under are known, and so are `due` and `expiry`."""
+
+
+def _messages(stored: StoredBatch, history: OptionHistory) -> Iterator[_Message]:
+    batch, base = Batch(bytes(stored.data)), stored.base_offset
+    appended = history.wall_time(stored.log_time)
+    columns = batch.bodies(), batch.keys(), batch.headers(), batch.times, batch.priorities
+    options, none, everything = history.at(base), [0] * batch.count, slice(batch.count)
+    due = options.due(batch, appended, everything) or none
+    expiry = options.expiry(batch, appended, everything) or none
+    is_exact = history.known_at(base) is not None
+    for at, content in enumerate(zip(*columns, strict=True)):
+        yield _Message(base + at, content, appended, due[at], expiry[at], is_exact)
+
+
+def _has_same_times(original: _Message, copy: _Message) -> bool:
+    if not (original.is_exact and copy.is_exact):
+        return copy.due != copy.appended + DELAY_MICROS_MAX  # It waits for a cancellation.
+    delay = max(copy.due, copy.appended) - max(original.due, copy.appended)
+    return max(abs(delay), abs(copy.expiry - original.expiry)) <= _CLOCK_SKEW_MICROS
+
+
+async def dropped_copies(target: PartitionClient, queue: QueueInfo) -> int:
+    """How many messages overflow has discarded, also those that are no longer stored."""
+    if "options" in await partition_state(target, queue.name, 0):
+        pages = await gather(
+            target.call(ops.UNDELIVERED(name=queue.name, partition=partition, start=0))
+            for partition in range(len(queue.groups))
+        )
+        return sum(page["dropped"] for page in pages)
+    # Release 0.2.0 does not report reasons.
+    counts = (await target.describe_queue(queue.name)).subscriptions.values()
+    return min(each.discarded + each.dead for each in counts) if "overflow" in queue.config else 0
+
+
+class Comparison:
+    """For one partition. `producer` is the id that the mirror writes under."""
+
+    def __init__(
+        self,
+        source: tuple[PartitionClient, QueueInfo],
+        target: tuple[PartitionClient, QueueInfo],
+        *,
+        partition: int,
+        producer: int,
+    ) -> None:
+        self._source, self._original = source
+        self._target, self._copy = target
+        self._partition = partition
+        self._producer = producer
+        self._now = self._source.wall_us()
+        self._repeats = Repeats(*source, partition)
+
+    async def run(self, offsets: range) -> tuple[Counter[str], list[range]]:
+        """The findings in these offsets of the target, and the runs of source offsets in them.
+
+        Copies that the target has removed have no finding.
+        """
+        found, runs = Counter[str](), list[range]()
+        page = await partition_state(self._target, self._copy.name, self._partition)
+        history = OptionHistory.read(page, self._copy.config)
+        async with aclosing(
+            self._target.batches(self._copy, self._partition, offsets)
+        ) as responses:
+            async for response in responses:
+                copies: dict[int, _Message] = {}
+                for stored in response:
+                    header = read_header(stored.data)
+                    some = [each for each in _messages(stored, history) if each.offset in offsets]
+                    if header.producer != self._producer:
+                        found["foreign"] += len(some)
+                        continue
+                    first = header.sequence + some[0].offset - stored.base_offset
+                    copies.update(enumerate(some, first))
+                    continues = runs and runs[-1].stop == first
+                    runs.append(range(runs.pop().start if continues else first, first + len(some)))
+                if copies:
+                    ended = await self._undelivered(copies, is_reported="options" in page)
+                    found += await self._look_up(copies, ended)
+        return found, runs
+
+    async def _undelivered(self, copies: dict[int, _Message], *, is_reported: bool) -> set[int]:
+        """The target offsets of the copies that no consumer gets."""
+        offsets = [each.offset for each in copies.values()]
+        start, stop = min(offsets), max(offsets) + 1
+        place: ops.OfPartition = {"name": self._copy.name, "partition": self._partition}
+        if not is_reported:
+            return await self._marked_as_discarded(range(start, stop))
+        found: set[int] = set()
+        while start < stop:
+            ranges = (await self._target.call(ops.UNDELIVERED(start=start, **place)))["ranges"]
+            found.update(*(range(low, min(high, stop)) for low, high in ranges))
+            start = ranges[-1][1] if ranges else stop
+        return found
+
+    async def _marked_as_discarded(self, offsets: range) -> set[int]:
+        """Release 0.2.0 does not report outcomes, so derive them from what is stored."""
+        page = await partition_state(self._target, self._copy.name, self._partition)
+        history = OptionHistory.read(page, self._copy.config)
+        repeats, found = Repeats(self._target, self._copy, self._partition), set[int]()
+        async for response in self._target.batches(self._copy, self._partition, offsets):
+            found |= await repeats.among(response, offsets, history)
+        cancellations = Cancellations(self._target, self._copy.name, self._partition)
+        await cancellations.find(offsets.start, offsets.stop)
+        return found | cancellations.pending
+
+    async def _look_up(self, copies: dict[int, _Message], ended: set[int]) -> Counter[str]:
+        source, queue, partition = self._source, self._original, self._partition
+        found, offsets = Counter[str](), range(min(copies), max(copies) + 1)
+        history = OptionHistory.read(
+            await partition_state(source, queue.name, partition), queue.config
+        )
+        cancellations = Cancellations(source, queue.name, partition)
+        await cancellations.find(offsets.start, offsets.stop)
+        async for response in source.batches(queue, partition, offsets):
+            withdrawn = (
+                await self._repeats.among(response, offsets, history) | cancellations.pending
+            )
+            for stored in response:
+                for original in _messages(stored, history):
+                    if (copy := copies.pop(original.offset, None)) is not None:
+                        states = {
+                            "is_withdrawn": original.offset in withdrawn,
+                            "has_ended": copy.offset in ended,
+                        }
+                        found[self._finding(original, copy, **states)] += 1
+        if copies:
+            end = (await source.bounds(queue))[partition].stop
+            found.update("unverified" if offset < end else "foreign" for offset in copies)
+        return found
+
+    def _finding(
+        self, original: _Message, copy: _Message, *, is_withdrawn: bool, has_ended: bool
+    ) -> str:
+        """`is_withdrawn`: the source discarded it as a duplicate or cancelled it."""
+        if original.content != copy.content:
+            return "different"
+        has_expired = 0 < original.expiry <= self._now + _CLOCK_SKEW_MICROS
+        if is_withdrawn and not has_expired:
+            return "matched" if has_ended else "behind" if copy.due > self._now else "different"
+        if has_ended:
+            return "expired" if has_expired else "undeliverable"
+        return "matched" if is_withdrawn or _has_same_times(original, copy) else "different"

@@ -1,0 +1,76 @@
+"""Keeps the configuration of a mirror's target equal to that of its source."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.federation.copying.partition import options_of
+from raftq.federation.member import ClusterClient
+from raftq.limits import DEFAULT_MESSAGE_BYTES
+
+_NOT_MIRRORED: Final = (
+    *("dead_letter_queue", "max_messages", "max_bytes", "overflow", "dedicated"),
+    # The target has its own consumers, and may be below feature level 3.
+    *("fair", "paused", "max_in_flight", "max_in_flight_per_key"),
+    *("delivery_rate", "delivery_rate_per_key", "delivery_burst", "delivery_burst_per_key"),
+)
+_FIXED: Final = ("ordering", "reorder_window", "priorities", "encrypted")
+_PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
+_DEFAULTS: Final[dict[str, Any]] = {
+    "audit_retention": 86_400,
+    "visibility_timeout": 30,
+    "delivery_limit": 5,
+    "max_message_bytes": DEFAULT_MESSAGE_BYTES,
+    "protected": False,
+}
+"""A stored configuration leaves defaults out. None resets the options that are not listed here."""
+
+
+def target_options(config: Mapping[str, Any]) -> dict[str, Any]:
+    """The options to create a target with."""
+    options = {k: v for k, v in options_of(config).items() if k not in _NOT_MIRRORED}
+    if options.get("ordering") == "timestamp":  # Every copy would arrive too late.
+        del options["ordering"], options["reorder_window"]
+    return options
+
+
+def _changeable(config: Mapping[str, Any]) -> dict[str, Any]:
+    """The options that a target follows, except `_PARTITIONING`."""
+    skipped = (*_NOT_MIRRORED, *_FIXED, *_PARTITIONING)
+    options = _DEFAULTS | options_of(config)
+    return {name: value for name, value in options.items() if name not in skipped}
+
+
+def _partitioning(config: Mapping[str, Any]) -> dict[str, Any]:
+    count = config.get("partitions", 1)
+    return {
+        "min_partitions": config.get("min_partitions", count),
+        "max_partitions": count,
+        "partition_size": config.get("partition_size"),
+    }
+
+
+async def grow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, Any]) -> QueueInfo:
+    """Give `queue` the partitions of a source with this `config`. Returns it as it is then."""
+    if len(queue.groups) >= config.get("partitions", 1):
+        return queue
+    # These options forbid growth. `follow` sets them again if the source has them.
+    lifted: dict[str, Any] = {"dedup_window": None, "retain_bytes": None}
+    await target.update_queue(queue.name, **lifted, **_partitioning(config))
+    return await target.current_queue(queue.name)
+
+
+async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, Any]) -> QueueInfo:
+    """Give `queue` the options of a source with this `config`. Returns it as it is then."""
+    wanted, present = _changeable(config), _changeable(queue.config)
+    changes: dict[str, Any] = {
+        n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)
+    }
+    partitioning = _partitioning(config)
+    is_as_large = len(queue.groups) == partitioning["max_partitions"]
+    if is_as_large and partitioning != _partitioning(queue.config):
+        changes |= partitioning
+    if not changes:
+        return queue
+    await target.update_queue(queue.name, **changes)
+    return await target.current_queue(queue.name)

@@ -1,0 +1,353 @@
+"""A continuous copy of a queue on another cluster."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftq.batch import read_header
+from raftq.client.partitions import PartitionClient, gather
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import (
+    InvalidArgument,
+    OffsetOutOfRange,
+    QueueNotEmpty,
+    QueueNotFound,
+    RaftqError,
+)
+from raftq.federation.copying.cancellations import has_delayed
+from raftq.federation.copying.origin import origin
+from raftq.federation.copying.partition import PartitionCopy
+from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
+from raftq.federation.member import ClusterClient, log
+from raftq.federation.mirrors.following import follow, grow, target_options
+from raftq.federation.mirrors.holds import (
+    HOLD_PREFIX,
+    Hold,
+    HoldStatus,
+    hold_name,
+    list_holds,
+    partition_state,
+    remove_hold,
+    target_note,
+)
+from raftq.federation.mirrors.lineage import Lineage
+from raftq.limits import MAX_MESSAGE_BYTES
+from raftq.redaction import printable
+from raftq.wire import operations as ops
+
+_POLL_SECONDS: Final = 0.1
+_CHECK_SECONDS: Final = 2.0
+"""How often the hold advances, and an idle mirror looks for changes and cancellations."""
+_RETRY_SECONDS: Final = 1.0
+_REOPEN_SECONDS: Final = 3_600.0
+"""Keeps the target from forgetting the producer of an idle partition."""
+
+
+@dataclass(slots=True)
+class MirrorStats:
+    """`copied` and `skipped` count messages since the start of this run."""
+
+    copied: int = 0
+    skipped: int = 0
+    lag: int | None = None
+    """Messages that the source has and the target lacks; None while that is unknown."""
+
+
+@dataclass(slots=True)
+class _Session:
+    """What a mirror has opened. An error or a new partition ends it."""
+
+    queue: QueueInfo
+    target_queue: QueueInfo
+    copies: list[PartitionCopy]
+    hold: Hold
+    lineage: Lineage
+
+    @property
+    def positions(self) -> list[int]:
+        return [copy.position for copy in self.copies]
+
+
+async def producer_name(source: PartitionClient, queue: QueueInfo) -> str:
+    return f"mirror/{await origin(source, queue)}"
+
+
+def unknown_hold(queue: str, problem: str, holds: list[HoldStatus]) -> InvalidArgument:
+    """The error for a mirror whose hold cannot be identified."""
+    listed = ", ".join(f"{each.name} ({each.target or 'a subscription'})" for each in holds)
+    return InvalidArgument(
+        f"{problem}. Queue {queue!r} has these holds: {listed}. Remove one with "
+        f"`raftq mirror {queue} --from SOURCE --remove --hold NAME`"
+    )
+
+
+class Mirror:
+    """Copies `queue` to `target_queue`. With `allow_gaps` it skips what retention has removed."""
+
+    def __init__(
+        self,
+        source: ClusterClient,
+        target: ClusterClient,
+        queue: str,
+        target_queue: str | None = None,
+        *,
+        allow_gaps: bool = False,
+    ) -> None:
+        self.stats = MirrorStats()
+        self._source = source
+        self._target = target
+        self._queue = queue
+        self._target_queue = target_queue or queue
+        self._note = target_note(target.public_url, self._target_queue)
+        self._allow_gaps = allow_gaps
+        self._stored: dict[int, int] = {}
+        """By partition, the source offset up to which the target has acknowledged."""
+        self._starting: set[int] = set()
+        """The partitions that are mirrored for the first time, until something is copied."""
+        self._opened: tuple[QueueInfo, ...] = ()
+        """The source's and the target's queue, once a session has been opened."""
+
+    async def run(self, *, once: bool = False) -> None:
+        """Copy until cancelled, waiting through outages; with `once`, up to the present end.
+
+        Raises:
+            ProducerFenced: Another mirror has taken over.
+            QueueNotFound: The source's queue is missing, or either queue was deleted meanwhile.
+            QueueNotEmpty: The target holds messages from elsewhere.
+            OffsetOutOfRange: Retention removed messages that were not copied yet.
+            InvalidArgument: The mirror would close a loop.
+            UnsupportedVersion: The source needs feature level 3 for this queue.
+        """
+        while True:
+            try:
+                if await self._run_session(once=once):
+                    return
+            except QueueNotFound as error:
+                raise await self._explain_missing(error) from None
+            except RaftqError as error:
+                if once or not error.retriable:
+                    raise
+                log.warning("mirroring %r is interrupted: %s", self._queue, printable(error))
+                await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _explain_missing(self, error: QueueNotFound) -> QueueNotFound:
+        """Name the side whose queue went away while it was mirrored."""
+        if " has moved to " in str(error):
+            return error
+        sides = ("source", self._source), ("target", self._target)
+        for (side, client), queue in zip(sides, self._opened, strict=False):
+            with suppress(QueueNotFound):
+                if (await client.current_queue(queue.name)).id == queue.id:
+                    continue
+            advice = (
+                "the copy is unchanged; mirror a new queue of that name with another --target-queue"
+                if side == "source"
+                else "start the mirror again to copy what the source still stores"
+            )
+            return QueueNotFound(f"the {side}'s queue {queue.name!r} was deleted; {advice}")
+        return error
+
+    async def measure(self) -> MirrorStats:
+        """Update the lag. It needs only the source, so it rises while the target is down."""
+        lag = None
+        with suppress(RaftqError):
+            bounds = await self._source.bounds(await self._source.queue_info(self._queue))
+            if self._stored:
+                lag = sum(max(b.stop - self._stored.get(p, 0), 0) for p, b in enumerate(bounds))
+        self.stats.lag = lag
+        return self.stats
+
+    async def remove(self) -> None:
+        """Stop keeping the source's messages for this mirror. The target may be gone.
+
+        Raises:
+            InvalidArgument: The target is unavailable, and no hold has its URL.
+        """
+        holds, name, problem = await list_holds(self._source, self._queue), None, None
+        try:
+            name = hold_name(await self._target.cluster_id(), self._target_queue)
+        except RaftqError as error:
+            problem = f"the target is unavailable ({error}), and no hold has its URL"
+        own = [each for each in holds if each.name == name]
+        own = own or [each for each in holds if each.target == self._note]
+        if problem and holds and not own:
+            raise unknown_hold(self._queue, problem, holds)
+        for each in own:
+            await remove_hold(self._source, self._queue, each.name)
+        if problem is None:
+            with suppress(RaftqError):  # The records only guard against a loop.
+                source = self._source, await self._source.current_queue(self._queue)
+                target = self._target, await self._target.current_queue(self._target_queue)
+                await Lineage(source, target).record(set())
+
+    async def _run_session(self, *, once: bool) -> bool:
+        """Returns whether the mirror is done."""
+        session, loop = await self._open(), asyncio.get_running_loop()
+        begun = check_at = loop.time()
+        while loop.time() < begun + _REOPEN_SECONDS:
+            if checks := loop.time() >= check_at:
+                check_at = loop.time() + _CHECK_SECONDS
+                await session.hold.secure(session.queue.config, session.positions)
+                session.target_queue = await self._target.current_queue(self._target_queue)
+                behind = session.copies
+            else:
+                bounds = await self._source.bounds(session.queue)
+                behind = [c for c in session.copies if c.position < bounds[c.partition].stop]
+            if not behind:
+                await asyncio.sleep(_POLL_SECONDS)
+            elif not await self._copy(session, behind):
+                return False
+            if checks:
+                if await has_delayed(self._target, self._target_queue):
+                    await gather(copy.copy_cancellations() for copy in session.copies)
+                await session.hold.advance(session.positions)
+            if once:
+                return True
+        return False
+
+    async def _copy(self, session: _Session, copies: list[PartitionCopy]) -> bool:
+        """Copy up to the present ends. Returns False if the session is out of date."""
+        source, target, name = self._source, self._target, self._queue
+        pages = await gather(partition_state(source, name, copy.partition) for copy in copies)
+        # Both are read after the ends, so they cover every message that is about to be copied.
+        queue, upstream = await source.current_queue(name), await session.lineage.upstream()
+        if (queue.id, len(queue.groups)) != (session.queue.id, len(session.copies)):
+            return False
+        if upstream is None:
+            if not any(session.positions):
+                await self.remove()
+            raise self._loop()
+        await session.lineage.record(upstream)
+        session.queue = queue
+        work = [
+            (c, page) for c, page in zip(copies, pages, strict=True) if c.position < page["end"]
+        ]
+        options = PublishOptions.of(queue.config)
+        for copy, page in work:
+            copy.history = self._history(session, copy.partition, page)
+            options = options.admitting(*copy.history.since(copy.position))
+        # The target's options apply to a copy when it arrives, so stricter ones wait for the backlog.
+        relaxed = queue.config | options._asdict()
+        try:
+            session.target_queue = await follow(target, session.target_queue, relaxed)
+        except InvalidArgument:  # A queue that has grown cannot get its dedup_window back.
+            relaxed["dedup_window_us"] = queue.config.get("dedup_window_us", 0)
+            session.target_queue = await follow(target, session.target_queue, relaxed)
+        await gather(self._advance(copy, session.target_queue, page["end"]) for copy, page in work)
+        self._starting.difference_update(copy.partition for copy in copies)
+        session.target_queue = await follow(target, session.target_queue, queue.config)
+        return True
+
+    def _history(self, session: _Session, partition: int, page: ops.Unsettled) -> OptionHistory:
+        """Where the source cannot tell a message's options, assume those that lose nothing."""
+        history = OptionHistory.read(page, session.queue.config)
+        if partition not in self._starting:
+            previous = PublishOptions.of(session.target_queue.config)
+            return history.assuming(history.current.admitting(previous))
+        any_size = history.current._replace(max_message_bytes=MAX_MESSAGE_BYTES)
+        rows = page["subscriptions"]
+        settled = min((at for at, name, _ in rows if not name.startswith(HOLD_PREFIX)), default=0)
+        history = history.assuming(any_size, below=settled)
+        return history.assuming(any_size._replace(message_ttl_us=0))
+
+    async def _advance(self, copy: PartitionCopy, target_queue: QueueInfo, end: int) -> None:
+        copy.target_queue = target_queue
+        await copy.copy(copy.position, end)
+        self._stored[copy.partition] = copy.position
+
+    def _on_gap(self, partition: int, gap: range) -> None:
+        if partition in self._starting:
+            return  # The oldest retained message is a later one by now.
+        if not self._allow_gaps:
+            raise OffsetOutOfRange(
+                f"retention removed {len(gap)} messages of queue {self._queue!r} before they "
+                "were mirrored; continue with --allow-gaps"
+            )
+        self.stats.skipped += len(gap)
+
+    def _loop(self) -> InvalidArgument:
+        return InvalidArgument(
+            f"this mirror would close a loop: the target's queue {self._target_queue!r} is "
+            f"mirrored into {self._queue!r}, directly or through other queues; name another with "
+            "--target-queue, or end the other mirror with --remove"
+        )
+
+    async def _open(self) -> _Session:
+        source, target = self._source, self._target
+        queue = await source.current_queue(self._queue)
+        name = hold_name(await target.cluster_id(), self._target_queue)
+        hold = Hold(source, queue.name, name, self._note)
+        await hold.check(queue.config)
+        other = await self._prepare(queue)
+        lineage = Lineage((source, queue), (target, other))
+        present = await target.bounds(other)
+        producer = await producer_name(source, queue)
+
+        async def open_one(partition: int) -> PartitionCopy:
+            counter = self._counter(partition)
+            copy = PartitionCopy((source, queue), (target, other), partition, producer, counter)
+            copy.on_gap = partial(self._on_gap, partition)
+            copy.repeats.holds = hold.subscriptions
+            if (await copy.open()).position:
+                return copy
+            if end := present[partition].stop:
+                return await copy.open(await self._recover(copy, other, end))
+            holds = (await partition_state(source, queue.name, partition)).get("holds") or ()
+            # A hold at offset 0 means that the mirror ran before there was any message.
+            if not any(hold == name and not offset for hold, offset, _ in holds):
+                self._starting.add(partition)
+            return copy
+
+        copies = await gather(map(open_one, range(len(queue.groups))))
+        if await self._closes_loop(lineage):
+            raise self._loop()
+        for copy, held in zip(copies, await source.bounds(queue), strict=True):
+            if copy.partition in self._starting and copy.position < held.start:
+                await copy.open(held.start)
+        self._stored = {copy.partition: copy.position for copy in copies}
+        self._opened = queue, other
+        return _Session(queue, other, copies, hold, lineage)
+
+    async def _closes_loop(self, lineage: Lineage) -> bool:
+        """A mirror of release 0.2.0 records no lineage, but its subscription names its target."""
+        reverse = hold_name(await self._source.cluster_id(), self._queue)
+        holds = await list_holds(self._target, self._target_queue)
+        return any(each.name == reverse for each in holds) or await lineage.upstream() is None
+
+    def _counter(self, partition: int) -> Callable[[int], None]:
+        def count(messages: int) -> None:
+            self.stats.copied += messages
+            self._stored[partition] += messages
+            self._starting.discard(partition)
+
+        return count
+
+    async def _recover(self, copy: PartitionCopy, queue: QueueInfo, end: int) -> int:
+        """The position according to the target's last batch, if it has forgotten the producer."""
+        responses = self._target.batches(queue, copy.partition, range(end - 1, end))
+        async with aclosing(responses):
+            async for response in responses:
+                header = read_header(response[-1].data)
+                if header.producer == copy.producer:
+                    return header.sequence + header.count
+        raise QueueNotEmpty(
+            f"the target's queue {queue.name!r} has had messages, and no position of this mirror; "
+            "name another with --target-queue. If the source's queue was recreated, this one "
+            "may be the only copy of its earlier messages"
+        )
+
+    async def _prepare(self, queue: QueueInfo) -> QueueInfo:
+        target, name = self._target, self._target_queue
+        if name == queue.name and await target.cluster_id() == await self._source.cluster_id():
+            raise InvalidArgument("a queue cannot be mirrored to itself")
+        try:
+            await target.get_queue(name)
+        except QueueNotFound:
+            await target.create_queue(name, **target_options(queue.config))
+        other = await target.current_queue(name)
+        if other.is_encrypted != queue.is_encrypted:
+            raise InvalidArgument(f"only one side of {name!r} is encrypted; use a new target queue")
+        return await grow(target, other, queue.config)

@@ -1,0 +1,7 @@
+"""Moves a part of a queue to another cluster.
+
+- `exact`: moves it with all its state. `ending` commits or aborts such a move, and `stalled`
+  finishes one whose mover has died.
+- `republishing`: moves it by publishing its messages again, where an exact move is impossible.
+  `checks` first finds what that would lose.
+"""

@@ -1,0 +1,231 @@
+"""Tells both clusters what the registry has decided about an exact move. Anyone may, any number of times.
+
+The target opens only after the source has recorded the switch, and the source reopens only after the
+attempt is doomed. So at most one of them accepts writes.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import (
+    AccessDenied,
+    Busy,
+    ConnectionFailed,
+    QueueNotFound,
+    RaftqError,
+    Timeout,
+)
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.clusters.tenancy import copy_quota
+from raftq.federation.member import Member, log
+from raftq.federation.queues import extend_dead_letter_queue
+from raftq.ids import QueueId
+from raftq.placement.federation import MOVE_LABEL, Move, QueueRecord
+from raftq.redaction import printable
+from raftq.wire import operations as ops
+
+_LABEL_OPTION: Final = f"label:{MOVE_LABEL}"
+_LABELS_MAX: Final = 64
+_POLL_SECONDS: Final = 0.02
+
+
+def advice(name: str, target: str) -> str:
+    return (
+        f"queue {name!r} may be paused by an interrupted move; run `raftq federation move {name} "
+        f"--to {target}`, or the same with --cancel in place of --to"
+    )
+
+
+def attempt_of(queue: QueueInfo) -> int | None:
+    """The revision of the attempt that created this queue, if it is an unfinished copy."""
+    label = str(queue.config.get(_LABEL_OPTION))
+    return int(label) if label.isascii() and label.isdigit() else None
+
+
+def marked(config: Mapping[str, Any], attempt: int) -> dict[str, Any]:
+    """The configuration of an unfinished copy: it can be deleted, and has room for its label."""
+    labels = [name for name in config if name.startswith("label:") and name != _LABEL_OPTION]
+    left_out = {"colocate_with", "protected", *labels[_LABELS_MAX - 1 :]}
+    kept = {name: value for name, value in config.items() if name not in left_out}
+    return kept | {_LABEL_OPTION: str(attempt)}
+
+
+async def find_queue(member: Member, name: str) -> QueueInfo | None:
+    try:
+        return await member.current_queue(name)
+    except QueueNotFound:
+        return None
+
+
+async def import_of(member: Member, queue: int) -> ops.MoveStatus | None:
+    for move in reversed((await member.call(ops.PARTITION_MOVES()))["moves"]):
+        if (move["parts"][0]["queue"], move["parts"][0]["source"]) == (queue, 0):
+            return move
+    return None
+
+
+async def copy_config(
+    target: Member, queue: QueueId, config: Mapping[str, Any], attempt: int | None
+) -> None:
+    """Give an import the source's configuration. With an `attempt` it stays marked and deletable."""
+    copied = {k: v for k, v in config.items() if k not in ("colocate_with", _LABEL_OPTION)}
+    if attempt is not None:
+        copied = marked(copied, attempt)
+    await target.call(ops.CONFIGURE_IMPORT(id=queue, config=cast("ops.StoredConfig", copied)))
+
+
+async def _end(member: Member, move: int, *, switch: bool) -> bool:
+    """Returns whether the move is switched, once its groups have followed."""
+    row = (await member.call(ops.END_MOVE(move=move, switch=switch)))["move"]
+    is_switched, waited = row["phase"] == "switched", 0.0
+    while not row["finished"]:
+        if waited > member.timeout:
+            raise Timeout(f"a group of cluster {member.name!r} has not finished move {move}")
+        await asyncio.sleep(pause := _POLL_SECONDS + waited / 10)
+        waited += pause
+        moves = (await member.call(ops.PARTITION_MOVES()))["moves"]
+        row = next((each for each in moves if each["move"] == move), row | {"finished": True})
+    return is_switched
+
+
+async def give_up(registry: Registry, attempt: QueueRecord) -> QueueRecord:
+    """Cancel an attempt, or finish it if it was decided. Returns the record as it is then."""
+    move = attempt.layout.move
+    assert move is not None
+    queue = await registry.fetch(attempt.name)
+    if queue.revision == attempt.revision:
+        with suppress(Busy):
+            await registry.update(queue, move=Move(move.source, move.source, "preparing"))
+        queue = await registry.fetch(attempt.name)
+    if queue.layout.is_switching_exactly:
+        return await finish(registry, queue)
+    if queue.layout.is_cancelling:
+        return await finish_cancelling(registry, queue)
+    if move.source in queue.layout.parts:
+        await clean_source(queue, registry.member(move.source))
+    return queue
+
+
+async def finish_cancelling(registry: Registry, queue: QueueRecord) -> QueueRecord:
+    """The layout keeps the move until the source is known to be open, so that a pause is not hidden."""
+    assert queue.layout.move is not None
+    source = registry.member(queue.layout.move.source)
+    await source.reach()
+    await clean_source(queue, source)
+    departure = await source.departure(queue.name, queue.layout.parts[source.name])
+    queue = await _without_move(registry, queue)
+    if departure.destination and (target := await registry.member_at(departure.destination)):
+        with suppress(ConnectionFailed):  # The next move to that cluster deletes it.
+            await target.run(remove_copy(queue, target))
+    return queue
+
+
+async def clean_source(queue: QueueRecord, source: Member) -> None:
+    """Cancel the export of an attempt that is older than this record, in which `source` has a part."""
+    found = await source.departure(queue.name, queue.layout.parts[source.name])
+    if found.destination is None or found.has_left or found.destination.revision >= queue.revision:
+        return
+    if found.move:
+        await _end(source, found.move, switch=False)
+
+
+async def remove_copy(queue: QueueRecord, target: Member) -> None:
+    """Delete the target queue of an attempt that is older than this record."""
+    copy = await find_queue(target, queue.name)
+    attempt = attempt_of(copy) if copy else None
+    if copy is None or attempt is None or attempt >= queue.revision:
+        return
+    if queue.layout.parts.get(target.name) == copy.id:
+        return
+    with suppress(QueueNotFound):
+        await target.call(ops.DELETE_QUEUE(name=queue.name, force=True, id=copy.id))
+
+
+async def finish(
+    registry: Registry, queue: QueueRecord, *, is_source_lost: bool = False
+) -> QueueRecord:
+    """Carry out a decided move. If either cluster has cancelled its side, the source stays instead."""
+    move, name = queue.layout.move, queue.name
+    assert move is not None
+    source = registry.member((await registry.registered(move.source)).name)
+    target, new = registry.member(move.target), QueueId(queue.layout.parts[move.target])
+    imported = await import_of(target, new)
+    old = None if is_source_lost else await find_queue(source, name)
+    if old is not None:
+        found = await source.departure(name, old.id)
+        destination = found.destination
+        if not destination or (destination.cluster_id, destination.queue) != (
+            target.record.id,
+            new,
+        ):
+            old = None  # The name belongs to a newer queue.
+        elif not found.has_left:
+            switch = imported is not None and imported["phase"] != "cancelled"
+            reply = found.move and await source.call(ops.END_MOVE(move=found.move, switch=switch))
+            if not reply or reply["move"]["phase"] != "switched":
+                return await _take_back(registry, queue, old.id)
+    if imported is not None:
+        if imported["phase"] == "copying":
+            await _complete_config(registry, None if old is None else source, target, name)
+            if old is not None:
+                await copy_quota(source, target, name)
+        await _end(target, imported["move"], switch=True)
+    if old is not None:
+        with suppress(QueueNotFound):
+            await source.call(ops.DELETE_QUEUE(name=name, force=False, id=old.id))
+    return await _without_move(registry, queue)
+
+
+async def _complete_config(
+    registry: Registry, source: Member | None, target: Member, name: str
+) -> None:
+    """The source refuses updates now, so its configuration is final."""
+    copy = await target.current_queue(name)
+    config = ((source and await find_queue(source, name)) or copy).config
+    try:
+        if config.get("dead_letter_queue") != copy.config.get("dead_letter_queue"):
+            await extend_dead_letter_queue(registry, config, [target.name])
+        await copy_config(target, copy.id, config, None)
+    except RaftqError as error:
+        if error.retriable or isinstance(error, AccessDenied):
+            raise
+        log.warning("queue %r keeps an earlier dead_letter_queue: %s", name, printable(error))
+        kept = {k: v for k, v in copy.config.items() if k == "dead_letter_queue"}
+        others = {k: v for k, v in config.items() if k != "dead_letter_queue"}
+        await copy_config(target, copy.id, others | kept, None)
+
+
+async def without_target(registry: Registry, queue: QueueRecord) -> QueueRecord:
+    """The target of a decided move is lost for good. The source stays, unless it has switched."""
+    assert queue.layout.move is not None
+    source = registry.member(queue.layout.move.source)
+    if (old := await find_queue(source, queue.name)) is None:
+        return queue
+    found = await source.departure(queue.name, old.id)
+    if found.destination is None:
+        return queue
+    if found.has_left or (found.move and await _end(source, found.move, switch=False)):
+        await source.call(ops.DELETE_QUEUE(name=queue.name, force=False, id=old.id))
+        return queue
+    return await _take_back(registry, queue, old.id)
+
+
+async def _take_back(registry: Registry, queue: QueueRecord, old: int) -> QueueRecord:
+    move = queue.layout.move
+    assert move is not None
+    layout = queue.layout.replacing(move.target, move.source, old)
+    cancelling = Move(move.source, move.source, "preparing")
+    with suppress(Busy):
+        await registry.update(queue, parts=layout.parts, slots=layout.slots, move=cancelling)
+    queue = await registry.fetch(queue.name)
+    return await finish_cancelling(registry, queue) if queue.layout.is_cancelling else queue
+
+
+async def _without_move(registry: Registry, queue: QueueRecord) -> QueueRecord:
+    try:
+        return await registry.update(queue, move=None)
+    except Busy:  # Another client has done that, and more.
+        return await registry.fetch(queue.name)

@@ -1,0 +1,305 @@
+"""Moves a part to a cluster that has none, with all its state. Every step can be repeated, by any mover.
+
+1. The layout says "preparing". Its revision identifies this attempt. Clients of release 0.2.0 cannot
+   settle a message in another cluster. If the queue has such receivers, the layout says "copying"
+   instead, which stops them from receiving, and the mover waits for the messages in flight.
+2. The target queue is created, with that revision in a label, and the partitions are copied and fenced.
+3. A compare-and-swap from that revision decides: the target replaces the source in the layout.
+   Any other change of the layout dooms the attempt.
+4. `ending` tells both clusters.
+"""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import (
+    Busy,
+    InvalidArgument,
+    QueueExists,
+    QueueNotFound,
+    RaftqError,
+    UnsupportedVersion,
+)
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.clusters.tenancy import create_part
+from raftq.federation.copying.origin import record_origin
+from raftq.federation.copying.partition import options_of
+from raftq.federation.member import Member, log
+from raftq.federation.mirrors.holds import list_holds
+from raftq.federation.moves import ending
+from raftq.federation.moves.ending import attempt_of, copy_config, import_of, marked
+from raftq.federation.moves.republishing import Progress, wait_for_consumers
+from raftq.federation.queues import extend_dead_letter_queue
+from raftq.ids import QueueId
+from raftq.partition_copy import PartitionCopy, copy_partitions
+from raftq.placement.federation import Move, QueueRecord
+from raftq.redaction import printable
+from raftq.wire import operations as ops
+
+_LEVEL: Final = 3
+_FENCED_SECONDS: Final = 10.0
+"""While clients wait, a step that fails for this long cancels the move."""
+_ACTIVATION_ATTEMPTS: Final = 10
+_ACTIVATION_SECONDS: Final = 0.3
+_RESTART_SECONDS: Final = 0.05
+_RESTART_DOUBLINGS_MAX: Final = 10
+
+
+async def obstacle(source: Member, target: Member) -> str | None:
+    """Why a part cannot move exactly between these clusters; None if it can."""
+    for member in (source, target):
+        if ((await member.status()).get("feature_level") or 1) < _LEVEL:
+            return f"cluster {member.name!r} is below feature level {_LEVEL}"
+        if not (await member.whoami()).may("admin"):
+            return f"the user lacks the admin permission on cluster {member.name!r}"
+    return None
+
+
+async def move_exactly(
+    registry: Registry, queue: QueueRecord, source: str, target: str, progress: Progress | None
+) -> QueueRecord:
+    """Begin or continue a move. Returns the new record."""
+    move = queue.layout.move
+    if move is None:
+        is_paused = await _has_old_receivers(registry.member(source), queue)
+        move = Move(source, target, "copying" if is_paused else "preparing")
+    while True:
+        queue = await registry.update(queue, move=move)
+        attempt = ExactMove(registry, queue, progress)
+        try:
+            return await attempt.run()
+        except Busy:
+            if not attempt.needs_pause:
+                raise
+            before, queue = queue, await registry.fetch(queue.name)
+            if queue.layout.move or queue.layout.parts != before.layout.parts:
+                raise
+            move = Move(source, target, "copying")
+
+
+async def _has_old_receivers(source: Member, queue: QueueRecord) -> bool:
+    request = ops.OLD_RECEIVERS(id=QueueId(queue.layout.parts[source.name]))
+    return bool((await source.call(request))["count"])
+
+
+class ExactMove:
+    """One run of a move whose layout says "preparing" or "copying"."""
+
+    def __init__(self, registry: Registry, queue: QueueRecord, progress: Progress | None) -> None:
+        assert queue.layout.move is not None
+        self.needs_pause = False
+        """It has cancelled itself, because an old client began to receive during the copy."""
+        self._registry = registry
+        self._queue = queue
+        self._name = queue.name
+        self._source = registry.member(queue.layout.move.source)
+        self._target = registry.member(queue.layout.move.target)
+        self._pauses_delivery = queue.layout.move.phase == "copying"
+        self._progress = progress
+        self._copies: list[PartitionCopy] = []
+        self._has_copy = False
+        self._is_fencing = False
+        self._state_streams = Counter[int]()
+
+    async def run(self) -> QueueRecord:
+        """Returns the new record. After an error or a cancellation of the task, the move is cancelled
+        if that is still possible, and else finished.
+        """
+        with self._registry.moving():
+            return await self._run()
+
+    async def _run(self) -> QueueRecord:
+        try:
+            decided = await self._decide(await self._copy())
+        except (RaftqError, asyncio.CancelledError) as error:
+            try:
+                is_deleted = await self._was_copy_deleted(error)
+            finally:
+                ended = await self._give_up()
+            if isinstance(error, RaftqError) and ended and self._has_moved(ended):
+                return ended  # Another mover was first, or the decision's response was lost.
+            if is_deleted:
+                raise Busy(
+                    f"the copy of queue {self._name!r} on cluster {self._target.name!r} was deleted, "
+                    "which has cancelled the move; repeat it"
+                ) from error
+            raise
+        self._report("switching")
+        try:
+            ended = await ending.finish(self._registry, decided)
+        except asyncio.CancelledError:
+            await self._give_up()
+            raise
+        if not self._has_moved(ended):
+            raise self._cancelled()
+        return ended
+
+    async def _was_copy_deleted(self, error: BaseException) -> bool:
+        if self._has_copy and isinstance(error, QueueNotFound | InvalidArgument):
+            with suppress(RaftqError):
+                target = self._target
+                return await target.run(ending.find_queue(target, self._name)) is None
+        return False
+
+    def _has_moved(self, queue: QueueRecord) -> bool:
+        return (
+            self._target.name in queue.layout.parts and self._source.name not in queue.layout.parts
+        )
+
+    def _cancelled(self) -> Busy:
+        return Busy(f"the move of queue {self._name!r} was cancelled meanwhile; repeat it")
+
+    async def _give_up(self) -> QueueRecord | None:
+        try:
+            self._registry.check_open()
+            ended = await ending.give_up(self._registry, self._queue)
+            if not self._has_moved(ended):
+                await ending.remove_copy(ended, self._target)
+        except RaftqError as error:
+            log.warning("%s: %s", ending.advice(self._name, self._target.name), printable(error))
+            return None
+        return ended
+
+    def _report(self, step: str, _size: int = 0) -> None:
+        if self._progress:
+            text = f"{self._name}, {self._source.name} to {self._target.name}: {step}"
+            self._progress(text, sum(each.offset for each in self._copies), None)
+
+    async def _copy(self) -> QueueInfo:
+        """Returns the target queue, once it has a verified copy."""
+        self._report("preparing")
+        source, target, name = self._source, self._target, self._name
+        await ending.clean_source(self._queue, source)
+        await ending.remove_copy(self._queue, target)
+        old = await source.current_queue(name)
+        if old.id != self._queue.layout.parts[source.name]:
+            raise QueueNotFound(f"queue {name!r} was replaced on cluster {source.name!r}")
+        # A fenced source would not respond. Its origin was recorded before its export began.
+        has_export = bool((await source.departure(name, old.id)).move)
+        if not has_export and await list_holds(source, name):
+            await record_origin(source, old)
+        new = await self._create_target(old)
+        self._has_copy = True
+        if self._pauses_delivery and not has_export:
+            log.warning(
+                "pausing the delivery of %r for its move, because clients of an older release "
+                "receive from it",
+                name,
+            )
+            self._report("waiting for consumers")
+            await wait_for_consumers(self._registry, source, name)
+        destination = target.destination(new.id, self._queue.revision)
+        note = f"cluster {target.name!r}"
+        request = ops.BEGIN_EXPORT(
+            name=name, id=old.id, note=note, destination=msgspec.to_builtins(destination)
+        )
+        export = (await source.call(request))["move"]
+        # Whoever cancels after this check finds the export.
+        if (await self._registry.fetch(name)).revision != self._queue.revision:
+            raise self._cancelled()
+        if len(export["parts"]) != len(new.groups):
+            raise Busy(f"queue {name!r} has grown meanwhile; repeat the move")
+        note = f"cluster {source.name!r}"
+        imported = (
+            await import_of(target, new.id)
+            or (await target.call(ops.BEGIN_IMPORT(name=name, id=new.id, note=note)))["move"]
+        )
+        self._copies = [
+            PartitionCopy(
+                (partial(self._call, source), _side(export, out, out["source"])),
+                (partial(self._call, target), _side(imported, into, into["target"])),
+                partial(self._report, "copying"),
+            )
+            for out, into in zip(export["parts"], imported["parts"], strict=True)
+        ]
+        self._report("copying")
+        await copy_partitions(self._copies, self._check_receivers)
+        config = (await source.run(source.current_queue(name))).config
+        if marked(config, self._queue.revision) != dict(new.config):
+            await self._follow_config(new, config)
+        return new
+
+    async def _check_receivers(self) -> None:
+        source, name = self._source, self._name
+        if self._pauses_delivery or not await _has_old_receivers(source, self._queue):
+            return
+        found = await source.departure(name, self._queue.layout.parts[source.name], probe=True)
+        if not (found.is_fenced or found.has_left):
+            self.needs_pause = True
+            raise Busy(
+                f"a client of an older release has begun to receive from {name!r}; repeat the move"
+            )
+
+    async def _follow_config(self, new: QueueInfo, config: ops.StoredConfig) -> None:
+        """`finish` copies it again. An error here can still cancel the move."""
+        await extend_dead_letter_queue(self._registry, config, [self._target.name])
+        await self._target.run(copy_config(self._target, new.id, config, self._queue.revision))
+
+    async def _create_target(self, old: QueueInfo) -> QueueInfo:
+        target, name = self._target, self._name
+        await extend_dead_letter_queue(self._registry, old.config, [target.name])
+        options = options_of(marked(old.config, self._queue.revision))
+        with suppress(QueueExists):  # The configuration may have changed since an earlier run.
+            await create_part(self._source, target, name, options)
+        new = await target.current_queue(name)
+        if attempt_of(new) != self._queue.revision:
+            raise QueueExists(f"cluster {target.name!r} has a queue {name!r} of its own")
+        return new
+
+    async def _call(self, member: Member, request: ops.Call[Any]) -> Any:
+        self._is_fencing |= request["do"] == ops.FENCE_PARTITION.name
+        if request["do"] == ops.EXPORT_STATE.name and not request["stream"]:
+            await self._yield_to_others(request["partition"])
+        for _ in range(_ACTIVATION_ATTEMPTS):  # A group activates a level after the cluster does.
+            with suppress(UnsupportedVersion):
+                return await self._send(member, request)
+            await asyncio.sleep(_ACTIVATION_SECONDS)
+        return await self._send(member, request)
+
+    async def _send(self, member: Member, request: ops.Call[Any]) -> Any:
+        if not self._is_fencing:
+            return await member.call_group(request, member.timeout)
+        return await member.run(
+            member.call_group(request, min(member.timeout, member.allow(_FENCED_SECONDS)))
+        )
+
+    async def _yield_to_others(self, partition: int) -> None:
+        """Two movers that send a partition's state at once make each other start again."""
+        if restarts := self._state_streams[partition]:
+            longest = _RESTART_SECONDS * (1 << min(restarts, _RESTART_DOUBLINGS_MAX))
+            await asyncio.sleep(longest * self._registry.outside.entropy.below(1_000) / 1_000)
+        self._state_streams[partition] += 1
+
+    async def _decide(self, new: QueueInfo) -> QueueRecord:
+        source, target = self._source.name, self._target.name
+        layout = self._queue.layout.replacing(source, target, new.id)
+        move = Move(source, target, "switching")
+        return await self._registry.update(
+            self._queue, parts=layout.parts, slots=layout.slots, move=move
+        )
+
+
+def _side(move: ops.MoveStatus, part: ops.MovedPartition, group: Any) -> ops.InMove:
+    return {
+        "group": group,
+        "move": move["move"],
+        "queue": part["queue"],
+        "partition": part["partition"],
+    }
+
+
+async def held_messages(member: Member, name: str) -> int:
+    """How many messages of the part some subscription has yet to settle, at least."""
+    try:
+        rows = (await member.describe_queue(name)).partitions
+    except QueueNotFound:  # It has moved on already.
+        return 0
+    return sum(
+        max((s.depth + s.dead for s in row.subscriptions.values()), default=0) for row in rows
+    )

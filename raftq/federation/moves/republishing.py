@@ -1,0 +1,250 @@
+"""Moves a part by publishing its messages again, where `exact_move` cannot. Every step can be repeated.
+
+1. Preparing: the target queue is created. Clients do not know it yet.
+2. Copying: clients stop receiving from the source, and its unsettled messages are copied.
+3. Switching: clients stop sending to the source. A new subscription, the guard, starts at its end;
+   everything before the guard is copied; the older subscriptions are removed; the source is deleted
+   without force. A message that a client with a stale layout sent meanwhile is held by the guard,
+   so the deletion fails and the step is repeated. Safety therefore depends on no timing.
+   From feature level 3 the source also refuses publishes, so that such a client cannot prolong this.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from raftq.client.partitions import gather
+from raftq.client.ports import SECOND_US
+from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import (
+    Busy,
+    OffsetOutOfRange,
+    ProtocolError,
+    QueueNotEmpty,
+    QueueNotFound,
+)
+from raftq.federation.clusters.registry import STALE_SECONDS, Registry
+from raftq.federation.clusters.tenancy import copy_quota, create_part
+from raftq.federation.copying.cancellations import has_delayed
+from raftq.federation.copying.origin import ORIGIN_PREFIX
+from raftq.federation.copying.partition import PartitionCopy, options_of
+from raftq.federation.copying.publish_options import OptionHistory
+from raftq.federation.member import Member
+from raftq.ids import QueueId
+from raftq.placement.federation import Destination, Move, Phase, QueueRecord
+from raftq.wire import operations as ops
+
+Progress = Callable[[str, int, int | None], None]
+"""Takes a description of the step, the messages copied so far, and their total if it is known."""
+
+_GUARD: Final = "raftq-move"
+_POLL_SECONDS: Final = 0.2
+_SETTLE_SECONDS_MAX: Final = 60.0
+_SWITCH_SECONDS_MAX: Final = 60.0
+_SUBSCRIBE_ATTEMPTS: Final = 20
+
+
+async def adopt_copy(target: Member, name: str) -> int:
+    """Remove a copy's placeholder subscription. Returns the queue's id."""
+    queue = await target.describe_queue(name)
+    if _GUARD in queue.subscriptions:
+        # If the source was lost, the copy may not have reached every subscription's start.
+        for each in [s for s in queue.subscriptions if s != _GUARD] or [DEFAULT_SUBSCRIPTION]:
+            await target.subscribe(name, each, start="latest")
+        await target.unsubscribe(name, _GUARD)
+    return queue.id
+
+
+async def close_part(
+    source: Member, name: str, queue: int, destination: Destination | None
+) -> None:
+    """Turn direct senders away to `destination`, or with None accept them again. Needs feature level 3."""
+    request = ops.CLOSE_QUEUE(
+        name=name, id=QueueId(queue), destination=msgspec.to_builtins(destination)
+    )
+    with suppress(ProtocolError, QueueNotFound):
+        await source.call(request)
+
+
+async def wait_for_consumers(registry: Registry, source: Member, name: str) -> None:
+    """Once the layout says "copying": wait, for a limited time, until no message is in flight."""
+    await asyncio.sleep(STALE_SECONDS + 2 * _POLL_SECONDS)
+    visibility = (await source.current_queue(name)).visibility_us / SECOND_US
+    deadline = registry.now() + min(visibility, _SETTLE_SECONDS_MAX)
+    while registry.now() < deadline:
+        queue = await source.describe_queue(name)
+        if not any(each.in_flight for each in queue.subscriptions.values()):
+            return
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+class PartMove:
+    """One run of a move; `copied` counts its messages."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        queue: QueueRecord,
+        source: str,
+        target: str,
+        progress: Progress | None,
+    ) -> None:
+        self.copied = 0
+        self._registry = registry
+        self._queue = queue
+        self._name = queue.name
+        self._source = registry.member(source)
+        self._target = registry.member(target)
+        self._is_merge = target in queue.layout.parts
+        self._progress = progress
+        self._copied_ids: dict[int, set[bytes]] = {}
+
+    async def run(self) -> QueueRecord:
+        """Start or continue. Returns the new record."""
+        move, source, target = self._queue.layout.move, self._source, self._target
+        if move is None or move.phase == "preparing":
+            await self._enter("preparing")
+            if not self._is_merge:
+                await self._create_target()
+        if move is None or move.phase != "switching":
+            await self._enter("copying")
+            await self._wait_for_consumers()
+            for _ in range(2):  # The second pass takes what arrived during the first.
+                await self._copy()
+            if not self._is_merge:  # Only now, or it would slow the copy down.
+                await copy_quota(source, target, self._name)
+        await self._switch()
+        new = await adopt_copy(target, self._name)
+        layout = self._queue.layout.replacing(source.name, target.name, new)
+        return await self._registry.update(
+            self._queue, parts=layout.parts, slots=layout.slots, move=None
+        )
+
+    async def _enter(self, phase: Phase) -> None:
+        move = Move(self._source.name, self._target.name, phase)
+        self._queue = await self._registry.update(self._queue, move=move)
+        self._count(0)
+
+    def _count(self, messages: int) -> None:
+        self.copied += messages
+        if self._progress and (move := self._queue.layout.move):
+            text = f"{self._name}, {move.source} to {move.target}: {move.phase}"
+            self._progress(text, self.copied, None)
+
+    async def _create_target(self) -> None:
+        """With only a placeholder subscription: the real ones start where the copy reaches them."""
+        config = (await self._source.get_queue(self._name)).config
+        await create_part(self._source, self._target, self._name, options_of(config))
+        await self._target.subscribe(self._name, _GUARD)
+        await self._target.unsubscribe(self._name, DEFAULT_SUBSCRIPTION)
+
+    async def _wait_for_consumers(self) -> None:
+        """Messages that are still being handled afterwards are delivered again."""
+        await wait_for_consumers(self._registry, self._source, self._name)
+
+    async def _switch(self) -> None:
+        source, name = self._source, self._name
+        deadline = self._registry.now() + _SWITCH_SECONDS_MAX
+        while self._registry.now() < deadline:
+            await self._enter("switching")
+            try:
+                summary = await source.get_queue(name)
+            except QueueNotFound:
+                return
+            if summary.id != self._queue.layout.parts[source.name]:
+                return
+            if summary.state not in ("sealing", "deleting"):
+                await close_part(source, name, summary.id, self._target.destination())
+                # Listed before the guard exists, so two movers never remove each other's guards.
+                older = (await source.describe_queue(name)).subscriptions
+                guard = f"{_GUARD}-{self._registry.outside.entropy.bits(64):x}"
+                await source.subscribe(name, guard, start="latest")
+                await self._copy()
+                await gather(source.unsubscribe(name, each) for each in older)
+                if summary.config.get("protected"):
+                    await source.update_queue(name, protected=False)
+            with suppress(QueueNotEmpty, QueueNotFound):
+                await source.call(ops.DELETE_QUEUE(name=name, force=False, id=QueueId(summary.id)))
+                return
+            await asyncio.sleep(_POLL_SECONDS)
+        raise Busy(
+            f"clients keep sending to {name!r} on cluster {source.name!r}; stop those that bypass "
+            "the federation or cannot reach its home cluster, then repeat the move"
+        )
+
+    async def _copy(self) -> None:
+        source, target, name = self._source, self._target, self._name
+        old = await source.current_queue(name)
+        if (await target.get_queue(name)).partitions < len(old.groups):
+            await target.update_queue(name, partitions=len(old.groups))
+        new, producer = (
+            await target.current_queue(name),
+            f"move/{await source.cluster_id()}/{old.id}",
+        )
+        copies = await gather(
+            PartitionCopy((source, old), (target, new), partition, producer, self._count).open()
+            for partition in range(len(old.groups))
+        )
+        held = await source.bounds(old)
+        await gather(self._copy_partition(old, each, held[each.partition].start) for each in copies)
+        if await has_delayed(target, name):
+            await gather(each.copy_cancellations() for each in copies)
+        if old.config.get("retain") == "log":
+            ends = await target.bounds(new)
+            for cursor, offsets in (await source.cursors(name)).items():
+                for partition, offset in (
+                    () if cursor.startswith(ORIGIN_PREFIX) else offsets.items()
+                ):
+                    behind = max(copies[partition].position - offset, 0)
+                    copied = max(ends[partition].stop - behind, 0)
+                    await target.call(
+                        ops.COMMIT_CURSOR(
+                            name=name, cursor=cursor, partition=partition, offset=copied
+                        )
+                    )
+
+    async def _copy_partition(self, queue: QueueInfo, copy: PartitionCopy, first: int) -> None:
+        if not copy.position:  # Otherwise an earlier run may have copied any id.
+            self._copied_ids[copy.partition] = set()
+        copy.copied_ids = self._copied_ids.get(copy.partition)
+        copy.dedup_since = self._source.wall_us() - queue.config.get("dedup_window_us", 0)
+        place: ops.OfPartition = {"name": self._name, "partition": copy.partition}
+        while True:
+            page = await self._source.call(ops.UNSETTLED(start=copy.position, **place))
+            copy.history = OptionHistory.read(page, queue.config)
+            ranges, more = page["ranges"], page["more"]
+            if queue.config.get("retain") == "log":
+                ranges, more = [(first, page["end"])], False
+            for begin, name, expires in sorted(page["subscriptions"]):
+                if name.startswith(_GUARD) or (more and begin > ranges[-1][1]):
+                    continue
+                for start, stop in ranges:
+                    await copy.copy(start, min(stop, begin))
+                await self._subscribe(copy, name, begin, expires)
+            for start, stop in ranges:
+                await copy.copy(start, stop)
+            if not more:
+                return
+
+    async def _subscribe(self, copy: PartitionCopy, name: str, begin: int, expires: int) -> None:
+        """Start a subscription on the target at the copy of source offset `begin`."""
+        place: ops.OfPartition = {"name": self._name, "partition": copy.partition}
+        fields = ops.SubscribePartition(
+            subscription=name, expires_after=expires, name=self._name, partition=copy.partition
+        )
+        if begin >= copy.position:
+            await self._target.call(ops.SUBSCRIBE_PARTITION(**fields))
+            return
+        for _ in range(_SUBSCRIBE_ATTEMPTS):  # In a merge, consumers advance `earliest`.
+            page = await self._target.call(ops.UNSETTLED(start=0, **place))
+            if name in dict(page["starts"]):
+                return
+            start = max([page["earliest"], *await copy.locate([begin])])
+            with suppress(OffsetOutOfRange):
+                await self._target.call(ops.SUBSCRIBE_PARTITION(**fields | {"start": start}))
+                return
+        raise Busy(f"subscription {name!r} could not be created on the target; repeat the move")

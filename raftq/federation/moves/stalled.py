@@ -1,0 +1,68 @@
+"""A running client finishes an exact move whose mover has died while the queue was paused.
+
+It acts only as another mover would, so being wrong about the first one does no harm. A client
+without the admin permission logs what to do instead.
+"""
+
+import asyncio
+from typing import Final
+
+from raftq.errors import QueueNotFound, RaftqError
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.member import log
+from raftq.federation.moves import ending
+from raftq.federation.moves.exact import ExactMove, obstacle
+from raftq.placement.federation import QueueRecord
+from raftq.redaction import printable
+
+CHECK_SECONDS: Final = 5.0
+"""A move has stalled if the queue is paused at two checks in a row."""
+_WARN_SECONDS: Final = 60.0
+
+
+async def is_paused(registry: Registry, queue: QueueRecord) -> bool:
+    """Whether an exact move may be keeping clients of this queue waiting. Raises: RaftqError."""
+    layout, move = queue.layout, queue.layout.move
+    if layout.is_switching_exactly or layout.is_cancelling:
+        return True
+    if move is None or move.phase == "switching" or move.target in layout.parts:
+        return False
+    source = registry.member(move.source)
+    found = await source.run(source.departure(queue.name, layout.parts[move.source], probe=True))
+    return found.is_fenced
+
+
+async def watch(registry: Registry, queue: QueueRecord) -> None:
+    """Return when the layout has changed."""
+    was_paused = False
+    while True:
+        await asyncio.sleep(CHECK_SECONDS)
+        try:
+            if (await registry.fetch(queue.name)).revision != queue.revision:
+                return
+            is_stalled, was_paused = was_paused, await is_paused(registry, queue)
+            if is_stalled and was_paused:
+                await _take_over(registry, queue)
+        except QueueNotFound:
+            return
+        except RaftqError as error:
+            if not error.retriable:
+                log.warning("cannot finish the move of %r: %s", queue.name, printable(error))
+                return
+
+
+async def _take_over(registry: Registry, queue: QueueRecord) -> None:
+    move = queue.layout.move
+    assert move is not None
+    await registry.list_clusters()
+    if await obstacle(registry.member(move.source), registry.member(move.target)):
+        log.warning("%s", ending.advice(queue.name, move.target))
+        await asyncio.sleep(_WARN_SECONDS)
+        return
+    log.warning("finishing the interrupted move of queue %r", queue.name)
+    if queue.layout.is_switching_exactly:
+        await ending.finish(registry, queue)
+    elif queue.layout.is_cancelling:
+        await ending.finish_cancelling(registry, queue)
+    else:
+        await ExactMove(registry, queue, None).run()

@@ -1,0 +1,296 @@
+"""Builds the tables that the audits share, runs the audits, and summarizes what each found."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F  # noqa: N812
+
+from raftq.ids import METADATA_GROUP
+from raftq.spark.audits import (
+    acknowledged,
+    duplicates,
+    integrity,
+    lifecycle,
+    offsets,
+    order,
+    replicas,
+)
+from raftq.spark.audits.activity import Activity
+from raftq.spark.audits.answer import Answer
+from raftq.spark.audits.history import History, read_history
+from raftq.spark.audits.machine import machine
+from raftq.spark.audits.moves import moves
+from raftq.spark.audits.released import released
+from raftq.spark.audits.scanned_logs import Logs
+from raftq.spark.files.columns import replica_columns
+from raftq.spark.files.reader import TableScan
+from raftq.spark.logs.copies import Choice, GroupCopies, choose, find_copies
+from raftq.spark.logs.plan import PORTION_ENTRIES, Planned, by_group, portions
+from raftq.spark.report import AUDITS, FINDINGS_MAX, AuditSummary, Finding
+from raftq.spark.tables import ENTRIES, MESSAGES, REPLICAS, arrow_schema, schema_of, with_copies
+from raftq.spark.tasks import Tasks, task_errors, task_frame
+
+HEADERS: Final = (
+    *("node", "group", "index", "kind", "commands", "bodies_released"),
+    *("chain", "chain_ok", "marked", "error", "batches"),
+)
+"""The columns of `entries` that audits need. Batches are nested, so the logs are read once."""
+
+_LIMITED: Final = frozenset({"offsets", "acknowledged", "duplicates", "order"})
+"""Audits that get a note about compacted history; the others write their own."""
+
+_BOUNDS: Final = "group long, queue long, partition long, released_index long, released long"
+_LOADS: Final = "queue long, partition long, index long, chain binary"
+_SHUFFLE: Final = "spark.sql.shuffle.partitions"
+
+_AT_ONCE: Final = 3
+"""Audits that run concurrently: Spark plans one while it computes another."""
+
+
+class Tables(NamedTuple):
+    """The inputs of the audits that are queries."""
+
+    replicas: DataFrame
+    entries: DataFrame
+    batches: DataFrame
+    ledger: DataFrame | None
+    bounds: DataFrame | None
+    """Retention bounds of partitions in compacted groups; None when there are none."""
+    loads: DataFrame | None = None
+    """The entries in which moves loaded a partition's state; None when nothing has moved."""
+
+
+@contextmanager
+def questions(
+    spark: SparkSession,
+    tasks: Tasks,
+    logs: Logs,
+    ledger: pa.Table | None,
+    *,
+    machine_entries_max: int,
+    is_complete: bool,
+) -> Iterator["Questions"]:
+    """Cache the log headers and size the session's shuffles for them, until the block ends."""
+    planned = logs.planned
+    named = (
+        [] if ledger is None else ledger.group_by(["queue", "partition"]).aggregate([]).to_pylist()
+    )
+    history = read_history(planned, [(row["queue"], row["partition"]) for row in named], tasks)
+    copies = find_copies(planned, logs.evidence.catalog, tasks, with_digests=True)
+    bounds = history.bounds_after({each.group: each.activations() for each in copies})
+    loads = [row for each in copies for row in each.loads()]
+    with task_errors(), ExitStack() as stack:
+        entries = _headers(spark, tasks, planned, choose(copies)).cache()
+        stack.callback(entries.unpersist)
+        # This first query fills the cache.
+        (size,) = entries.selectExpr("count(*) + sum(size(batches))").collect()[0]
+        partitions = 1 + ((size or 0) + (0 if ledger is None else len(ledger))) // PORTION_ENTRIES
+        stack.callback(spark.conf.set, _SHUFFLE, str(spark.conf.get(_SHUFFLE)))
+        spark.conf.set(_SHUFFLE, partitions)
+        listed = replica_columns(planned, arrow_schema(schema_of(REPLICAS)))
+        in_entry = ("node", "group", "`index`", "chain", "chain_ok", "marked", "inline(batches)")
+        tables = Tables(
+            replicas=spark.createDataFrame(pa.Table.from_batches([listed])).coalesce(1),
+            entries=entries.drop("batches"),
+            batches=entries.selectExpr(*in_entry),
+            ledger=None if ledger is None else spark.createDataFrame(ledger).coalesce(partitions),
+            bounds=spark.createDataFrame(bounds, _BOUNDS).coalesce(1) if history.groups else None,
+            loads=spark.createDataFrame(loads, _LOADS).coalesce(1) if copies else None,
+        )
+        pool = ThreadPoolExecutor(_AT_ONCE)
+        stack.callback(pool.shutdown, cancel_futures=True)
+        yield Questions(
+            spark, tasks, pool, logs, history, copies, tables, machine_entries_max, is_complete
+        )
+
+
+def _headers(
+    spark: SparkSession, tasks: Tasks, planned: Sequence[Planned], choice: Choice
+) -> DataFrame:
+    schema = with_copies(schema_of(ENTRIES, HEADERS))
+    scan = TableScan(ENTRIES, arrow_schema(schema), choice=choice)
+    work = [partial(scan.read, portion) for portion in portions(planned)]
+    if tasks.spark is not None:
+        return task_frame(spark, work, schema)
+    batches = [batch for read in work for batch in read()]
+    table = pa.Table.from_batches(batches) if batches else scan.schema.empty_table()
+    return spark.createDataFrame(table).coalesce(max(len(work), 1))
+
+
+@dataclass(frozen=True, slots=True)
+class Questions:
+    """Runs audits on one set of logs."""
+
+    spark: SparkSession
+    tasks: Tasks
+    pool: ThreadPoolExecutor
+    logs: Logs
+    history: History
+    copies: list[GroupCopies]
+    tables: Tables
+    machine_entries_max: int
+    ledger_is_complete: bool
+    activity: Activity = field(default_factory=Activity)
+    """Filled by the audits on events."""
+
+    def count_messages(self) -> tuple[int, int]:
+        """Messages in the longest replica of each group, and on all replicas."""
+        chosen = F.sum(F.when(F.col("chosen"), F.col("count")))
+        by_node = self.tables.batches.groupBy("node", "group").agg(chosen, F.sum("count")).collect()
+        longest: dict[int, int] = {}
+        for _, group, count, _ in by_node:
+            longest[group] = max(longest.get(group, 0), count or 0)
+        return sum(longest.values()), sum(count or 0 for *_, count in by_node)
+
+    def start(self, names: Sequence[str]) -> dict[str, Callable[[], AuditSummary]]:
+        """Start the audits, and return for each a function that waits for its summary."""
+        on_events = [name for name in names if name in lifecycle.NAMES]
+        replay = self.pool.submit(self._replay) if on_events else None
+        return {
+            name: partial(_summary_from, replay, name)
+            if replay and name in on_events
+            else self.pool.submit(self._timed, name).result
+            for name in names
+        }
+
+    def _replay(self) -> tuple[list[lifecycle.Outcome], float]:
+        begun = time.monotonic()
+        groups = by_group(one for one in self.logs.planned if one.group != METADATA_GROUP)
+        outcomes = self.tasks.run(
+            [partial(lifecycle.audit_group, each) for each in groups.values()]
+        )
+        for outcome in outcomes:
+            self.activity.merge(outcome.activity)
+        return outcomes, time.monotonic() - begun
+
+    def _timed(self, name: str) -> AuditSummary:
+        begun = time.monotonic()
+        summary = self._ask(name)
+        return replace(summary, seconds=time.monotonic() - begun)
+
+    def _ask(self, name: str) -> AuditSummary:
+        if name == "released":
+            return _listed(name, *released(self.history))
+        if name == "moves":
+            planned, evidence = self.logs
+            unknown = evidence.unknown_majorities
+            answer = moves(planned, self.copies, evidence.catalog, self.tasks, incomplete=unknown)
+            return _listed(name, *answer)
+        if name == "machine":
+            if not self.machine_entries_max:
+                return skipped(name, "left out by request")
+            found, checked, compared = machine(
+                self.logs.planned, entries_max=self.machine_entries_max, tasks=self.tasks
+            )
+            return _listed(name, found, checked, {"digests_compared": compared})
+        if name == "acknowledged" and self.tables.ledger is None:
+            return skipped(name, "no ledger was given")
+        summary = _collected(name, self._query(name))
+        limits = self.history.limits(name) if name in _LIMITED else []
+        findings = (*summary.findings, *limits)[:FINDINGS_MAX]
+        return replace(summary, findings=findings, notes=summary.notes + len(limits))
+
+    def _query(self, name: str) -> Answer:
+        replica_table, entries, batches, ledger, bounds, loads = self.tables
+        if name == "integrity":
+            return integrity.integrity(replica_table, entries, batches)
+        if name == "offsets":
+            return offsets.offsets(replica_table, batches, ledger, bounds)
+        if name == "replicas":
+            return replicas.replicas(replica_table, entries, self.logs.evidence.unknown_majorities)
+        if name == "duplicates":
+            return duplicates.duplicates(batches)
+        if name == "order":
+            return self._order()
+        assert name == "acknowledged"
+        assert ledger is not None
+        let_go = None if bounds is None else acknowledged.LetGo(bounds, entries)
+        return acknowledged.acknowledged(
+            batches, ledger, let_go, loads=loads, is_complete=self.ledger_is_complete
+        )
+
+    def _order(self) -> Answer:
+        """Messages are read only from queues whose batches are out of order."""
+        batches = self.tables.batches
+        suspects = order.suspicions(batches)
+        queues = frozenset(row.queue for row in suspects.select("queue").distinct().collect())
+        messages = None
+        if queues:
+            columns = ["node", "group", "queue", "partition", "producer", "epoch", "sequence"]
+            schema = schema_of(MESSAGES, [*columns, "arrival", "offset", "key_hash"])
+            scan = TableScan(MESSAGES, arrow_schema(schema), queues=queues, all_copies=True)
+            work = [partial(scan.read, portion) for portion in portions(self.logs.planned)]
+            messages = task_frame(self.spark, work, schema)
+        return order.order(batches, suspects, messages)
+
+
+def _summary_from(replay: Future[tuple[list[lifecycle.Outcome], float]], name: str) -> AuditSummary:
+    outcomes, seconds = replay.result()
+    found = [finding for each in outcomes for finding in each.findings if finding.audit == name]
+    summary = _listed(name, found, sum(each.checked[name] for each in outcomes), {})
+    return replace(
+        summary, violations=sum(each.violations[name] for each in outcomes), seconds=seconds
+    )
+
+
+def _listed(name: str, found: list[Finding], checked: int, figures: dict[str, int]) -> AuditSummary:
+    """The summary of an audit that is not a query."""
+    notes = sum(finding.is_note for finding in found)
+    return replace(
+        skipped(name, ""),
+        checked=checked,
+        violations=len(found) - notes,
+        notes=notes,
+        figures=figures,
+        findings=tuple(sorted(found, key=_severity)[:FINDINGS_MAX]),
+    )
+
+
+def _collected(name: str, answer: Answer) -> AuditSummary:
+    """The findings of an audit, and how many there are: one query, unless there are very many."""
+    first = answer.findings.limit(FINDINGS_MAX + 1)
+    *rows, total = first.unionByName(answer.summary, allowMissingColumns=True).collect()
+    found = [Finding(*row[: len(Finding._fields)]) for row in rows]
+    notes = sum(finding.is_note for finding in found)
+    violations = len(found) - notes
+    if len(found) > FINDINGS_MAX:
+        counts = {row[0]: row[1] for row in answer.findings.groupBy("is_note").count().collect()}
+        notes, violations = counts.get(True, 0), counts.get(False, 0)
+    return AuditSummary(
+        name=name,
+        question=AUDITS[name].text,
+        checked=total.checked,
+        unit=AUDITS[name].unit,
+        violations=violations,
+        notes=notes,
+        seconds=0.0,
+        figures=total.figures,
+        findings=tuple(sorted(found[:FINDINGS_MAX], key=_severity)),
+    )
+
+
+def _severity(finding: Finding) -> tuple[bool, str, int]:
+    return finding.is_note, finding.node or "", finding.offset or 0
+
+
+def skipped(name: str, reason: str) -> AuditSummary:
+    """The summary of an audit that did not run."""
+    return AuditSummary(
+        name=name,
+        question=AUDITS[name].text,
+        checked=0,
+        unit=AUDITS[name].unit,
+        violations=0,
+        notes=0,
+        seconds=0.0,
+        figures={},
+        findings=(),
+        skipped=reason,
+    )

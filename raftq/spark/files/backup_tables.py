@@ -1,0 +1,106 @@
+"""The tables `messages` and `batches` of a backup, with the columns that they have for logs."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, cast
+
+import pyarrow as pa
+
+from raftq import batch
+from raftq.backup.manifest import Piece
+from raftq.backup.repository import Repository
+from raftq.errors import Corrupted, InvalidArgument
+from raftq.ids import Offset, Partition, QueueId
+from raftq.spark.backups import shares
+from raftq.spark.backups.location import BackupLocation
+from raftq.spark.backups.shares import Place, Share
+from raftq.spark.files.columns import batch_columns
+from raftq.spark.files.messages import message_columns
+from raftq.spark.files.options import FileOptions
+from raftq.spark.logs.rows import BatchRow, EntryRow
+from raftq.spark.tables import BATCHES, MESSAGES
+
+_OF_LOGS: Final = frozenset(
+    {"node", "group", "index", "term", "chain", "chain_ok", "marked", "arrival", "imported"}
+)
+"""The columns that say where a log has a batch. All but `group` and `marked` are null."""
+_NO_ENTRY: Final = cast("EntryRow", None)
+"""Only the columns in `_OF_LOGS` would read it."""
+_CONTENTS: Final = frozenset({"body", "body_hash", "digest", "headers", "key"})
+
+
+@dataclass(frozen=True)
+class BackupScan:
+    """Turns one task's pieces into Arrow record batches."""
+
+    location: BackupLocation
+    table: str
+    schema: pa.Schema
+    fails: bool
+    rows_at_once: int
+
+    def read(self, portion: Sequence[Share]) -> Iterator[pa.RecordBatch]:
+        """Raises: Corrupted, if `fails` is set; OSError."""
+        repository = self.location.open()
+        stored = [field for field in self.schema if field.name not in _OF_LOGS]
+        # Without a column, a record batch has no length.
+        schema = pa.schema(stored or [("queue", pa.int64())])
+        columns = message_columns if self.table == MESSAGES else batch_columns
+        for place, pieces in portion:
+            rows = (row for piece in pieces for row in self._rows(repository, place, piece))
+            for found in columns(rows, schema, self.rows_at_once):
+                yield self._widened(found, {"group": place.group, "marked": True})
+
+    def _rows(self, repository: Repository, place: Place, piece: Piece) -> Iterator[BatchRow]:
+        """A damaged piece gives one row, which says why."""
+        where, name = (QueueId(place.queue), Partition(place.partition)), place.queue_name
+        try:
+            found = shares.read_piece(repository, place, piece)
+        except Corrupted as error:
+            if self.fails:
+                raise shares.damaged(str(self.location.name), place, error) from error
+            count = sum(stop - start for start, stop in piece.ranges)
+            stamp = batch.Stamp(*where, Offset(piece.ranges[0][0]), count, batch.IMPORTED)
+            yield BatchRow(
+                _NO_ENTRY, stamp, memoryview(b""), None, False, str(error), queue_name=name
+            )
+            return
+        needs_contents = not _CONTENTS.isdisjoint(self.schema.names)
+        for (offset, time, stored), packed in found:
+            data, header = batch.unpacked(stored, packed) if needs_contents else (stored, packed)
+            stamp = batch.Stamp(*where, offset, header.count, batch.IMPORTED, time)
+            yield BatchRow(_NO_ENTRY, stamp, memoryview(data), header, True, None, queue_name=name)
+
+    def _widened(self, rows: pa.RecordBatch, values: dict[str, object]) -> pa.RecordBatch:
+        arrays = [
+            pa.repeat(pa.scalar(values.get(field.name), field.type), len(rows))
+            if field.name in _OF_LOGS
+            else rows[field.name]
+            for field in self.schema
+        ]
+        return pa.RecordBatch.from_arrays(arrays, schema=self.schema)
+
+
+def plan_tasks(
+    location: BackupLocation, options: FileOptions, schema: pa.Schema
+) -> list[Callable[[], Iterator[pa.RecordBatch]]]:
+    """Only the pieces of the selected partitions are read. Raises: RaftqError, OSError."""
+    if options.table not in {MESSAGES, BATCHES}:
+        raise InvalidArgument(
+            f"a backup has no log, and so no table {options.table!r}; read {MESSAGES} or {BATCHES}"
+        )
+    if options.nodes is not None:
+        raise InvalidArgument("option node does not apply to a backup")
+    manifest = location.manifest()
+    selected = [
+        share
+        for place, saved in shares.partitions_of(shares.select_queues(manifest, options.queues))
+        if saved.pieces
+        and (options.partitions is None or place.partition in options.partitions)
+        and (options.groups is None or place.group in options.groups)
+        for share in shares.split(place, saved)
+    ]
+    location = location._replace(name=manifest.name)
+    scan = BackupScan(location, options.table, schema, options.fails, options.rows_at_once)
+    return [partial(scan.read, selected[part]) for part in shares.pack(s.weight for s in selected)]

@@ -1,0 +1,192 @@
+"""Chooses one copy of each batch that moves have stored in several logs, or several times in one.
+
+The original is preferred, then the copy of the earliest move; but a batch with its body always comes
+before a compacted one. Batches of an import that was not activated are never chosen.
+
+This takes one pass over the logs of the groups involved. It does not import Spark.
+"""
+
+from array import array
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from xxhash import xxh3_128_digest
+
+from raftq.batch import Stamp
+from raftq.errors import RaftqError
+from raftq.ids import METADATA_GROUP
+from raftq.past.catalog import Catalog
+from raftq.past.moves import MoveStep, steps_in
+from raftq.queue.commands.move import ACTIVATE, BATCHES, FOLLOW, LOAD, VERIFY
+from raftq.queue.structures.ranges import RangeSet
+from raftq.spark.logs.plan import Planned, by_group, distinct_chunks
+from raftq.spark.logs.rows import EntryRow, entry_rows, publishes
+from raftq.spark.tasks import IN_PROCESS, Tasks
+
+
+class Series(NamedTuple):
+    """The batches of one arrival of a partition that were imported, or those published after it."""
+
+    group: int
+    queue: int
+    partition: int
+    arrival: int
+    is_imported: bool
+
+    @classmethod
+    def of(cls, group: int, stamp: Stamp) -> "Series":
+        return cls(group, stamp.queue, stamp.partition, stamp.arrival, stamp.is_imported)
+
+
+@dataclass
+class Stored:
+    """What a log holds of one series."""
+
+    move: int
+    """The move that imported it; 0 for originals."""
+    indexes: range
+    whole: RangeSet = field(default_factory=RangeSet)
+    compacted: RangeSet = field(default_factory=RangeSet)
+    digests: "array[int]" = field(default_factory=partial(array, "Q"))
+    """If requested, for each batch: its offset, its count, and 64 bits of the digest of its bytes."""
+
+    def batches(self) -> Iterator[tuple[int, int, int]]:
+        return zip(self.digests[::3], self.digests[1::3], self.digests[2::3], strict=True)
+
+
+class GroupCopies(NamedTuple):
+    """The batches of moved partitions in one log, and the steps of their moves."""
+
+    group: int
+    series: dict[Series, Stored]
+    steps: list[MoveStep]
+    moved: Collection[tuple[int, int]] | None
+    """The partitions that were looked for; None for all."""
+
+    def covers(self, queue: int, partition: int) -> bool:
+        return self.moved is None or (queue, partition) in self.moved
+
+    def loads(self) -> list[tuple[int, int, int, bytes]]:
+        """(queue, partition, index, chain) of the entries that receipts of retries may name."""
+        return [
+            (command.queue, command.partition, index, chain)
+            for command, index, chain in self.steps
+            if command.action in (LOAD, VERIFY)
+        ]
+
+    def activations(self) -> dict[tuple[int, int], int]:
+        """The index of each partition's last ACTIVATE."""
+        steps = (each for each in self.steps if each.command.action == ACTIVATE)
+        return {(command.queue, command.partition): index for command, index, _ in steps}
+
+    def activated(self) -> dict[Series, Stored]:
+        """The series that hold messages."""
+        moves = {(s.move, s.queue, s.partition) for s, _, _ in self.steps if s.action == ACTIVATE}
+        # A standby's batches come from the runs of its mirror.
+        promoted = {(s.queue, s.partition) for s, _, _ in self.steps if s.is_promotion}
+        moves |= {
+            (s.move, s.queue, s.partition)
+            for s, _, _ in self.steps
+            if s.action == FOLLOW and (s.queue, s.partition) in promoted
+        }
+        return {
+            key: stored
+            for key, stored in self.series.items()
+            if not key.is_imported or (stored.move, key.queue, key.partition) in moves
+        }
+
+
+class Choice(NamedTuple):
+    """The offsets that each series of a moved partition supplies."""
+
+    offsets: dict[Series, RangeSet]
+    passed_over: dict[Series, RangeSet]
+
+    def includes(self, group: int, stamp: Stamp) -> bool:
+        """Whether this batch is the one that stands for its messages."""
+        others = self.passed_over.get(Series.of(group, stamp)) if self.passed_over else None
+        if others is None:
+            return not stamp.is_imported
+        return not others.overlaps(stamp.base_offset, stamp.base_offset + 1)
+
+
+def find_copies(
+    planned: Sequence[Planned],
+    catalog: Catalog,
+    tasks: Tasks = IN_PROCESS,
+    *,
+    with_digests: bool = False,
+) -> list[GroupCopies]:
+    """Read the groups that took part in a move. Without the metadata, that can be any group."""
+    moved = catalog.moved if catalog.groups else None
+    involved = catalog.groups_in_moves
+    work = [
+        partial(_read_group, members, moved, with_digests=with_digests)
+        for group, members in by_group(planned).items()
+        if group != METADATA_GROUP and (moved is None or group in involved)
+    ]
+    found = tasks.run(work)
+    has_moves = any(each.steps or any(key.arrival for key in each.series) for each in found)
+    return found if has_moves or moved else []
+
+
+def _read_group(
+    members: Sequence[Planned], moved: Collection[tuple[int, int]] | None, *, with_digests: bool
+) -> GroupCopies:
+    found = GroupCopies(members[0].group, {}, [], moved)
+    for chunk in distinct_chunks(members):
+        for row in entry_rows(chunk):
+            try:
+                _note(found, row, with_digests=with_digests)
+            except RaftqError:  # The read that follows reports the damage.
+                continue
+    return found
+
+
+def _note(found: GroupCopies, row: EntryRow, *, with_digests: bool) -> None:
+    if row.found is None:
+        return
+    importing = {}
+    for step in steps_in(row.found.entry):
+        if step.command.action == BATCHES:
+            importing[step.command.queue, step.command.partition] = step.command.move
+        else:
+            found.steps.append(step)
+    for stamp, body, is_compacted in publishes(row.found):
+        partition = stamp.queue, stamp.partition
+        if not found.covers(*partition):
+            continue
+        key = Series.of(found.group, stamp)
+        if key not in found.series:
+            move = importing.get(partition, 0) if stamp.is_imported else 0
+            found.series[key] = Stored(move, range(row.index, row.index))
+        stored = found.series[key]
+        stored.indexes = range(stored.indexes.start, row.index + 1)
+        offsets = stamp.base_offset, stamp.base_offset + stamp.count
+        _add(stored.compacted if is_compacted else stored.whole, [offsets])
+        if with_digests:
+            digest = bytes(body) if is_compacted else xxh3_128_digest(body)
+            stored.digests.extend((stamp.base_offset, stamp.count, int.from_bytes(digest[:8])))
+
+
+def _add(ranges: RangeSet, added: Iterable[tuple[int, int]]) -> None:
+    for part in [part for each in added for part in ranges.missing(*each)]:
+        ranges.add(*part)
+
+
+def choose(groups: Iterable[GroupCopies]) -> Choice:
+    """Choose among the copies in these logs."""
+    series = [item for each in groups for item in each.activated().items()]
+    series.sort(key=lambda item: item[1].move)
+    choice = Choice({key: RangeSet() for key, _ in series}, {key: RangeSet() for key, _ in series})
+    taken = {(key.queue, key.partition): RangeSet() for key, _ in series}
+    offers = [(key, stored.whole) for key, stored in series]
+    offers += [(key, stored.compacted) for key, stored in series]
+    for key, offered in offers:
+        known = taken[key.queue, key.partition]
+        _add(choice.passed_over[key], (part for each in offered for part in known.covered(*each)))
+        _add(choice.offsets[key], (part for each in offered for part in known.missing(*each)))
+        _add(known, offered)
+    return choice

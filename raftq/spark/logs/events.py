@@ -1,0 +1,140 @@
+"""The table `events`. A log must be replayed in order, so each group is one task."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+
+from raftq.errors import Corrupted
+from raftq.past import directory as directories
+from raftq.past.events import KINDS, Entry, Event, events_of_steps
+from raftq.past.record import BEGINNING, Start
+from raftq.past.replay import Replay, Step
+from raftq.queue.machine import QueueMachine
+from raftq.spark.logs.plan import Planned, distinct_chunks, most_recent
+from raftq.spark.logs.rows import entry_rows
+
+_ROWS_AT_ONCE: Final = 20_000
+
+
+def group_events(members: Sequence[Planned]) -> tuple[int, Iterator[Event]]:
+    """The index after which a group's events are known, and the events, each once.
+
+    Raises: Corrupted, also while iterating.
+    """
+    replay, steps = group_replay(members)
+    return replay.index, events_of_steps(replay, steps)
+
+
+def group_replay(members: Sequence[Planned]) -> tuple[Replay[QueueMachine], Iterator[Step]]:
+    """A replay at the earliest possible start, and the steps that advance it to the end of the log.
+
+    Raises: Corrupted, also while iterating.
+    """
+    source, start = _earliest_start(members)
+    replay = directories.begin(source.directory, source.replica, QueueMachine(), start)
+
+    def steps() -> Iterator[Step]:
+        try:
+            for entry in _entries(members, start.index):
+                yield from replay.steps(entry)
+        except AssertionError as error:
+            raise Corrupted(f"entry {replay.index + 1} cannot be applied: {error}") from error
+        if replay.index < max(one.marked_through for one in members):
+            raise Corrupted(f"entry {replay.index + 1} is missing or damaged")
+
+    return replay, steps()
+
+
+def _earliest_start(members: Sequence[Planned]) -> tuple[Planned, Start]:
+    best = most_recent(members)
+    starts = [
+        (one, start)
+        for one in members
+        # Its entries must reach those that the most recent replica has with their bodies.
+        if one is best or one.marked_through >= best.replica.replayed_from
+        for start in (
+            directories.starts(one.directory, one.replica)
+            if one.replica.replayed_from
+            else [BEGINNING]
+        )
+    ]
+    if not starts:
+        raise Corrupted("the log was compacted and has no valid snapshot to start from")
+    return min(starts, key=lambda each: each[1].index)
+
+
+def _entries(members: Sequence[Planned], after: int) -> Iterator[Entry]:
+    for chunk in distinct_chunks(members):
+        for row in entry_rows(chunk) if chunk.live.last_index > after else ():
+            if row.index > after:
+                if row.found is None or row.chain_ok is False:
+                    raise Corrupted(f"entry {row.index} on {chunk.node} is damaged")
+                yield row.found.entry
+
+
+@dataclass(frozen=True)
+class EventScan:
+    """Turns a group's events into Arrow record batches: a row per message, or per range."""
+
+    schema: pa.Schema
+    fails: bool
+    ranges: bool
+    queues: frozenset[int] | None
+    partitions: frozenset[int] | None
+    names: Mapping[int, str]
+
+    def read(self, members: Sequence[Planned]) -> Iterator[pa.RecordBatch]:
+        """Raises: Corrupted, if `fails` is set."""
+        waiting: list[Event] = []
+        rows, problem = 0, None
+        try:
+            for event in self._selected(group_events(members)[1]):
+                waiting.append(event)
+                rows += 1 if self.ranges else event.count
+                if rows >= _ROWS_AT_ONCE:
+                    yield self._batch(waiting, members)
+                    waiting, rows = [], 0
+        except Corrupted as error:
+            if self.fails:
+                raise Corrupted(f"group {members[0].group}: {error}") from error
+            problem = {"group": members[0].group, "error": str(error)}
+        if waiting:
+            yield self._batch(waiting, members)
+        if problem:
+            yield pa.RecordBatch.from_pylist([problem], self.schema)
+
+    def _selected(self, found: Iterable[Event]) -> Iterator[Event]:
+        for event in found:
+            if (
+                event.event not in KINDS
+                or (self.queues is not None and event.queue not in self.queues)
+                or (self.partitions is not None and event.partition not in self.partitions)
+            ):
+                continue
+            if self.ranges or event.count <= _ROWS_AT_ONCE:
+                yield event
+            else:
+                for start in range(event.offset, event.stop, _ROWS_AT_ONCE):
+                    yield event._replace(offset=start, count=min(_ROWS_AT_ONCE, event.stop - start))
+
+    def _batch(self, found: list[Event], members: Sequence[Planned]) -> pa.RecordBatch:
+        mark = max(one.marked_through for one in members)
+        values = {
+            **dict(zip(Event._fields, zip(*found, strict=True), strict=True)),
+            "group": [members[0].group] * len(found),
+            "queue_name": [self.names.get(event.queue) for event in found],
+            "marked": [event.index <= mark for event in found],
+            "error": [None] * len(found),
+        }
+        arrays = {field.name: pa.array(values[field.name], field.type) for field in self.schema}
+        if not self.ranges:
+            counts = np.array(values["count"])
+            source = np.repeat(np.arange(len(found)), counts)
+            arrays = {name: column.take(source) for name, column in arrays.items()}
+            shift = np.array(values["offset"]) - (counts.cumsum() - counts)
+            arrays["offset"] = pa.array(shift[source] + np.arange(len(source)))
+            arrays["count"] = pa.repeat(1, len(source))
+        return pa.record_batch([arrays[name] for name in self.schema.names], schema=self.schema)

@@ -1,0 +1,83 @@
+"""A backup as a recording, with one shard for each partition."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import NamedTuple
+
+from raftq.backup.manifest import Piece
+from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.errors import Corrupted
+from raftq.ids import Micros, Partition
+from raftq.spark.backups import shares
+from raftq.spark.backups.location import BackupLocation
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.recordings import repeat_records
+from raftq.spark.pipeline.recordings.recording import (
+    QueuePartition,
+    RecordedQueue,
+    Recording,
+    Window,
+    select,
+)
+
+
+class _SavedShard(NamedTuple):
+    location: BackupLocation
+    place: shares.Place
+    pieces: Sequence[Piece]
+
+    @property
+    def key(self) -> QueuePartition:
+        return self.place.queue_name, self.place.partition
+
+    @property
+    def offsets(self) -> dict[QueuePartition, range | None]:
+        saved = self.pieces
+        return {self.key: range(saved[0].ranges[0][0], saved[-1].stop) if saved else None}
+
+    @property
+    def weight(self) -> int:
+        return sum(each.size for each in self.pieces)
+
+    async def read(
+        self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
+    ) -> AsyncGenerator[Window, None]:
+        repository, number = self.location.open(), Partition(self.place.partition)
+        for piece in self.pieces:
+            if piece.stop <= resume.get(self.key, 0):
+                continue
+            try:
+                # A slow store must not delay the other partitions of a timed replay.
+                found = await asyncio.to_thread(shares.read_piece, repository, self.place, piece)
+            except Corrupted as error:
+                raise shares.damaged(str(self.location.name), self.place, error) from error
+            stored = (
+                StoredBatch(number, offset, Micros(time), memoryview(data))
+                for (offset, time, data), _ in found
+            )
+            for block in blocks.decode(stored):
+                yield {self.key: [block]}
+
+
+def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
+    """Raises: InvalidArgument, QueueNotFound, Corrupted, UnsupportedVersion, OSError."""
+    repository = location.open()
+    manifest = repository.manifest(location.name)
+    location = location._replace(name=manifest.name)
+    where = f"backup {manifest.name} in {repository.store}"
+    shares.refuse_incomplete(manifest, wanted)
+    by_name = {each.name: each for each in manifest.queues}
+    queues, shards = {}, []
+    for name in select(by_name, wanted, where):
+        queue, repeats = by_name[name], {}
+        for place, saved in shares.partitions_of([queue]):
+            try:
+                state = shares.read_state(repository, place, saved.state)
+            except Corrupted as error:
+                raise shares.damaged(manifest.name, place, error) from error
+            repeats[place.partition] = repeat_records.read_partition(state)
+            shards.append(_SavedShard(location, place, saved.pieces))
+        queues[name] = RecordedQueue(
+            f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats
+        )
+    return Recording(where, queues, shards)

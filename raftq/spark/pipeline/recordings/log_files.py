@@ -1,0 +1,240 @@
+"""Data directories as a recording, with one shard for each Raft group."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from functools import cache, partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftq.batch import unpacked_bytes
+from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.errors import Corrupted, InvalidArgument
+from raftq.ids import Micros
+from raftq.limits import MIB
+from raftq.past.inventory import NodeFiles, local_nodes
+from raftq.queue.structures.ranges import RangeSet
+from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, find_copies
+from raftq.spark.logs.plan import (
+    Chunk,
+    Planned,
+    catalog_of,
+    data_directories,
+    distinct_chunks,
+    most_recent,
+    plan_nodes,
+)
+from raftq.spark.logs.rows import batch_rows, entry_rows
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.recordings import repeat_records
+from raftq.spark.pipeline.recordings.recording import (
+    QueuePartition,
+    RecordedQueue,
+    Recording,
+    Window,
+    select,
+)
+
+_WINDOW_BYTES: Final = MIB
+_WINDOW_BATCHES: Final = 500
+"""Reading a window blocks the event loop, and so delays a timed replay."""
+
+
+class _Batch(NamedTuple):
+    key: QueuePartition
+    stored: StoredBatch
+    stop: int
+
+
+class _Part(NamedTuple):
+    """The batches of one log that a shard needs, in log order."""
+
+    chunks: list[Chunk]
+    series: frozenset[Series] | None = None
+    """None stands for the originals of all its partitions."""
+
+
+class _GroupLog(NamedTuple):
+    """The partitions that a group has now. Earlier messages of some may be in other logs."""
+
+    parts: list[_Part]
+    names: dict[int, str]
+    offsets: dict[QueuePartition, None]
+    choice: Choice
+
+    @property
+    def weight(self) -> int:
+        return sum(
+            chunk.live.stop - chunk.live.start for part in self.parts for chunk in part.chunks
+        )
+
+    def _read_part(self, part: _Part) -> Iterator[_Batch]:
+        queues = frozenset(self.names)
+        for chunk in part.chunks:
+            for entry in entry_rows(chunk):
+                if entry.found is None or entry.chain_ok is False:
+                    raise _corrupted(
+                        chunk.directory, entry.error or f"entry {entry.index} breaks the hash chain"
+                    )
+                for row in batch_rows(entry, check=False, queues=queues):
+                    if row.error:
+                        raise _corrupted(chunk.directory, row.error)
+                    stamp = row.stamp
+                    key = (self.names[stamp.queue], stamp.partition)
+                    is_wanted = (
+                        key in self.offsets and not stamp.is_imported
+                        if part.series is None
+                        else Series.of(chunk.group, stamp) in part.series
+                    )
+                    if is_wanted and self.choice.includes(chunk.group, stamp):
+                        time = Micros(row.log_time or 0)
+                        stored = StoredBatch(stamp.partition, stamp.base_offset, time, row.data)
+                        yield _Batch(key, stored, stamp.base_offset + stamp.count)
+
+    def _batches(
+        self, resume: Mapping[QueuePartition, int]
+    ) -> Iterator[tuple[QueuePartition, StoredBatch]]:
+        unread: dict[QueuePartition, RangeSet] = {}
+        for series, offsets in self.choice.offsets.items():
+            key = (self.names.get(series.queue, ""), series.partition)
+            for each in offsets if key in self.offsets else ():
+                unread.setdefault(key, RangeSet()).add(*each)
+        for key, stored, stop in _merged(list(map(self._read_part, self.parts)), unread):
+            # A compacted batch has no data.
+            if len(stored.data) and stop > resume.get(key, 0):
+                yield key, stored
+
+    async def read(
+        self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
+    ) -> AsyncGenerator[Window, None]:
+        batches = self._batches(resume)
+        while True:
+            window: dict[QueuePartition, list[StoredBatch]] = {}
+            size = 0
+            for count, (key, stored) in enumerate(batches, 1):
+                window.setdefault(key, []).append(stored)
+                size += unpacked_bytes(stored.data)
+                if size >= _WINDOW_BYTES or count >= _WINDOW_BATCHES:
+                    break
+            if not window:
+                return
+            yield {key: list(blocks.decode(stored)) for key, stored in window.items()}
+            await asyncio.sleep(0)
+
+
+def _merged(
+    parts: list[Iterator[_Batch]], unread: dict[QueuePartition, RangeSet]
+) -> Iterator[_Batch]:
+    """By time, but each partition by offset, because the clocks of groups differ."""
+
+    def rank(part: Iterator[_Batch]) -> tuple[bool, int]:
+        key, stored, _ = heads[part]
+        return key in unread and unread[key].overlaps(0, stored.base_offset), stored.log_time
+
+    heads = {part: head for part in parts if (head := next(part, None))}
+    while len(heads) > 1:
+        part = min(heads, key=rank)
+        yield (head := heads[part])
+        if head.key in unread:
+            unread[head.key].forget_below(head.stop)
+        if head := next(part, None):
+            heads[part] = head
+        else:
+            del heads[part]
+    for part, head in heads.items():
+        yield head
+        yield from part
+
+
+def _with_copies(
+    shard: _GroupLog,
+    group: int,
+    copies: Sequence[GroupCopies],
+    chunks: Callable[[int], list[Chunk]],
+) -> _GroupLog:
+    """Add the originals in other groups, and the imported batches that replace missing originals."""
+    parts = []
+    for log in copies:
+        wanted = {
+            series: stored.indexes
+            for series, stored in log.series.items()
+            if (shard.names.get(series.queue), series.partition) in shard.offsets
+            and shard.choice.offsets.get(series)
+        }
+        originals = [series for series in wanted if not series.is_imported and log.group != group]
+        for together in (originals, *([series] for series in wanted if series.is_imported)):
+            if together:
+                first = min(wanted[series].start for series in together)
+                stop = max(wanted[series].stop for series in together)
+                parts.append(_Part(_within(chunks(log.group), first, stop), frozenset(together)))
+    return shard._replace(parts=shard.parts + parts)
+
+
+def _within(chunks: list[Chunk], first: int, stop: int) -> list[Chunk]:
+    return [
+        chunk._replace(only=only)
+        for chunk in chunks
+        if chunk.only and (only := range(max(chunk.only.start, first), min(chunk.only.stop, stop)))
+    ]
+
+
+def _corrupted(directory: object, problem: str) -> Corrupted:
+    return Corrupted(
+        f"{directory} is corrupt ({problem}); name only the data directories of the other nodes"
+    )
+
+
+def _replicas(nodes: Sequence[NodeFiles], group: int) -> list[Planned]:
+    planned = plan_nodes(nodes, frozenset([group]))
+    if not planned:
+        raise InvalidArgument(f"no replica of group {group} was found; name every data directory")
+    for one in planned:
+        if one.replica.problems or one.lost_after:
+            raise _corrupted(
+                one.directory, "; ".join(one.replica.problems) or "a segment is missing"
+            )
+    return planned
+
+
+def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
+    """A name stands for the newest queue that had it, even if that queue was deleted since.
+
+    Raises: InvalidArgument, QueueNotFound, Corrupted.
+    """
+    where = ", ".join(map(str, paths))
+    try:
+        nodes = local_nodes(data_directories(paths))
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error}, or one export, or a raftq:// URL") from error
+    catalog = catalog_of(nodes)
+    if not catalog.groups:
+        raise InvalidArgument(f"{where} must hold readable metadata of exactly one cluster")
+    cluster = next(node.identity.cluster for node in nodes if node.identity)
+    queues, shards = {}, dict[int, _GroupLog]()
+    replicas = cache(partial(_replicas, nodes))
+    records = cache(lambda group: repeat_records.read_replica(most_recent(replicas(group))))
+    chunks = cache(lambda group: list(distinct_chunks(replicas(group))))
+    names = select(set(catalog.names.values()), wanted, where)
+    groups = {group for name in names for group in catalog.groups_of(catalog.queue_id(name))}
+    groups &= {group for node in nodes for group in node.groups}
+    copies = find_copies([one for group in sorted(groups) for one in replicas(group)], catalog)
+    choice = choose(copies)
+    for name in names:
+        info = catalog.queues[catalog.queue_id(name)]
+        has_one_window, repeats = info.version == 1, {}
+        for partition, group in enumerate(info.groups):
+            if group not in shards:
+                shards[group] = _GroupLog([_Part(chunks(group))], {}, {}, choice)
+            shards[group].names[info.queue] = name
+            shards[group].offsets[name, partition] = None
+            if not has_one_window and (record := records(group).get((info.queue, partition))):
+                repeats[partition] = record
+        queues[name] = RecordedQueue(
+            f"{cluster:032x}/{info.queue}",
+            len(info.groups),
+            info.config,
+            {},
+            repeats,
+            has_one_window,
+        )
+    whole = [_with_copies(shard, group, copies, chunks) for group, shard in shards.items()]
+    return Recording(where, queues, whole)

@@ -1,0 +1,148 @@
+"""A recorded log: queues, and shards that executors read in order, each message once."""
+
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple, Protocol
+
+import pyarrow as pa
+
+from raftq.client.partitions import PartitionClient
+from raftq.errors import QueueNotFound
+from raftq.security.permissions import SYSTEM_QUEUES
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.recordings.repeat_records import RepeatRecord
+
+QueuePartition = tuple[str, int]
+Window = dict[QueuePartition, list[pa.RecordBatch]]
+"""What the partitions of a shard received during one stretch of time."""
+
+GAP_ADVICE: Final = "use --allow-gaps to continue without them"
+
+
+class RecordedQueue(NamedTuple):
+    """`id` names the cluster and the queue; `config` is as the metadata stores it.
+
+    `discarded` has, by partition, an offset and the most messages from there on that the queue has
+    discarded, for any reason. It is known only for some sources, and so are the `repeats` of each
+    partition. `has_one_window` means that the queue's `dedup_window` has never changed.
+    """
+
+    id: str
+    partitions: int
+    config: dict[str, Any]
+    discarded: Mapping[int, tuple[int, int]] = {}
+    repeats: Mapping[int, RepeatRecord] = {}
+    has_one_window: bool = False
+
+
+class Shard(Protocol):
+    """Partitions that are stored together and therefore read together. It is picklable."""
+
+    @property
+    def offsets(self) -> Mapping[QueuePartition, range | None]:
+        """What each partition should hold; None if only reading can tell."""
+
+    @property
+    def weight(self) -> int:
+        """Its size, relative to the other shards of the recording."""
+
+    def read(
+        self, client: PartitionClient | None, resume: Mapping[QueuePartition, int], /
+    ) -> AsyncGenerator[Window, None]:
+        """Its messages. Those before the offsets in `resume` may be left out."""
+
+
+@dataclass(frozen=True)
+class Recording:
+    """`name` is for reports and holds no secret. `connection` is set for a live cluster."""
+
+    name: str
+    queues: dict[str, RecordedQueue]
+    shards: Sequence[Shard]
+    connection: Connection | None = None
+    allow_gaps: bool = False
+
+    @property
+    def messages(self) -> int | None:
+        """How many there should be, if that is known before reading."""
+        ranges = [offsets for shard in self.shards for offsets in shard.offsets.values()]
+        return None if None in ranges else sum(len(each or ()) for each in ranges)
+
+    def split(self, tasks: int) -> "list[Recording]":
+        """At most `tasks` parts of similar weight."""
+        parts: list[list[Shard]] = [[] for _ in range(min(tasks, len(self.shards)))]
+        weights = [0] * len(parts)
+        for shard in sorted(self.shards, key=lambda each: -each.weight):
+            lightest = weights.index(min(weights))
+            parts[lightest].append(shard)
+            weights[lightest] += shard.weight + 1
+        return [replace(self, shards=shards) for shards in parts]
+
+    def client(self) -> AbstractAsyncContextManager[PartitionClient | None]:
+        return nullcontext() if self.connection is None else self.connection.client()
+
+
+class Cursor:
+    """Reads shards of a recording and accounts for every offset.
+
+    A partition starts at its first retained message, or at its offset in `resume`. Offsets that are
+    missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
+    the first retained message is the first one that a read returns, since retention goes on.
+    """
+
+    def __init__(
+        self,
+        recording: Recording,
+        client: PartitionClient | None,
+        resume: Mapping[QueuePartition, int] | None = None,
+    ) -> None:
+        self.positions = dict(resume or {})
+        self.skipped = 0
+        """Offsets that the recording no longer has, before its start or in gaps."""
+        self.overtaken: set[QueuePartition] = set()
+        """Partitions of a live cluster that lost messages after the recording was opened."""
+        self._opened: dict[QueuePartition, range] = {}
+        self._allow_gaps = recording.allow_gaps
+        self._is_live = recording.connection is not None
+        self._client = client
+
+    async def read(self, shard: Shard) -> AsyncGenerator[Window, None]:
+        known = {key: offsets for key, offsets in shard.offsets.items() if offsets is not None}
+        self._opened |= known
+        for key, offsets in known.items():
+            if key in self.positions or not self._is_live:
+                self._advance(key, offsets.start)
+        async with aclosing(shard.read(self._client, dict(self.positions))) as windows:
+            async for window in windows:
+                yield {key: list(self._unread(key, found)) for key, found in window.items()}
+        for key, offsets in known.items():
+            self._advance(key, offsets.stop)
+
+    def _unread(self, key: QueuePartition, found: list[pa.RecordBatch]) -> Iterable[pa.RecordBatch]:
+        for block in found:
+            offsets = blocks.offsets_of(block)
+            self._advance(key, offsets.start)
+            if offsets.stop > self.positions[key]:
+                yield block[self.positions[key] - offsets.start :]
+                self.positions[key] = offsets.stop
+
+    def _advance(self, key: QueuePartition, offset: int) -> None:
+        gap = range(self.positions.get(key, 0), offset)
+        if gap and key in self.positions and not self._allow_gaps:
+            raise blocks.missing(*key, gap, GAP_ADVICE)
+        if gap and self._is_live and offset > self._opened[key].start:
+            self.overtaken.add(key)
+        self.skipped += len(gap)
+        self.positions[key] = max(gap.start, offset)
+
+
+def select(available: Iterable[str], wanted: Sequence[str], where: str) -> list[str]:
+    """The wanted queues, or all but the system queues. Raises: QueueNotFound."""
+    names = sorted(available)
+    for name in wanted:
+        if name not in names:
+            others = ", ".join(names[:20]) or "none"
+            raise QueueNotFound(f"{where} has no queue named {name!r}; its queues are: {others}")
+    return sorted(set(wanted)) or [name for name in names if name not in SYSTEM_QUEUES]

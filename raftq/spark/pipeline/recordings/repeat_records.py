@@ -1,0 +1,128 @@
+"""Which messages a source has discarded as duplicates, from its own records.
+
+Applying `dedup_window` to the recorded times cannot tell, because the window may have changed.
+"""
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from raftq.client.partitions import PartitionClient, gather
+from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
+from raftq.ids import Partition, QueueId
+from raftq.queue.administration.unsettled import unsettled
+from raftq.queue.machine import QueueMachine
+from raftq.queue.snapshots.chunks import CHUNKED_LEVEL
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition as PartitionState
+from raftq.spark.logs import machine_replay
+from raftq.spark.logs.plan import Planned
+from raftq.wire import operations as ops
+
+Ranges = list[tuple[int, int]]
+"""Ascending (start, stop) offsets that do not overlap."""
+
+
+class RepeatRecord(NamedTuple):
+    """Among the `known` offsets of a partition, exactly the `repeated` ones were duplicates."""
+
+    known: Ranges
+    repeated: Ranges
+
+    def is_repeat(self, offset: int) -> bool | None:
+        """None if that is not recorded."""
+        return _contains(self.repeated, offset) if _contains(self.known, offset) else None
+
+    def merged(self, other: "RepeatRecord") -> "RepeatRecord":
+        return RepeatRecord(
+            _union([*self.known, *other.known]), _union([*self.repeated, *other.repeated])
+        )
+
+
+def _contains(ranges: Ranges, offset: int) -> bool:
+    at = bisect_right(ranges, offset, key=lambda each: each[1])
+    return at < len(ranges) and ranges[at][0] <= offset
+
+
+def _union(ranges: Iterable[Sequence[int]]) -> Ranges:
+    found: Ranges = []
+    for start, stop in sorted(map(tuple, ranges)):
+        if found and start <= found[-1][1]:
+            found[-1] = found[-1][0], max(found[-1][1], stop)
+        elif start < stop:
+            found.append((start, stop))
+    return found
+
+
+def _next_start(pages: list[Any]) -> int | None:
+    """Where the next response to `unsettled` starts, or None if `pages` are all."""
+    if not pages:
+        return 0
+    last = pages[-1]["repeated"]
+    return last[-1][1] if last and last[-1][1] < pages[0]["end"] else None
+
+
+def _record_of(pages: Sequence[Mapping[str, Any]], released: int) -> RepeatRecord:
+    """A partition forgets its records below `released`."""
+    start = max(released, *(page["recorded_from"] for page in pages))
+    repeated = (each for page in pages for each in page["repeated"])
+    return RepeatRecord(_union([(start, pages[0]["end"])]), _union(repeated))
+
+
+async def read_cluster(
+    client: PartitionClient, name: str, partitions: int
+) -> dict[int, RepeatRecord]:
+    """By partition, where the cluster reports them. Nodes of release 0.2.0 do not."""
+
+    async def pages_of(partition: int) -> list[ops.Unsettled]:
+        pages: list[ops.Unsettled] = []
+        while (start := _next_start(pages)) is not None:
+            try:
+                page = await client.call(ops.UNSETTLED(name=name, partition=partition, start=start))
+            except (UnsupportedVersion, AccessDenied):
+                return []
+            if "repeated" not in page:
+                return []
+            pages.append(page)
+        return pages
+
+    found = dict(enumerate(await gather(map(pages_of, range(partitions)))))
+    described = await client.call(ops.DESCRIBE_QUEUE(name=name))
+    return {
+        each["partition"]: _record_of(pages, each["released"])
+        for each in described["partitions"]
+        if (pages := found.get(each["partition"]))
+    }
+
+
+def read_replica(one: Planned) -> dict[tuple[int, int], RepeatRecord]:
+    """By queue id and partition, from the replica's last snapshot and the entries after it."""
+    try:
+        starts = machine_replay.starts(one.directory, one.replica)
+        if not starts:
+            return {}
+        stop = one.replica.last_index
+        states = machine_replay.states(one.directory, one.replica, start=starts[-1], stop=stop)
+        [(_, machine)] = deque(states, maxlen=1)
+    except (Corrupted, FileNotFoundError):  # A running node replaces its snapshots.
+        return {}
+    return {(queue, at): _read_machine(machine, queue, at) for queue, at, _ in machine.partitions()}
+
+
+def read_partition(partition: PartitionState) -> RepeatRecord:
+    """From the state that a backup has saved."""
+    shared = State().shared
+    shared.level = CHUNKED_LEVEL
+    pages: list[Any] = []
+    while (start := _next_start(pages)) is not None:
+        pages.append(unsettled(partition, start, shared))
+    return _record_of(pages, partition.released)
+
+
+def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> RepeatRecord:
+    pages: list[Any] = []
+    while (start := _next_start(pages)) is not None:
+        pages.append(machine.unsettled(queue, partition, start))
+    [state] = (each for each in machine.partitions_of(queue) if each.number == partition)
+    return _record_of(pages, state.released)

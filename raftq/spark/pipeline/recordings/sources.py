@@ -1,0 +1,140 @@
+"""Opening a recording: a live cluster, an export, a backup, or data directories."""
+
+import re
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from raftq.client.partitions import PartitionClient
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.env.stores import is_s3, open_s3
+from raftq.errors import InvalidArgument
+from raftq.parsing import parse_path
+from raftq.spark.backups.location import BackupLocation, find_backup
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.recordings import archive, log_files, repeat_records
+from raftq.spark.pipeline.recordings.backup_files import open_backup
+from raftq.spark.pipeline.recordings.recording import (
+    QueuePartition,
+    RecordedQueue,
+    Recording,
+    Window,
+)
+from raftq.spark.pipeline.recordings.s3_files import S3Path
+
+Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
+
+
+def local_path(given: str | Path) -> Path:
+    """A path or a `file://` URL as an absolute path. Raises: InvalidArgument for other URLs."""
+    text = str(given)
+    if text.startswith("file://"):
+        text = unquote(urlsplit(text).path)
+    elif "://" in text:
+        raise InvalidArgument("a local or mounted directory is needed here, not a URL")
+    if re.fullmatch(r"([^/]*:.*@.*|[^/]+:\d+)", text) and not Path(text).exists():
+        # Not repeated: it may hold a password.
+        raise InvalidArgument("an address was given as a directory; start it with raftq://")
+    if not text:
+        raise InvalidArgument("the directory's name is empty")
+    return parse_path(text).resolve()
+
+
+def is_url(source: object) -> bool:
+    return isinstance(source, str) and source.strip().lower().startswith(("raftq://", "raftqs://"))
+
+
+def backup_at(paths: Sequence[str | Path], name: str | None = None) -> BackupLocation | None:
+    """The backup that the paths name, if they do. Raises: InvalidArgument."""
+    return find_backup([str(each if is_s3(each) else local_path(each)) for each in paths], name)
+
+
+def open_recording(
+    source: Source, queues: Sequence[str] = (), *, allow_gaps: bool = False
+) -> Recording:
+    """What `source` holds now, of the named queues or of all.
+
+    Raises: InvalidArgument, QueueNotFound, ConnectionFailed, Corrupted.
+    """
+    queues = [queues] if isinstance(queues, str) else queues
+    if is_url(source):
+        source = Connection.resolve(str(source))
+    if isinstance(source, Connection):
+        connection = source
+        found = connection.call(lambda client: _open_cluster(client, connection, queues))
+    elif isinstance(source, BackupLocation):
+        found = open_backup(source, queues)
+    elif root := _export_in_s3(given := [source] if isinstance(source, str | Path) else source):
+        found = archive.open_export(root, queues, allow_gaps=allow_gaps)
+    elif backup := backup_at(given):
+        found = open_backup(backup, queues)
+    else:
+        paths = list(map(local_path, given))
+        if len(paths) == 1 and (paths[0] / archive.MANIFEST).exists():
+            found = archive.open_export(paths[0], queues, allow_gaps=allow_gaps)
+        else:
+            found = log_files.open_directories(paths, queues)
+    return replace(found, allow_gaps=allow_gaps)
+
+
+def _export_in_s3(paths: Sequence[str | Path]) -> S3Path | None:
+    if len(paths) != 1 or not is_s3(paths[0]):
+        return None
+    root = S3Path(open_s3(str(paths[0])))
+    return root if (root / archive.MANIFEST).exists() else None
+
+
+class _LivePartition(NamedTuple):
+    queue: QueueInfo
+    partition: int
+    held: range
+
+    @property
+    def offsets(self) -> dict[QueuePartition, range]:
+        return {(self.queue.name, self.partition): self.held}
+
+    @property
+    def weight(self) -> int:
+        return len(self.held)
+
+    async def read(
+        self, client: PartitionClient | None, resume: Mapping[QueuePartition, int]
+    ) -> AsyncGenerator[Window, None]:
+        assert client is not None
+        key = (self.queue.name, self.partition)
+        wanted = range(resume.get(key, self.held.start), self.held.stop)
+        async with aclosing(blocks.fetch(client, self.queue, self.partition, wanted)) as fetched:
+            async for block in fetched:
+                yield {key: [block]}
+
+
+async def _open_cluster(
+    client: PartitionClient, connection: Connection, names: Sequence[str]
+) -> Recording:
+    cluster, queues, shards = await client.cluster_id(), {}, []
+    for name in sorted(set(names) or {each.name for each in await client.list_queues()}):
+        info = await client.queue_info(name)
+        for partition, held in enumerate(await client.bounds(info)):
+            shards.append(_LivePartition(info, partition, held))
+        discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
+        repeats = await repeat_records.read_cluster(client, name, len(info.groups))
+        queues[name] = RecordedQueue(
+            f"{cluster}/{info.id}", len(info.groups), dict(info.config), discarded, repeats
+        )
+    return Recording(str(connection), queues, shards, connection)
+
+
+async def _discarded(client: PartitionClient, name: str) -> dict[int, tuple[int, int]]:
+    """By partition, where the oldest subscription starts and how many messages it has discarded."""
+    return {
+        each.partition: min(
+            (each.next_offset - one.depth - one.settled - one.dead - one.discarded, one.discarded)
+            for one in each.subscriptions.values()
+        )
+        for each in (await client.describe_queue(name)).partitions
+        if each.subscriptions
+    }

@@ -1,0 +1,8 @@
+"""The parts of a replay.
+
+player.py         publishes on schedule and reads the target back, on an executor
+dedup_ids.py      makes the target discard the duplicates that the source discarded
+time_order.py     sorts a partition into the source's delivery order
+deliverable.py    checks that consumers can receive what was stored
+plots.py          draws the measurements
+"""

@@ -1,0 +1,357 @@
+"""The executor's part of a replay: publishing on schedule, and reading the target back.
+
+Each source partition has a named producer of its own. A recording is always read in the same order, so
+a repeated task skips as many messages as that producer has stored. The producer id in each stored
+batch also lets verification tell replayed messages from the target's other traffic.
+
+What the source's consumers saw depends on when messages arrived, and a replay changes that. So the
+source's decisions are made again here, from the recorded log times: `dedup_ids` and `time_order`.
+"""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from xxhash import xxh3_128
+
+from raftq.batch import read_header
+from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, StoredBatch, gather
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import OffsetOutOfRange
+from raftq.limits import SECOND
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.client import PipelineClient
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.measurements import Measurements
+from raftq.spark.pipeline.recordings.recording import (
+    Cursor,
+    QueuePartition,
+    RecordedQueue,
+    Recording,
+    Shard,
+)
+from raftq.spark.pipeline.replaying import deliverable
+from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, Repeats, TargetIds
+from raftq.spark.pipeline.replaying.time_order import TimeOrder
+
+_UNPACED_SHARDS: Final = 4
+"""Played at a time by one task at full speed. A timed replay plays all of them together."""
+
+
+class Schedule(NamedTuple):
+    """The message whose `column` is `origin_us` is due at `start`, in seconds since 1970."""
+
+    column: str
+    origin_us: int
+    start: float
+    speed: float
+
+    def due(self, rows: pa.RecordBatch) -> np.ndarray:
+        """When each row is due; never before the row that precedes it."""
+        elapsed = np.maximum.accumulate(blocks.micros(rows[self.column])) - self.origin_us
+        due: np.ndarray = self.start + np.maximum(elapsed, 0) / SECOND / self.speed
+        return due
+
+
+class Target(NamedTuple):
+    """`queues` are by their name in the source; `run` is unique to one replay."""
+
+    connection: Connection
+    queues: dict[str, QueueInfo]
+    run: str
+
+
+class Fingerprint(NamedTuple):
+    """Of a sequence of messages."""
+
+    messages: int
+    digest: bytes
+
+
+class _Hasher:
+    """Covers keys, bodies, headers, timestamps and their order, whatever the batch boundaries."""
+
+    def __init__(self) -> None:
+        self.messages = 0
+        self._hashes = [xxh3_128() for _ in range(2 * len(blocks.CONTENT) + 1)]
+
+    def update(self, rows: pa.RecordBatch) -> None:
+        self.messages += len(rows)
+        parts = [blocks.micros(rows["timestamp"]).data]
+        for name in blocks.CONTENT:
+            ends, data = blocks.boundaries(rows[name]), memoryview(rows[name].buffers()[2] or b"")
+            parts += [np.diff(ends).data, data[ends[0] : ends[-1]]]
+        for hasher, part in zip(self._hashes, parts, strict=True):
+            hasher.update(part)
+
+    def fingerprint(self) -> Fingerprint:
+        return Fingerprint(self.messages, b"".join(each.digest() for each in self._hashes))
+
+
+@dataclass
+class Played:
+    """What one task did. `expected` is by source queue and target partition, then by producer.
+
+    `repeats` has the same keys, and counts the duplicates that the target is to discard. `doubts`
+    lists source partitions whose duplicates could not be told from reused ids.
+    """
+
+    measurements: Measurements = field(default_factory=Measurements)
+    expected: dict[QueuePartition, dict[int, Fingerprint]] = field(default_factory=dict)
+    bytes: int = 0
+    skipped: int = 0
+    cpu_seconds: float = 0.0
+    repeats: Counter[QueuePartition] = field(default_factory=Counter)
+    doubts: list[QueuePartition] = field(default_factory=list)
+
+
+class _Feed:
+    """Turns the blocks of one source partition into the rows to publish, marked by `Repeats`."""
+
+    def __init__(self, source: RecordedQueue, partition: int, target: QueueInfo) -> None:
+        self.repeats = Repeats(
+            source.config.get("dedup_window_us", 0),
+            source.discarded.get(partition),
+            source.repeats.get(partition),
+            has_one_window=source.has_one_window,
+        )
+        self._sends_repeats = bool(target.config.get("dedup_window_us"))
+        self._order = None
+        if source.config.get("ordering") == "timestamp" != target.config.get("ordering"):
+            self._order = TimeOrder(source.config["reorder_window_us"])
+
+    def rows(
+        self, found: Iterable[pa.RecordBatch], log_time: int | None
+    ) -> Iterator[pa.RecordBatch]:
+        """`log_time` is how far the shard has been read, or None at its end."""
+        for block in map(self.repeats.mark, found):
+            if not self._sends_repeats and block[IS_REPEAT].true_count:
+                block = block.filter(pc.invert(block[IS_REPEAT]))
+            if not len(block):
+                continue
+            if self._order is None:
+                yield block
+            else:
+                self._order.add(block)
+        if self._order is not None:
+            yield from self._order.release(log_time)
+
+
+class _Flow:
+    """The messages from one source partition to one target partition."""
+
+    def __init__(
+        self, writer: PartitionWriter, queue: QueueInfo, measurements: Measurements
+    ) -> None:
+        self.writer = writer
+        self.hasher = _Hasher()
+        self.repeats = 0
+        self._queue = queue
+        self._ids = TargetIds(queue.config.get("dedup_window_us", 0))
+        self._measurements = measurements
+        self._last_due = 0.0
+
+    @property
+    def already_stored(self) -> int:
+        """How many of the next rows an earlier attempt has published."""
+        return max(self.writer.first_sequence - self.hasher.messages, 0)
+
+    async def play(self, rows: pa.RecordBatch, schedule: Schedule | None) -> None:
+        if stored := self.already_stored:
+            self._ids.resume(rows[:stored], time.monotonic())
+        self.hasher.update(rows)
+        self.repeats += rows[IS_REPEAT].true_count
+        for piece in blocks.cut(rows[stored:], self._queue):
+            if schedule is None:
+                await self.writer.ready()
+                self._send(piece)
+            else:
+                await self._pace(piece, np.maximum(schedule.due(piece), self._last_due))
+
+    async def _pace(self, rows: pa.RecordBatch, due: np.ndarray) -> None:
+        self._last_due, start = due[-1], 0
+        while start < len(rows):
+            if (early := due[start] - time.time()) > 0:
+                await asyncio.sleep(max(early, 0.001))
+            await self.writer.ready()
+            now = time.time()
+            stop = int(np.searchsorted(due, now, "right"))
+            if stop > start:
+                self._send(rows[start:stop])
+                self._measurements.record_lag(now, now - due[start:stop])
+                start = stop
+
+    def _send(self, rows: pa.RecordBatch) -> None:
+        if self._queue.config.get("dedup_window_us"):
+            rows = self._ids.assign(rows, time.monotonic())
+        columns, count, sent = _columns(rows, self._queue), len(rows), time.time()
+        self.writer.write(columns, lambda: self._measurements.record_ack(sent, time.time(), count))
+
+
+def _columns(rows: pa.RecordBatch, queue: QueueInfo) -> Columns:
+    """Priorities and deduplication ids are kept as far as the queue accepts them."""
+    times = blocks.micros(rows["timestamp"])
+    highest = queue.config.get("priorities", 1) - 1
+    deduplicates = queue.config.get("dedup_window_us")
+    return blocks.to_columns(rows)._replace(
+        times=int(times[0]) if (times == times[0]).all() else times.tolist(),
+        priorities=np.minimum(rows["priority"].to_numpy(), highest).tolist() if highest else None,
+        dedup_hashes=blocks.to_list(rows["dedup_hash"]) if deduplicates else None,
+    )
+
+
+class _Player:
+    def __init__(
+        self,
+        client: PartitionClient,
+        target: Target,
+        schedule: Schedule | None,
+        recording: Recording,
+        cursor: Cursor,
+    ) -> None:
+        self._client = client
+        self._target = target
+        self._schedule = schedule
+        self._recording = recording
+        self._cursor = cursor
+        self._flows: dict[tuple[QueuePartition, int], _Flow] = {}
+        self._played = Played()
+
+    async def run(self) -> Played:
+        shards = self._recording.shards
+        turns = asyncio.Semaphore(len(shards) if self._schedule else _UNPACED_SHARDS)
+
+        async def play_shard(shard: Shard) -> None:
+            async with turns:
+                await self._play_shard(shard)
+
+        await gather(map(play_shard, shards))
+        for ((name, _), partition), flow in self._flows.items():
+            await flow.writer.flush()
+            expected = self._played.expected.setdefault((name, partition), {})
+            expected[flow.writer.producer] = flow.hasher.fingerprint()
+            self._played.repeats[name, partition] += flow.repeats
+        self._played.skipped = self._cursor.skipped
+        return self._played
+
+    async def _play_shard(self, shard: Shard) -> None:
+        feeds = {
+            (name, at): _Feed(self._recording.queues[name], at, self._target.queues[name])
+            for name, at in shard.offsets
+        }
+        begun: dict[QueuePartition, _Feed] = {}
+        async with aclosing(self._cursor.read(shard)) as windows:
+            async for window in windows:
+                begun |= {key: feeds[key] for key in window}
+                last = (found[-1]["log_time"] for found in window.values() if found)
+                log_time = max((int(blocks.micros(times)[-1]) for times in last), default=0)
+                await gather(
+                    self._play(key, feed.rows(window.get(key, ()), log_time))
+                    for key, feed in begun.items()
+                )
+        await gather(self._play(key, feed.rows((), None)) for key, feed in begun.items())
+        self._played.doubts += [key for key, feed in begun.items() if feed.repeats.is_doubtful]
+
+    async def _play(self, source: QueuePartition, found: Iterable[pa.RecordBatch]) -> None:
+        name, partition = source
+        partitions = len(self._target.queues[name].groups)
+        for block in found:
+            self._played.bytes += int(np.ptp(blocks.boundaries(block["body"])))
+            if partitions == self._recording.queues[name].partitions:
+                await self._publish(source, partition, block)
+            else:
+                routed = blocks.route(block, partitions, partition)
+                await gather(self._publish(source, *each) for each in routed)
+
+    async def _publish(self, source: QueuePartition, partition: int, rows: pa.RecordBatch) -> None:
+        if (source, partition) not in self._flows:
+            queue, name = self._target.queues[source[0]], f"replay/{self._target.run}/{source[1]}"
+            writer = await self._client.writer(queue, partition, name)
+            self._flows[source, partition] = _Flow(writer, queue, self._played.measurements)
+        flow = self._flows[source, partition]
+        if flow.already_stored and source in self._cursor.overtaken:
+            raise OffsetOutOfRange(
+                f"a task failed, and retention has since removed messages of queue {source[0]!r}, "
+                f"partition {source[1]}, so it cannot tell where to continue; replay an export instead"
+            )
+        await flow.play(rows, self._schedule)
+
+
+async def warm_up(_: object) -> None:
+    """Load what Arrow imports on first use, so that it does not delay the first messages."""
+    blocks.to_list(pa.array([b""]))
+
+
+async def first_time(column: str, recording: Recording) -> int | None:
+    """The time of the earliest message that starts a shard, in microseconds since 1970."""
+    times: list[int] = []
+    async with recording.client() as client:
+        for shard in recording.shards:
+            async with aclosing(Cursor(recording, client).read(shard)) as windows:
+                async for window in windows:
+                    times += [int(blocks.micros(each[0][column])[0]) for each in window.values()]
+                    break
+    return min(times, default=None)
+
+
+async def play(target: Target, schedule: Schedule | None, recording: Recording) -> Played:
+    """Publish a part of a recording; without a schedule, as fast as possible."""
+    await warm_up(None)
+    cpu_before = time.process_time()
+    async with recording.client() as source, target.connection.client() as client:
+        played = await _Player(client, target, schedule, recording, Cursor(recording, source)).run()
+    played.cpu_seconds = time.process_time() - cpu_before
+    return played
+
+
+class Check(NamedTuple):
+    """What each producer should have stored within a range of a target partition."""
+
+    queue: QueueInfo
+    partition: int
+    offsets: range
+    expected: dict[int, Fingerprint]
+    outcomes: deliverable.Outcomes
+
+
+async def verify(connection: Connection, checks: list[Check]) -> list[str]:
+    """Read the target back and describe each difference, and what consumers cannot get."""
+    async with connection.client() as client:
+        return [problem for check in checks if (problem := await _compare(client, check))]
+
+
+async def _compare(client: PipelineClient, check: Check) -> str | None:
+    hashers = {producer: _Hasher() for producer in check.expected}
+    replayed: list[range] = []
+    async for response in client.batches(check.queue, check.partition, check.offsets):
+        by_producer: dict[int, list[StoredBatch]] = {}
+        for stored in response:
+            header, start = read_header(stored.data), int(stored.base_offset)
+            by_producer.setdefault(header.producer, []).append(stored)
+            if header.producer in hashers:
+                if replayed and replayed[-1].stop == start:
+                    start = replayed.pop().start
+                replayed.append(range(start, stored.base_offset + header.count))
+        for producer in by_producer.keys() & hashers.keys():
+            for block in blocks.decode(by_producer[producer]):
+                hashers[producer].update(block)
+    where = f"queue {check.queue.name!r}, partition {check.partition}"
+    if {producer: each.fingerprint() for producer, each in hashers.items()} == check.expected:
+        problem = await deliverable.find_problem(
+            client, check.queue, check.partition, replayed, check.outcomes
+        )
+        return problem and f"{where}: {problem}"
+    found = sum(each.messages for each in hashers.values())
+    wanted = sum(each.messages for each in check.expected.values())
+    if found == wanted:
+        return f"{where}: the content or order of its {found:,} messages differs from the source"
+    first = (await client.bounds(check.queue))[check.partition].start
+    cause = f"; retention removed the offsets below {first}" if first > check.offsets.start else ""
+    return f"{where} holds {found:,} replayed messages instead of {wanted:,}{cause}"

@@ -1,0 +1,375 @@
+"""`write` and `writeStream` to a queue, without duplicates when Spark repeats work.
+
+Each task opens a named producer on every partition, which fences earlier attempts of the task. Spark
+repeats neither the order of rows nor their division into tasks, so a repeated task reads back what
+was stored (`write_history`), and skips one equal row for each message. No row is skipped otherwise.
+
+Several tasks may match their rows with the same message. Each reports its matches, and when the
+driver commits it publishes the rows for which no other equal message is stored.
+"""
+
+import secrets
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+from pyspark import TaskContext
+from pyspark.sql import types
+from pyspark.sql.datasource import (
+    DataSourceArrowWriter,
+    DataSourceStreamArrowWriter,
+    WriterCommitMessage,
+)
+
+from raftq.batch import decode_headers, encode_headers
+from raftq.client.partitions import PartitionWriter, gather
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
+from raftq.spark.options import LIVE, Options
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.client import PipelineClient, ProducerState
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.writing import stored_rows
+from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
+from raftq.spark.pipeline.writing.write_history import (
+    DRIVER,
+    ROWS_PER_VERSION,
+    History,
+    Write,
+    opened_bodies,
+)
+
+_VERSIONS: Final = 1 << 30
+
+_BYTES: Final = (types.BinaryType, types.StringType, types.NullType)
+_HEADER_VALUES: Final = (*_BYTES, types.IntegralType, types.BooleanType)
+
+
+@dataclass
+class Written(WriterCommitMessage):
+    """Rows that a task published, and rows that an earlier attempt had stored.
+
+    `matched` has the messages for which it skipped a row; `own` has those of its task number.
+    """
+
+    published: int = 0
+    skipped: int = 0
+    write: Write | None = field(default=None, compare=False)
+    matched: Runs = field(default_factory=list, compare=False)
+    own: Runs = field(default_factory=list, compare=False)
+
+
+def _input_columns(schema: types.StructType) -> dict[str, int]:
+    """The positions of body, key and headers. Raises: InvalidArgument."""
+    found: dict[str, int] = {}
+    for position, column in enumerate(schema.fields):
+        name, kind = column.name.lower(), column.dataType
+        if name not in {"body", "key", "headers"}:
+            continue
+        if found.setdefault(name, position) != position:
+            raise InvalidArgument(f"there are two columns named {name}; drop one")
+        if name == "headers" and not _is_headers(kind):
+            raise InvalidArgument(
+                "column headers must be a map from string to string, binary, integer or boolean, "
+                f"not {kind.simpleString()}"
+            )
+        if name != "headers" and not isinstance(kind, _BYTES):
+            raise InvalidArgument(
+                f"column {name} must be binary or string, not {kind.simpleString()}; "
+                "convert it with cast() or to_json()"
+            )
+    if "body" not in found:
+        raise InvalidArgument(
+            f"writing to a queue needs a column named body (key and headers are optional), but the "
+            f"columns are {schema.names}"
+        )
+    return found
+
+
+def _is_headers(kind: types.DataType) -> bool:
+    """A map, Kafka's array of (key, value) structs, or the source's `raw_headers`."""
+    if isinstance(kind, types.MapType):
+        key, value = kind.keyType, kind.valueType
+    elif isinstance(kind, types.ArrayType) and isinstance(kind.elementType, types.StructType):
+        if kind.elementType.names != ["key", "value"]:
+            return False
+        key, value = (each.dataType for each in kind.elementType)
+    else:
+        return isinstance(kind, types.BinaryType | types.NullType)
+    return isinstance(key, types.StringType | types.NullType) and isinstance(value, _HEADER_VALUES)
+
+
+def _raw_headers(headers: pa.Array) -> pa.Array:
+    def encode(value: Any) -> bytes:
+        if isinstance(value, bytes):
+            try:
+                return encode_headers(decode_headers(value))
+            except ProtocolError as error:
+                raise InvalidArgument(
+                    f"binary headers must come from raw_headers: {error}"
+                ) from error
+        pairs = [
+            each if isinstance(each, tuple) else tuple(each.values()) for each in value if each
+        ]
+        found: dict[str, Any] = dict(pairs)
+        if len(found) != len(pairs):
+            raise InvalidArgument("a row has two headers of the same name")
+        return encode_headers(found)
+
+    if pa.types.is_map(headers.type) and not len(headers.keys):
+        return pa.nulls(len(headers), pa.binary())
+    return pa.array([encode(each) if each else None for each in headers.to_pylist()], pa.binary())
+
+
+class _Attempt:
+    """One attempt of one task."""
+
+    def __init__(self, client: PipelineClient, queue: QueueInfo, write: Write, task: int) -> None:
+        self._client = client
+        self._queue = queue
+        self._base = write.version * ROWS_PER_VERSION
+        self._keyless = task + write.version
+        self._seal = client.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
+        self._history = History(client, queue, write, task)
+        self._writers: list[PartitionWriter] = []
+        self._own = StoredRows()
+        self._others: StoredRows | None = None
+        self._written = Written(write=write)
+
+    async def open(self, is_idempotent: bool) -> None:
+        name, base = None, 0
+        if is_idempotent:
+            await self._history.locate()
+            name, base = self._history.producer_name, self._base
+        self._writers = await gather(
+            self._client.writer(self._queue, partition, name, min_sequence=base)
+            for partition in range(len(self._queue.groups))
+        )
+        self._own = await self._history.own_rows(
+            [
+                ProducerState(each.producer, each.first_sequence, each.previous_offset)
+                for each in self._writers
+            ]
+        )
+
+    async def _other_rows(self) -> StoredRows:
+        """Read on first use: a task that gets the same rows again finds them all in `_own`."""
+        if self._others is None:
+            self._others = await self._history.other_rows(self._own)
+        return self._others
+
+    async def exclude(self, positions: np.ndarray) -> None:
+        """Match no row with these messages."""
+        (await self._other_rows()).exclude(positions)
+        self._own.exclude(positions)
+
+    async def write(self, rows: pa.RecordBatch) -> None:
+        given = len(rows)
+        if len(rows := self._own.unmatched(rows)):
+            rows = (await self._other_rows()).unmatched(rows)
+        self._written.published += len(rows)
+        self._written.skipped += given - len(rows)
+        if self._written.published + self._written.skipped >= ROWS_PER_VERSION:
+            raise InvalidArgument("a task writes fewer than 2**32 rows; repartition the DataFrame")
+        if len(rows):
+            self._history.check_unmatched_rows_are_new()
+        if self._seal is not None:
+            rows = blocks.map_bodies(rows, self._seal)
+        keyless = self._keyless % self._queue.open_partitions
+        self._keyless += 1
+        for partition, routed in blocks.route(rows, len(self._writers), keyless):
+            for piece in blocks.cut(routed, self._queue):
+                await self._writers[partition].ready()
+                self._writers[partition].write(blocks.to_columns(piece))
+
+    async def finish(self) -> Written:
+        await gather(writer.flush() for writer in self._writers)
+        matched = [each.matched() for each in (self._own, self._others) if each is not None]
+        self._written.matched = stored_rows.to_runs(np.concatenate(matched))
+        self._written.own = stored_rows.to_runs(self._own.positions())
+        return self._written
+
+
+async def _publish_surplus(
+    client: PipelineClient, queue: QueueInfo, write: Write, matched: np.ndarray
+) -> Written:
+    """Write one row for each match of a message beyond the first. The message has the row's content."""
+    positions, counts = np.unique(matched, return_counts=True)
+    shared, surplus = positions[counts > 1], counts[counts > 1] - 1
+    attempt = _Attempt(client, queue, write, DRIVER)
+    await attempt.open(is_idempotent=True)
+    await attempt.exclude(positions)
+    for partition, offsets in stored_rows.spans(shared):
+        async with aclosing(blocks.fetch(client, queue, partition, offsets)) as fetched:
+            async for block in fetched:
+                first = stored_rows.position(partition, blocks.offsets_of(block).start)
+                low, high = np.searchsorted(shared, [first, first + len(block)])
+                wanted = np.repeat(shared[low:high] - first, surplus[low:high])
+                for at in range(0, len(wanted), len(block)):
+                    rows = block.take(wanted[at : at + len(block)])
+                    await attempt.write(opened_bodies(client, queue, rows))
+    written = await attempt.finish()
+    if written.published + written.skipped < surplus.sum():
+        raise OffsetOutOfRange(
+            f"retention removed messages of queue {queue.name!r} while they were matched with rows; "
+            "run the write again"
+        )
+    return written
+
+
+class _Sink:
+    """What batch and streaming writes share. It is pickled for the executors."""
+
+    def __init__(self, options: Options, schema: types.StructType, *, can_rerun: bool) -> None:
+        self._columns = _input_columns(schema)
+        self._connection = Connection.of(options)
+        self._is_idempotent = options.flag("idempotent")
+        name, *others = options.queues()
+        if others:
+            raise InvalidArgument("option queue must name one queue in a write")
+
+        async def look_up(client: PipelineClient) -> tuple[QueueInfo, tuple[int, ...] | None]:
+            queue = await client.queue_info(name)
+            if not (can_rerun and self._is_idempotent):
+                return queue, None
+            # Unlike a read, this needs no permission to receive.
+            partitions = (await client.describe_queue(name)).partitions
+            ends = {each.partition: each.next_offset for each in partitions}
+            return queue, tuple(ends.get(partition, 0) for partition in range(len(queue.groups)))
+
+        self._queue, self._ends = self._connection.call(look_up)
+
+    def _content(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        given = {name: rows.column(position) for name, position in self._columns.items()}
+        if given["body"].null_count:
+            raise InvalidArgument("column body contains null; filter those rows or use coalesce()")
+        nothing = pa.nulls(len(rows), pa.binary())
+        arrays = [
+            given.get("key", nothing).cast(pa.binary()),
+            given["body"].cast(pa.binary()),
+            _raw_headers(given["headers"]) if "headers" in given else nothing,
+        ]
+        return pa.record_batch(arrays, names=blocks.CONTENT)
+
+    def write_task(
+        self,
+        batches: Iterator[pa.RecordBatch],
+        write_id: str,
+        version: int,
+        task: int,
+        stream: str | None = None,
+    ) -> Written:
+        """Publish the rows that no earlier attempt of this version has stored.
+
+        The version is complete once `finish_write` has had the results of all its tasks.
+        """
+        if version >= _VERSIONS:
+            raise InvalidArgument(f"a micro-batch id or writeVersion must be below {_VERSIONS}")
+        contents = (self._content(rows) for rows in batches if len(rows))
+        first = next(contents, None)
+        if first is None:
+            return Written()
+        write = Write(write_id, version, stream, self._ends)
+        with self._connection.on_thread() as (thread, client):
+            attempt = _Attempt(client, self._queue, write, task)
+            thread.run(attempt.open(self._is_idempotent))
+            for rows in chain([first], contents):
+                thread.run(attempt.write(rows))
+            return thread.run(attempt.finish())
+
+    def finish_write(self, messages: Sequence[WriterCommitMessage | None]) -> None:
+        """On the driver: publish the rows that were skipped for a message that another row took."""
+        results = [each for each in messages if isinstance(each, Written)]
+        matched = stored_rows.from_runs([run for each in results for run in each.matched])
+        if len(np.unique(matched)) < len(matched):
+            # Spark commits a micro-batch with a new writer, whose `_ends` are too late.
+            write = next(each.write for each in results if each.write)
+            assert write.ends is not None, "tasks share only the messages of earlier runs"
+            queue = self._queue._replace(groups=self._queue.groups[: len(write.ends)])
+            surplus = self._connection.call(
+                lambda client: _publish_surplus(client, queue, write, matched)
+            )
+            matched = np.concatenate([matched, stored_rows.from_runs(surplus.matched)])
+        own = stored_rows.from_runs([run for each in results for run in each.own])
+        if unmatched := len(np.setdiff1d(own, matched)):
+            warnings.warn(
+                f"an earlier attempt stored {unmatched} messages in queue {self._queue.name!r} that "
+                "match no row of this one: the input changed or the query is not deterministic, and "
+                "the queue holds the rows of both attempts",
+                stacklevel=1,
+            )
+
+
+def _task() -> TaskContext:
+    context = TaskContext.get()
+    assert context is not None, "Spark calls writers inside a task"
+    return context
+
+
+def _micro_batch(task: TaskContext) -> tuple[str, int] | None:
+    """The query id and micro-batch id, also inside `foreachBatch`; None outside a stream."""
+    query = task.getLocalProperty("sql.streaming.queryId")
+    batch = task.getLocalProperty("streaming.sql.batchId")
+    return None if query is None or batch is None else (query, int(batch))
+
+
+class QueueWriter(_Sink, DataSourceArrowWriter):
+    """`DataFrame.write`. Messages are visible as they are published; a failed job removes none."""
+
+    def __init__(
+        self, options: Mapping[str, str], schema: types.StructType, overwrite: bool = False
+    ) -> None:
+        if overwrite:
+            raise InvalidArgument('a queue cannot be overwritten; use .mode("append")')
+        parsed = Options(options)
+        parsed.warn_unknown((*LIVE, "idempotent", "writeId", "writeVersion"))
+        self._id = parsed.text("writeId") or secrets.token_hex(16)
+        self._version = parsed.number("writeVersion", minimum=0)
+        if parsed.text("writeVersion") and not parsed.text("writeId"):
+            raise InvalidArgument("option writeVersion needs the option writeId")
+        super().__init__(parsed, schema, can_rerun=bool(parsed.text("writeId")))
+
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
+        task, stream = _task(), None
+        if micro_batch := _micro_batch(task):
+            # A new checkpoint starts the versions again. Without them, each micro-batch is new.
+            query, batch = micro_batch
+            stream = f"{query}/{batch}" if self._version is None else query
+        return self.write_task(iterator, self._id, self._version or 0, task.partitionId(), stream)
+
+    def commit(self, messages: list[WriterCommitMessage | None]) -> None:
+        self.finish_write(messages)
+
+
+class QueueStreamWriter(_Sink, DataSourceStreamArrowWriter):
+    """`DataFrame.writeStream`. The query's id and its checkpoint's location name the producers.
+
+    A copy of a checkpoint has the id of its original, but the rows of another query.
+    """
+
+    def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
+        parsed = Options(options)
+        parsed.warn_unknown((*LIVE, "idempotent"))
+        self._location = _normal_location(parsed.text("checkpointLocation") or "")
+        super().__init__(parsed, schema, can_rerun=True)
+
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
+        task = _task()
+        if (micro_batch := _micro_batch(task)) is None:
+            raise InvalidArgument("the raftq sink needs a micro-batch trigger")
+        return self.write_task(iterator, *micro_batch, task.partitionId(), self._location)
+
+    def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803, ARG002
+        self.finish_write(messages)
+
+
+def _normal_location(location: str) -> str:
+    """One spelling for the URLs and paths of a directory."""
+    path = location.removeprefix("file://").removeprefix("file:")
+    return path.rstrip("/") if not path or "://" in path else str(Path(path).resolve())

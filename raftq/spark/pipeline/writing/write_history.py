@@ -1,0 +1,216 @@
+"""Finds the messages that earlier attempts of a write have stored.
+
+A task publishes as the producer `<prefix>/<task>`, and the sequence numbers of version N (a
+micro-batch id or `writeVersion`) start at N * 2**32. So a stored batch tells which write and version
+it belongs to, and a stream needs the same few producers however long it runs.
+
+The driver notes where each partition ends before a run's tasks start, and the first run of a version
+records that offset in a counter. A later run finds the messages of earlier ones between the recorded
+offset and its own, whichever task stored them. For a first run that range is empty.
+
+A stream that goes back to an earlier version has had its checkpoint put back, and plans other
+micro-batches under the same ids. It starts a new generation of producers, which has no history.
+"""
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import aclosing
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+from xxhash import xxh3_128_hexdigest
+
+from raftq.batch import read_header
+from raftq.client.partitions import gather
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import OffsetOutOfRange, UnsupportedVersion
+from raftq.limits import MAX_PRODUCERS
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.client import PipelineClient, ProducerState, producer_id
+from raftq.spark.pipeline.writing.stored_rows import StoredRows
+
+ROWS_PER_VERSION: Final = 1 << 32
+DRIVER: Final = -1
+"""The task number under which the driver publishes."""
+
+_OFFSET_MODULUS: Final = 1 << 31
+"""A counter holds the version, the offset modulo this, and a last bit of 1."""
+_SEARCH_MESSAGES: Final = 10_000
+_ADVICE: Final = "run once with the option idempotent set to false, which publishes them again"
+
+
+class Write(NamedTuple):
+    """One run of one version of a write.
+
+    Attributes:
+        id: The query id or `writeId`.
+        stream: Tells streaming queries with the same `id` apart; None outside a stream.
+        ends: Where each partition ended before the run; None if there can be no earlier run.
+    """
+
+    id: str
+    version: int
+    stream: str | None
+    ends: tuple[int, ...] | None
+
+
+class History:
+    """What was stored before one attempt of one task. Call `locate` first."""
+
+    def __init__(self, client: PipelineClient, queue: QueueInfo, write: Write, task: int) -> None:
+        self._client = client
+        self._queue = queue
+        self._write = write
+        self._task = task
+        self._root = f"spark:{xxh3_128_hexdigest(repr((write.id, write.stream)).encode())}"
+        self._prefix = f"{self._root}/0"
+        self._old_prefix = f"spark/{write.id}"
+        """Release 0.2.0 named its producers so, and kept no counters."""
+        self._earlier_prefixes: list[str] = []
+        self._earlier_offsets: list[range] = []
+        self._is_superseded = False
+        self._is_truncated = False
+
+    @property
+    def producer_name(self) -> str:
+        return f"{self._prefix}/{self._task}"
+
+    async def locate(self) -> None:
+        """Choose the task's producer, and find out where earlier runs have written."""
+        _, version, stream, ends = self._write
+        if ends is None:
+            return
+        generation = 0 if stream is None else await self._generation(0)
+        old_version = -1 if generation else await self._old_version()
+        while True:
+            self._prefix = f"{self._root}/{generation}"
+            marks = await gather(self._mark(partition, 0) for partition in range(len(ends)))
+            self._is_superseded = max(old_version, max(marks) // ROWS_PER_VERSION) > version
+            if stream is None or not self._is_superseded:
+                break
+            generation, old_version = await self._generation(generation + 1), -1
+        self._earlier_prefixes = [self._prefix]
+        starts = [0] * len(ends)
+        if self._is_superseded:
+            # The task's producer has passed this version, and sequence numbers only rise.
+            self._prefix = f"{self._root}/again/{version}"
+            self._earlier_prefixes.append(self._prefix)
+        else:
+            starts = await gather(map(self._start, range(len(ends)), marks, ends))
+        if old_version >= version:
+            self._earlier_prefixes.append(self._old_prefix)
+            starts = [0] * len(ends)
+        self._earlier_offsets = list(map(range, starts, ends))
+
+    async def _generation(self, minimum: int) -> int:
+        return await self._client.counter(self._queue, 0, f"{self._root}/generation", minimum)
+
+    async def _mark(self, partition: int, minimum: int) -> int:
+        return await self._client.counter(self._queue, partition, f"{self._prefix}/start", minimum)
+
+    async def _start(self, partition: int, mark: int, end: int) -> int:
+        """Where the partition ended before the first run of this version."""
+        base = self._write.version * ROWS_PER_VERSION
+        if mark <= base:
+            try:
+                mark = await self._mark(partition, base + end % _OFFSET_MODULUS * 2 + 1)
+            except UnsupportedVersion:  # At feature level 1 a task finds only its own messages.
+                return end
+        return max(end - (end - mark % ROWS_PER_VERSION // 2) % _OFFSET_MODULUS, 0)
+
+    async def _old_version(self) -> int:
+        """The last version that release 0.2.0 began, or -1. It opened every partition."""
+        states = await gather(
+            self._client.producer_state(self._queue, 0, f"{self._old_prefix}/{task}")
+            for task in {0, self._task}
+        )
+        return max((each.next_sequence // ROWS_PER_VERSION for each in states if each), default=-1)
+
+    async def own_rows(self, opened: list[ProducerState]) -> StoredRows:
+        """What this task's number has stored. `opened` is its producer in each partition.
+
+        Raises: OffsetOutOfRange if retention has removed some of it.
+        """
+        states = list(enumerate(opened))
+        if self._old_prefix in self._earlier_prefixes:
+            name = f"{self._old_prefix}/{self._task}"
+            for partition in range(len(opened)):
+                if state := await self._client.producer_state(self._queue, partition, name):
+                    states.append((partition, state))
+        found = StoredRows()
+        for partition, (producer, sequence, last_offset) in states:
+            version, remaining = divmod(sequence, ROWS_PER_VERSION)
+            if version != self._write.version or not remaining:
+                continue
+            search = self._search(partition, range(last_offset + 1), {producer}, remaining)
+            async for block in search:
+                found.add(partition, block)
+                remaining -= len(block)
+            if remaining:
+                raise OffsetOutOfRange(
+                    f"an earlier attempt stored {remaining} messages in queue {self._queue.name!r}, "
+                    f"partition {partition} that retention has removed, so they cannot be matched "
+                    f"with rows; {_ADVICE}"
+                )
+        return found
+
+    async def other_rows(self, own: StoredRows) -> StoredRows:
+        """What earlier runs have stored, apart from `own`."""
+        found = StoredRows()
+        if any(self._earlier_offsets):
+            producers = _producers(tuple(self._earlier_prefixes))
+            for partition, offsets in enumerate(self._earlier_offsets):
+                async for block in self._search(partition, offsets, producers):
+                    found.add(partition, block)
+            found.exclude(own.positions())
+        return found
+
+    def check_unmatched_rows_are_new(self) -> None:
+        """Raises: OffsetOutOfRange if they may repeat a finished version that is no longer stored."""
+        if self._is_superseded and self._is_truncated:
+            raise OffsetOutOfRange(
+                f"writeId {self._write.id!r} is past writeVersion {self._write.version} in queue "
+                f"{self._queue.name!r}, and retention has removed messages, so rows cannot be "
+                f"matched with what it stored; use a new writeId for new rows, or {_ADVICE}"
+            )
+
+    async def _search(
+        self, partition: int, within: range, producers: Collection[int], count: int | None = None
+    ) -> AsyncIterator[pa.RecordBatch]:
+        """This version's messages, searched backwards until `count` or an earlier version is found."""
+        if not within:
+            return
+        first = max(within.start, (await self._client.held(self._queue, partition)).start)
+        stop, step, found = within.stop, max(count or 0, _SEARCH_MESSAGES), 0
+        while stop > first:
+            offsets, is_passed = range(max(stop - step, first), stop), False
+            async with aclosing(self._client.batches(self._queue, partition, offsets)) as responses:
+                async for response in responses:
+                    ours = [
+                        (header.sequence // ROWS_PER_VERSION - self._write.version, each)
+                        for each in response
+                        if (header := read_header(each.data)).producer in producers
+                    ]
+                    is_passed |= any(ahead < 0 for ahead, _ in ours)
+                    for block in blocks.decode(each for ahead, each in ours if not ahead):
+                        if len(block := blocks.trim(block, offsets)):
+                            found += len(block)
+                            yield opened_bodies(self._client, self._queue, block)
+            if found == count or (is_passed and count is None):
+                return
+            stop, step = offsets.start, 2 * step
+        self._is_truncated |= first > within.start
+
+
+@lru_cache(maxsize=1)
+def _producers(prefixes: tuple[str, ...]) -> frozenset[int]:
+    """The ids of all producers that the tasks of a write can have had."""
+    tasks = range(DRIVER, MAX_PRODUCERS)
+    return frozenset(producer_id(f"{prefix}/{task}") for prefix in prefixes for task in tasks)
+
+
+def opened_bodies(
+    client: PipelineClient, queue: QueueInfo, block: pa.RecordBatch
+) -> pa.RecordBatch:
+    """A block with its encrypted bodies decrypted."""
+    return blocks.decrypt(block, client.keyring, queue)
