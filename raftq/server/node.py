@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import assert_never
 
+from raftq import levels
 from raftq.env import Environment
 from raftq.errors import ClusterMismatch
 from raftq.host import Group, Host, Identity
@@ -125,7 +126,7 @@ class Node:
             identities.check_supported(self.identity.level, config.max_feature_level)
             if self.identity.incarnation in self.identity.removed:
                 raise ClusterMismatch(removal_text(config.name))
-            if self.identity.level < 2:
+            if not levels.SCALING.at(self.identity.level):
                 config = self.config = replace(config, new_peer_address=None)
         except BaseException:
             environment.disk.unlock()

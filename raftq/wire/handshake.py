@@ -55,7 +55,6 @@ PROGRESS: Final = "progress"
 LOGIN: Final = "scram-sha-256"
 """The feature of clients that have credentials."""
 
-LINEAGE_LEVEL: Final = 3
 RUNS_MAX: Final = 24
 """The most generations in a data directory's history."""
 

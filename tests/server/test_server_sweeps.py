@@ -5,13 +5,15 @@ import asyncio
 import pytest
 from server_world import World
 
+from raftq import levels
 from raftq.client.administration.queues import Administration
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
+from raftq.limits import FEATURE_LEVEL
 from raftq.queue.administration import operations
 from raftq.queue.administration import sweeps as steps
 from raftq.queue.producing import admit
 from raftq.queue.state import sweeps
-from raftq.server.admin import fan_out, messages, queues, reasons, sweep
+from raftq.server.admin import fan_out, queues, reasons, sweep
 from raftq.wire.errors import NotLeader
 
 pytestmark = pytest.mark.slow
@@ -206,7 +208,8 @@ def test_a_purge_that_misses_a_partition_has_an_unknown_outcome(world, monkeypat
         with monkeypatch.context() as patch:
             patch.setattr(sweep if in_steps else fan_out, "send_each", without_last_leader)
             patch.setattr(sweep, "_RETRY_MICROS", 0)
-            patch.setattr(messages, "LEVEL", 3 if in_steps else 4)
+            if not in_steps:
+                patch.setattr(levels, "SWEEPS", levels.Rule(FEATURE_LEVEL + 1, "sweeps"))
             with pytest.raises(RaftqError) as failed:
                 await client.purge_queue("jobs")
         assert 0 < (await client.describe_queue("jobs")).ready < 20

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq import levels
 from raftq.env import Environment
 from raftq.errors import ClusterMismatch
 from raftq.host.copies import history, rival
@@ -23,7 +24,7 @@ from raftq.host.transport.peers import Handshake
 from raftq.limits import SECOND
 from raftq.storage import small_file
 from raftq.wire import cbor
-from raftq.wire.handshake import LINEAGE_LEVEL, Expected, Generation, Lineage
+from raftq.wire.handshake import Expected, Generation, Lineage
 
 REFUSED: Final = "refused"
 
@@ -74,7 +75,7 @@ class CopyGuard:
     def lineage(self, node: str, *, is_probe: bool = False) -> Lineage | None:
         """What this node adds to its handshake with `node`."""
         identity = self._links.identity
-        if identity.state != "active" or identity.level < LINEAGE_LEVEL:
+        if identity.state != "active" or not levels.LINEAGE.at(identity.level):
             return None
         member = identity.member(node)
         expects = Expected(node, member.host, member.port, member.incarnation) if member else None
@@ -192,7 +193,7 @@ class CopyGuard:
         others = [member for member in identity.members if member.name != identity.name]
         if earlier is not None and not any(_issued(earlier, member) for member in others):
             raise ClusterMismatch(earlier["reason"])
-        if identity.state != "active" or identity.level < LINEAGE_LEVEL:
+        if identity.state != "active" or not levels.LINEAGE.at(identity.level):
             others = [member for member in others if _issued(earlier, member)]
         probes = [self._probe(member, is_needed=_issued(earlier, member)) for member in others]
         responses = await asyncio.gather(*probes)
@@ -209,7 +210,7 @@ class CopyGuard:
     def has_enough_responses(self) -> bool:
         """Whether all other members, or a majority without this node, had no objection."""
         identity = self._links.identity
-        if identity.state != "active" or identity.level < LINEAGE_LEVEL:
+        if identity.state != "active" or not levels.LINEAGE.at(identity.level):
             return True
         members = len(identity.members)
         return len(self._responded) >= min(members - 1, members // 2 + 1)

@@ -10,12 +10,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq import levels
 from raftq.host.copies import history
 from raftq.host.copies.store import GenerationStore
 from raftq.host.transport.links import Links
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
-from raftq.wire.handshake import LINEAGE_LEVEL, Generation, decode_generation
+from raftq.wire.handshake import Generation, decode_generation
 
 ANNOUNCEMENT: Final = "generation"
 """The `do` of its BOOTSTRAP frame."""
@@ -90,7 +91,7 @@ class GenerationTracker:
     def _resume(self) -> None:
         identity = self._links.identity
         is_due = self._is_outdated or self._is_unsynced
-        self._is_busy = is_due and identity.level >= LINEAGE_LEVEL and identity.state == "active"
+        self._is_busy = is_due and levels.LINEAGE.at(identity.level) and identity.state == "active"
         if self._is_stopped or not self._is_busy:
             return
         try:

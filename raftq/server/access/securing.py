@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final, Literal
 
+from raftq import levels
 from raftq.errors import Busy, RaftqError, StorageFull
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MIB
@@ -75,8 +76,8 @@ class Securing:
             peers = [node.name for node in machine.nodes() if node.is_member and node.name != own]
             if down := [peer for peer in peers if peer not in self._context.host.links.up()]:
                 raise Busy(f"securing a cluster needs every node; start {', '.join(down)}")
-            if machine.level < 2:
-                raise Busy("users need feature level 2; upgrade every node")
+            if not levels.USERS.at(machine.level):
+                raise Busy(f"{levels.USERS.requirement}; upgrade every node")
             prepared = [self._prepare()]
             for peer in peers:
                 prepared.append(await self._calls.peer(peer, ops.PREPARE_ACCESS_CONTROL()))

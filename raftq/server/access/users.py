@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec.structs import asdict
 
+from raftq import levels
 from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.metadata import commands
 from raftq.metadata.users import no_such_user
@@ -80,8 +81,8 @@ class UserOperations:
         register(ops.LIST_QUOTAS, self._list_quotas)
 
     def _start(self, name: str, handler: _Handler[Any, Any], request: Request, fields: Any) -> None:
-        if self._context.host.identity.level < 2:
-            raise InvalidArgument("users need feature level 2; upgrade every node")
+        if not levels.USERS.at(self._context.host.identity.level):
+            raise InvalidArgument(f"{levels.USERS.requirement}; upgrade every node")
         self._calls.spawn(self._serve(name, handler, request, fields))
 
     async def _serve(
@@ -224,10 +225,7 @@ class UserOperations:
         assert self._context.metadata.machine is not None
         if command.required_level() > self._context.metadata.machine.level:
             # A leader of an earlier release could not even decode the command.
-            raise UnsupportedVersion(
-                "limits on queues, stored bytes, producers and sessions need feature level 3; "
-                "upgrade every node"
-            )
+            raise UnsupportedVersion(f"{levels.TENANTS.requirement}; upgrade every node")
         await self._calls.propose(command)
 
     async def _list_quotas(self, _caller: User, fields: ops.ListRequest) -> ops.Quotas:

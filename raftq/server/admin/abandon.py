@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Sequence
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition
 from raftq.metadata import Group, MetadataMachine, encode
@@ -12,7 +13,7 @@ from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.context import NodeContext
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.planning import ClusterView
-from raftq.server.controller.survey import LEVEL, Copy, Findings, ReplicaSurvey
+from raftq.server.controller.survey import Copy, Findings, ReplicaSurvey
 from raftq.server.routing.answering import answer_map, answer_with
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -69,12 +70,13 @@ class AbandonOperation:
         self._survey.run([record.group for record in records], surveyed, closed=True)
 
     def _check_level(self, machine: MetadataMachine) -> None:
-        if machine.level >= LEVEL:
+        if levels.ABANDONED_GROUPS.at(machine.level):
             return
         supported = self._context.host.levels.supported()
-        if behind := [name for name, level in supported.items() if (level or 0) < LEVEL]:
+        rule = levels.ABANDONED_GROUPS
+        if behind := [name for name, level in supported.items() if not rule.at(level or 0)]:
             raise UnsupportedVersion(
-                f"abandoning a group needs feature level {LEVEL}, which waits for "
+                f"{rule.requirement}, which waits for "
                 f"{', '.join(behind)}; upgrade every node, and replace those that are lost"
             )
         raise Busy("the feature level is being activated", retry_after=0.1)

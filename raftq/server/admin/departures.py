@@ -4,8 +4,9 @@ from typing import Any
 
 import msgspec
 
+from raftq import levels
 from raftq.errors import InvalidArgument
-from raftq.metadata import commands, forwarding
+from raftq.metadata import commands
 from raftq.metadata.partition_moves import is_import_of
 from raftq.placement.federation import Destination
 from raftq.queue.config import QueueConfig
@@ -72,7 +73,7 @@ class DepartureOperations:
             raise InvalidArgument(
                 f"the configuration is not one that queue {queue.name!r} can have"
             )
-        is_recorded = metadata.level >= forwarding.LEVEL and request.user_id
+        is_recorded = levels.FORWARDING_USERS.at(metadata.level) and request.user_id
         user = request.user_id if is_recorded and new.dead_letter_queue else msgspec.UNSET
         if new.dead_letter_queue == old.dead_letter_queue:
             user = msgspec.UNSET

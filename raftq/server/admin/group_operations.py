@@ -9,6 +9,7 @@ move. A read of several is refused with Busy instead, so that the caller plans i
 
 from collections.abc import Callable, Iterable
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, ProtocolError
 from raftq.host import Done, Group, LogPosition
 from raftq.ids import Micros, Partition, QueueId
@@ -22,7 +23,6 @@ from raftq.queue.commands.sweep import Sweep
 from raftq.queue.machine import QueueMachine
 from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven, Swept
-from raftq.server.admin import sweep
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import subscription_statuses
 from raftq.server.context import NodeContext
@@ -98,7 +98,11 @@ class GroupOperations:
         if type(header) is not bytes:
             raise ProtocolError("group_propose needs the bytes of a command")
         metadata = self._context.metadata.machine
-        command = decode(header) if metadata is not None and metadata.level >= 3 else None
+        command = (
+            decode(header)
+            if metadata is not None and levels.PARTITION_MOVES.at(metadata.level)
+            else None
+        )
         return (command.queue, command.partition) if isinstance(command, _OF_PARTITION) else None
 
     def _unless_fenced(
@@ -154,7 +158,7 @@ class GroupOperations:
                 raise ProtocolError("group_sweep needs a SWEEP command")
             return {"done": reply.is_done, "counts": reply.counts}
 
-        if _machine(group).level < sweep.LEVEL:
+        if not levels.SWEEPS.at(_machine(group).level):
             raise Busy("the feature level is being activated", retry_after=0.1)
         _check_partition_count(group, fields)
         done = self._unless_fenced(request, group, key, answer_map(request, progress))

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec import UnsetType
 
+from raftq import levels
 from raftq.errors import Busy, RaftqError
 from raftq.ids import METADATA_GROUP, Partition, QueueId
 from raftq.machine import Buffer
@@ -68,7 +69,7 @@ class QueueGrowth:
         Every old client counts, because it may have cached the queue over an earlier connection.
         """
         host = self._context.host
-        peers = list(host.links.up()) if host.identity.level >= 2 else []
+        peers = list(host.links.up()) if levels.GROWTH.at(host.identity.level) else []
         counts: list[int] = []
 
         def counted(count: int) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
+from raftq import levels
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.host.copies import rival
 from raftq.host.roster import adoption, encode_roster, removal_text
@@ -20,7 +21,7 @@ from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.wire import operations as ops
-from raftq.wire.handshake import LINEAGE_LEVEL, pack_history, unpack_history
+from raftq.wire.handshake import pack_history, unpack_history
 
 _log = logger("raftq.server")
 
@@ -208,7 +209,7 @@ class JoinOperation:
         known = self._router.metadata().node(name)
         is_running = name == host.identity.name or name in host.links.up()
         return (
-            host.identity.level >= LINEAGE_LEVEL
+            levels.LINEAGE.at(host.identity.level)
             and not fields["cluster"]
             and known is not None
             and known.incarnation != fields["incarnation"]

@@ -5,6 +5,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
+from raftq import levels
 from raftq.batch import Batch
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.host import Group
@@ -45,7 +46,7 @@ class KeyOperations:
                 raise InvalidArgument(f"queue {queue.name!r} has no subscription {name!r}")
             return {"keys": _largest((row for reply in replies for row in reply["keys"]), limit)}
 
-        if self._router.metadata().level < 3:
+        if not levels.FAIR_QUEUES.at(self._router.metadata().level):
             request.answer_map({"keys": []})
             return
         parts = [ops.GROUP_KEYS(**part, subscription=name, limit=limit) for part in by_group(queue)]

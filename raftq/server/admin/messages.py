@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import takewhile
 
+from raftq import levels
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.ids import METADATA_GROUP, Partition
 from raftq.metadata import Queue
@@ -14,7 +15,7 @@ from raftq.server.admin.group_operations import DEAD_PAGE_BYTES
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import stored_config
 from raftq.server.admin.subscription_status import joined_by_name
-from raftq.server.admin.sweep import LEVEL, Selection, SweepCall
+from raftq.server.admin.sweep import Selection, SweepCall
 from raftq.server.context import NodeContext
 from raftq.server.metadata_view import is_arriving
 from raftq.server.routing.operations import Operations
@@ -146,7 +147,7 @@ class MessageOperations:
     ) -> None:
         queue = self._context.metadata.queue(fields["name"])
         subscription = fields.get("subscription") or control.DEFAULT_SUBSCRIPTION
-        if self._router.metadata().level >= LEVEL:
+        if levels.SWEEPS.at(self._router.metadata().level):
             self._sweep(
                 request,
                 fields,
@@ -187,7 +188,7 @@ class MessageOperations:
         def total(counts: dict[str, int]) -> ops.Redriven:
             return {"redriven": sum(counts.values()), "by_reason": counts}
 
-        if selection and self._router.metadata().level >= LEVEL:
+        if selection and levels.SWEEPS.at(self._router.metadata().level):
             action = sweep.COUNT_DEAD if fields["dry_run"] else sweep.REDRIVE
             name = fields["subscription"]
             self._sweep(

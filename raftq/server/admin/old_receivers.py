@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from raftq import levels
 from raftq.errors import Busy, RaftqError
 from raftq.ids import QueueId
 from raftq.machine import Buffer
@@ -29,7 +30,7 @@ class OldReceivers:
 
     def _everywhere(self, request: Request[ops.Receivers], fields: ops.GetReceivers) -> None:
         host = self._context.host
-        peers = list(host.links.up()) if host.identity.level >= 3 else []
+        peers = list(host.links.up()) if levels.RECEIVER_COUNTS.at(host.identity.level) else []
         counts: list[int] = []
 
         def counted(count: int) -> None:

@@ -4,6 +4,7 @@ from contextlib import suppress
 
 from msgspec import UNSET
 
+from raftq import levels
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, UnsupportedVersion
 from raftq.ids import Partition
 from raftq.metadata import Command, MetadataMachine, encode
@@ -26,8 +27,6 @@ from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.partition_loads import stored_bytes
 from raftq.wire import operations as ops
-
-_LEVEL = 3
 
 
 class PartitionMoveOperations:
@@ -131,8 +130,8 @@ class PartitionMoveOperations:
         return found
 
     def _check_level(self) -> None:
-        if self._router.metadata().level < _LEVEL:
-            raise UnsupportedVersion(f"moves need feature level {_LEVEL}; upgrade every node")
+        if not levels.PARTITION_MOVES.at(self._router.metadata().level):
+            raise UnsupportedVersion(f"{levels.PARTITION_MOVES.requirement}; upgrade every node")
 
     def _export(self, request: Request[ops.OneMove], fields: ops.BeginExport) -> None:
         self._check_id(fields)

@@ -5,6 +5,7 @@ from typing import Final, cast
 
 import msgspec
 
+from raftq import levels
 from raftq.errors import Busy, RaftqError
 from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.metadata import Queue
@@ -75,7 +76,7 @@ class QueueStatsOperation:
         parts = []
         for group, queues in by_group.items():
             fields = ops.GetSamples(group=group, queues=[each.queue for each in queues])
-            if self._router.metadata().level >= 3:
+            if levels.PARTITION_MOVES.at(self._router.metadata().level):
                 fields["partitions"] = [numbers_in(each, group) for each in queues]
             parts.append(ops.GROUP_STATS(**fields))
         return parts

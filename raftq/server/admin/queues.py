@@ -7,6 +7,7 @@ from typing import cast
 from msgspec import UNSET, UnsetType, ValidationError, convert
 from msgspec.structs import replace
 
+from raftq import levels
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotEmpty, RaftqError
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES
@@ -18,7 +19,6 @@ from raftq.metadata import (
     QueueReply,
     UpdateQueue,
     encode,
-    forwarding,
 )
 from raftq.metadata.commands import Avoid, GrowQueue, Ties
 from raftq.queue.administration.reconfigure import visits_backlog
@@ -91,7 +91,9 @@ class QueueOperations:
             if creator and not request.principal.may("admin"):
                 raise AccessDenied("naming the creator of a queue needs the admin permission")
             if not creator or named not in self._router.metadata().directory.accounts:
-                raise InvalidArgument(f"a creator needs feature level 3 and a user {named!r}")
+                raise InvalidArgument(
+                    f"a creator needs feature level {levels.TENANTS.level} and a user {named!r}"
+                )
             creator = named
         ties = ties_of(request, fields.get("ties"))
 
@@ -112,14 +114,14 @@ class QueueOperations:
 
     def _forwarding_user(self, request: Request, fields: ops.ConfigureQueue) -> int | UnsetType:
         """The caller, if the request names a dead-letter queue and the cluster can record that."""
-        is_recorded = self._router.metadata().level >= forwarding.LEVEL
+        is_recorded = levels.FORWARDING_USERS.at(self._router.metadata().level)
         is_named = bool(fields["config"].get("dead_letter_queue"))
         return request.user_id if is_recorded and is_named and request.user_id else UNSET
 
     def _place(self, request: Request, propose: Callable[[Avoid | UnsetType], None]) -> None:
         """Call `propose` with the dead groups and down nodes that new partitions must avoid."""
         machine, host = self._router.metadata(), self._context.host
-        if machine.level < 3:
+        if not levels.ABANDONED_GROUPS.at(machine.level):
             propose(UNSET)
             return
 
@@ -169,7 +171,9 @@ class QueueOperations:
         def grow(command: GrowQueue) -> None:
             machine = self._router.metadata()
             guests = (
-                colocation.guests(machine, request.principal, present) if machine.level >= 3 else ()
+                colocation.guests(machine, request.principal, present)
+                if levels.PARTITION_MOVES.at(machine.level)
+                else ()
             )
             propose(replace(command, forwarding_user=user, ignored=guests or UNSET))
 
@@ -179,7 +183,7 @@ class QueueOperations:
             else:
                 self._place(request, partial(self._growth.plan, request, present, config, grow))
 
-        is_checked = self._router.metadata().level >= 3
+        is_checked = levels.FAIR_QUEUES.at(self._router.metadata().level)
         if is_checked and visits_backlog(old, new):
             self._check_backlog(request, present, begin)
         elif is_checked and old.ordering == BY_KEY and new.needs_keys and not old.needs_keys:

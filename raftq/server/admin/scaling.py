@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Command, ConfigureCluster, DrainNode, MetadataMachine, Node, encode
@@ -34,12 +35,11 @@ Decide = Callable[[MetadataMachine, ClusterView, Fields], Decision[Reply]]
 def check_level(context: NodeContext) -> None:
     """Raises: UnsupportedVersion, or Busy while the level is being activated."""
     identity, machine = context.host.identity, context.metadata.machine
-    if identity.state == "active" and identity.level < 2:
+    if identity.state == "active" and not levels.SCALING.at(identity.level):
         raise UnsupportedVersion(
-            "changing the cluster needs feature level 2; upgrade every node and remove "
-            "--max-feature-level"
+            f"{levels.SCALING.requirement}; upgrade every node and remove --max-feature-level"
         )
-    if machine is None or machine.level < 2 or len(machine.groups()) < 2:
+    if machine is None or not levels.SCALING.at(machine.level) or len(machine.groups()) < 2:
         raise Busy("the cluster is still starting", retry_after=0.1)
 
 
@@ -91,7 +91,9 @@ class ScalingOperations:
 
     def _rebalance(self, request: Request[ops.RebalancePlan], fields: ops.Rebalance) -> None:
         check_level(self._context)
-        if self._router.leading(METADATA_GROUP) is None or self._router.metadata().level < 3:
+        if self._router.leading(METADATA_GROUP) is None or not levels.PARTITION_MOVES.at(
+            self._router.metadata().level
+        ):
             self._serve(_rebalance_replicas, request, fields)
         elif fields.get("cancel"):
             self._serve(_cancel_rebalance, request, fields)
@@ -246,7 +248,9 @@ def _rebalance_replicas(
     _machine: MetadataMachine, view: ClusterView, fields: ops.Rebalance
 ) -> Decision[ops.RebalancePlan]:
     if fields.get("force") or fields.get("cancel"):
-        raise UnsupportedVersion("moving partitions needs feature level 3; upgrade every node")
+        raise UnsupportedVersion(
+            f"moving partitions needs feature level {levels.PARTITION_MOVES.level}; upgrade every node"
+        )
     return ConfigureCluster(rebalancing=True), {"steps": _steps(view, balance=True)}
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 
+from raftq import levels
 from raftq.errors import Busy
 from raftq.host import LogPosition
 from raftq.ids import GroupId, Offset, Partition
@@ -51,7 +52,7 @@ class SessionOperations:
             return
         assert isinstance(group.machine, QueueMachine)
         claimant = request.user_id
-        if owner and table and group.machine.level >= 3:
+        if owner and table and levels.TENANTS.at(group.machine.level):
             tenant = tenant_of(
                 self._router.metadata().directory, group.machine.owners, owner, table
             )

@@ -3,6 +3,7 @@
 from itertools import islice
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy
 from raftq.host import Group, Member
 from raftq.host.alarms import full_text
@@ -156,7 +157,7 @@ class StatusOperations:
         identity = context.host.identity
         up = {*context.host.links.up(), identity.name}
 
-        levels = context.host.levels.supported()
+        supported = context.host.levels.supported()
         loads, busiest = self._stats.overview(up)
         records = machine.groups() if machine else ()
         end = max([*context.host.groups, *(each.group for each in records)], default=0) + 1
@@ -172,7 +173,8 @@ class StatusOperations:
             "slow": self._stats.slowness(),
             "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
             "nodes": [
-                self._node(each, loads[each.name], levels[each.name]) for each in identity.members
+                self._node(each, loads[each.name], supported[each.name])
+                for each in identity.members
             ],
             "groups": [
                 group_status(each) for each in context.host.groups.values() if each.group in page
@@ -190,7 +192,7 @@ class StatusOperations:
             "busiest": [each for each in busiest if request.principal.sees(each["queue"])],
             "secured": machine is not None and machine.is_secured,
         }
-        if machine is not None and machine.level >= 3:
+        if machine is not None and levels.PARTITION_MOVES.at(machine.level):
             status["partition_moves"] = _unfinished_moves(machine, request)
             status["rebalancing"] = machine.settings.rebalancing
         if after is not None:

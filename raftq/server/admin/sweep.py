@@ -31,7 +31,6 @@ from raftq.server.routing.router import Router
 from raftq.wire import errors
 from raftq.wire import operations as ops
 
-LEVEL: Final = 3
 _FIRST_PAUSE_SECONDS: Final = 0.002
 _PAUSE_SECONDS: Final = 0.02
 _RETRY_MICROS: Final = 3 * SECOND

@@ -2,6 +2,7 @@
 
 from typing import Literal
 
+from raftq import levels
 from raftq.errors import Busy
 from raftq.metadata import MetadataMachine
 from raftq.queue.administration.owners import Owners
@@ -17,7 +18,7 @@ def creator_of(request: Request, metadata: MetadataMachine) -> str:
 
     Raises: Busy.
     """
-    if metadata.level < 3 or not request.user_id:
+    if not levels.TENANTS.at(metadata.level) or not request.user_id:
         return ""
     if request.principal.name is None:
         raise Busy("the user is missing from this node's metadata; retry", retry_after=0.1)

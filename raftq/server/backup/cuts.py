@@ -4,7 +4,7 @@ import asyncio
 from itertools import starmap
 from typing import Final
 
-from raftq import batch
+from raftq import batch, levels
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, SessionExpired, StorageFull
 from raftq.host import Group
 from raftq.host.catch_up import CatchUpShare
@@ -169,8 +169,11 @@ class BackupCuts:
         if (group := self._router.lead_or_forward(request, fields["group"])) is None:
             return
         machine = machine_of(group)
-        if machine.level < 3:
-            raise Busy(f"group {group.group} has not activated feature level 3", retry_after=0.1)
+        if not levels.BACKUPS.at(machine.level):
+            raise Busy(
+                f"group {group.group} has not activated feature level {levels.BACKUPS.level}",
+                retry_after=0.1,
+            )
         if group.log.is_full:
             raise StorageFull(f"the disk of group {group.group}'s leader is full; free some space")
         # The leader chooses the number, so that a late duplicate cannot revive an interrupted hold.

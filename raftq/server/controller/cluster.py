@@ -6,6 +6,7 @@ down is kept in memory, by every node; a restart can delay re-replication but ne
 
 from typing import Final
 
+from raftq import levels
 from raftq.host import Group, LogPosition
 from raftq.host.moves import committed_membership
 from raftq.ids import METADATA_GROUP, Micros
@@ -83,7 +84,12 @@ class ClusterController:
         """Called a few times a second."""
         self._watch_nodes(now)
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
-        if leader is None or machine is None or machine.level < 2 or self._in_flight:
+        if (
+            leader is None
+            or machine is None
+            or not levels.SCALING.at(machine.level)
+            or self._in_flight
+        ):
             return
         view, settings = self.view(machine), machine.settings
         is_calm = now - self._changed_at >= self._context.config.tuning.calm_micros

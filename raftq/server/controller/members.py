@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import cast
 
+from raftq import levels
 from raftq.errors import RaftqError
 from raftq.host import Group, Identity, Member
 from raftq.host.changes import advance, route
@@ -60,7 +61,7 @@ class MembershipController:
 
     def _follow_nodes(self, machine: MetadataMachine) -> None:
         host, now = self._context.host, self._context.now()
-        if machine.level < 2:
+        if not levels.SCALING.at(machine.level):
             self._adopt(*_members(machine))
         elif (identity := self.current(machine)) is not host.identity:
             host.change_members(identity)
@@ -141,7 +142,7 @@ class MembershipController:
         machine = self._context.metadata.machine
         replicas, incarnations = _members(machine) if machine is not None else ({}, {})
         identity = self._context.host.identity
-        if machine is not None and machine.level > 1:
+        if machine is not None and levels.SCALING.at(machine.level):
             identity = self.current(machine)
         if identity.roster_version:
             request.answer_map(cast("ops.Members", encode_roster(identity)))

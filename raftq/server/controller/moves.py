@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from raftq import levels
 from raftq.host import Group
 from raftq.host.moves import Goal, caught_up, committed_membership, highest_id, pursue
 from raftq.metadata import MetadataMachine, ReplicasLeft, ReplicasPromoted
@@ -42,7 +43,7 @@ def advance_metadata_group(
 ) -> bool:
     """Keep every member a learner or voter of group 0; returns whether that is changing."""
     record = machine.group(group.group)
-    if record is None or machine.level < 2 or group.replica not in record.nodes:
+    if record is None or not levels.SCALING.at(machine.level) or group.replica not in record.nodes:
         return False
     hosts = record.nodes
     voters = [name for name in voter_nodes(group) if name in hosts.values()]

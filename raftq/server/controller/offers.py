@@ -13,6 +13,7 @@ The offer then stands until those members are replaced or removed, or the group 
 
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, RaftqError
 from raftq.ids import METADATA_GROUP, GroupId, ReplicaId
 from raftq.limits import SECOND
@@ -21,7 +22,7 @@ from raftq.metadata import Group, GroupRecovered, MetadataMachine
 from raftq.metadata.recoveries import unpromoted
 from raftq.server.context import NodeContext
 from raftq.server.controller.members import Report
-from raftq.server.controller.survey import LEVEL, Copy, Findings, ReplicaSurvey
+from raftq.server.controller.survey import Copy, Findings, ReplicaSurvey
 from raftq.server.replicas.manifest import ManifestEntry
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.operations import Operations
@@ -87,7 +88,7 @@ class RecoveryOffers:
     def _surveyed(self, groups: list[GroupId]) -> tuple[list[GroupId], Findings]:
         """The groups that have new findings, and those findings. Starts a survey when one is due."""
         nothing = Findings([], [], {})
-        if self._context.host.identity.level < LEVEL:
+        if not levels.REPLICA_SURVEYS.at(self._context.host.identity.level):
             return groups, nothing
 
         def done(findings: Findings) -> None:
@@ -157,9 +158,12 @@ class RecoveryOffers:
         findings: Findings,
     ) -> bool:
         host = self._context.host
-        if machine.level < LEVEL and host.identity.name not in record.nodes.values():
+        if (
+            not levels.REPLICA_SURVEYS.at(machine.level)
+            and host.identity.name not in record.nodes.values()
+        ):
             return True
-        if host.identity.level < LEVEL:
+        if not levels.REPLICA_SURVEYS.at(host.identity.level):
             return any(record.nodes[replica] in host.links.up() for replica in newer)
         return findings.is_led(record.group) and findings.has_quorum(record.group)
 

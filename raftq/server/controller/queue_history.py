@@ -10,6 +10,7 @@ from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
+from raftq import levels
 from raftq.errors import Busy, Corrupted, RaftqError
 from raftq.host import Group
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros
@@ -71,7 +72,7 @@ class QueueHistoryController:
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
-        if machine is None or leader is None or machine.level < history.LEVEL:
+        if machine is None or leader is None or not levels.QUEUE_HISTORY.at(machine.level):
             self._checked = None
         elif now >= self._next_round and (self._task is None or self._task.done()):
             pause = self._context.config.tuning.expire_micros
@@ -104,7 +105,7 @@ class QueueHistoryController:
         if index:
             index = _restore_oldest(leader, machine)
         rows = machine.collect_history()
-        while machine.level < history.LEVEL:
+        while not levels.QUEUE_HISTORY.at(machine.level):
             if not leader.leading or leader.stopped:
                 raise Busy("this node no longer leads the metadata group")
             for entry in log.held(Index(index + 1), Index(leader.applied_index + 1), _STEP_BYTES):

@@ -14,6 +14,7 @@ so a crash half way loses nothing.
 from asyncio import TimerHandle
 from collections.abc import Callable
 
+from raftq import levels
 from raftq.errors import QueueNotEmpty, QueueNotFound, RaftqError
 from raftq.host import Group, LogPosition
 from raftq.ids import METADATA_GROUP, Partition, QueueId
@@ -36,7 +37,6 @@ from raftq.metadata import (
     ReplicaWork,
     Seal,
     encode,
-    history,
 )
 from raftq.observability.logs import logger
 from raftq.queue import commands
@@ -322,7 +322,9 @@ class Reconciler:
 
     def _with_index(self, report: Command, group: Group) -> Command:
         """The queue's name is kept until the group's log is truncated past its drop."""
-        if isinstance(report, PartitionDropped) and self._router.metadata().level >= history.LEVEL:
+        if isinstance(report, PartitionDropped) and levels.QUEUE_HISTORY.at(
+            self._router.metadata().level
+        ):
             return PartitionDropped(report.queue, report.partition, group.applied_index)
         return report
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftq.errors import RaftqError
 from raftq.host import Group
@@ -17,8 +17,6 @@ from raftq.server.routing.request import Request
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
-
-LEVEL: Final = 3
 
 
 class Copy(NamedTuple):

@@ -36,7 +36,7 @@ from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq import batch
+from raftq import batch, levels
 from raftq.backoff import Backoff
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotFound, RaftqError, Throttled
 from raftq.host import Group
@@ -336,7 +336,8 @@ class _SubscriptionForwarder:
         fields = ops.OfProducer(
             queue=queue, partition=partition, producer=self._producer_id, opener=opener
         )
-        own, has_owners = self._metadata.queue_by_id(self._source[0]), self._machine.level >= 3
+        own = self._metadata.queue_by_id(self._source[0])
+        has_owners = levels.FORWARDER_OWNERS.at(self._machine.level)
         reply = ops.ProducerState(opened=False, epoch=0, last_sequence=-1, last_offset=-1)
         while not reply["opened"]:
             if not has_owners:

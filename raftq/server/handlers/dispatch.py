@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from raftq import levels
 from raftq.errors import RaftqError
 from raftq.host import Group, LogPosition
 from raftq.host.proposals.acks import Done
@@ -397,5 +398,5 @@ def _taker(waiter: Waiter, level: int) -> commands.Taker:
         receive.session, receive.attachment, receive.number, receive.wanted, receive.queue,
         receive.subscription, waiter.share if waiter.is_capped else receive.max_messages,
         receive.max_bytes, receive.visibility_us, receive.partitions,
-        receive.prefetch and level >= 2,
+        receive.prefetch and levels.PREFETCH.at(level),
     )  # fmt: skip

@@ -6,6 +6,7 @@ with its connection, its timeout or the leadership.
 
 from functools import partial
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError, SessionExpired
 from raftq.host import Group, LogPosition
 from raftq.ids import GroupId, Partition, QueueId
@@ -63,7 +64,7 @@ class ReceiveHandler:
         if group is None:
             request.receives = receive
             metadata = self._context.metadata.machine
-            if receive.prefetch and (metadata is None or metadata.level < 2):
+            if receive.prefetch and (metadata is None or not levels.PREFETCH.at(metadata.level)):
                 # The leader may be too old for the flag.
                 (body,) = requests.encode_receive(receive._replace(prefetch=False))
                 request.body = memoryview(body)

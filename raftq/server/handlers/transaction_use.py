@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
+from raftq import levels
 from raftq.batch import KEYS, Header
 from raftq.ids import QueueId
 from raftq.machine import Buffer
@@ -41,7 +42,7 @@ class TransactionUseReporter:
 
     def committed(self, acks: Sequence[Acks], batches: Sequence[Header]) -> None:
         machine = self._context.metadata.machine
-        if machine is None or machine.level < 3:
+        if machine is None or not levels.TRANSACTION_RECORDS.at(machine.level):
             return
         queues = sorted({each.queue for each in acks} | {each.queue for each in batches})
         reach = reach_of(acks, batches)

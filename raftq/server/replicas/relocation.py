@@ -7,10 +7,10 @@ on every directory. Group 0 learns the addresses after the start (`RelocateClust
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Final
 
 from xxhash import xxh3_128_intdigest
 
+from raftq import levels
 from raftq.env import Environment
 from raftq.errors import InvalidArgument
 from raftq.host import identity as identities
@@ -19,8 +19,6 @@ from raftq.ids import ClusterId
 from raftq.server.replicas import recover
 
 __all__ = ["Identity", "relocate", "relocated"]
-
-LEVEL: Final = 3
 
 
 def relocate(
@@ -69,5 +67,5 @@ def relocated(identity: Identity, members: Iterable[Member]) -> Identity:
         cluster=cluster,
         relocation=Relocation(identity.first_cluster, source, cluster),
         members=tuple(Member(m.name, *addresses[m.name], m.incarnation) for m in identity.members),
-        level=max(identity.level, LEVEL),
+        level=max(identity.level, levels.RELOCATION.level),
     )

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from raftq import levels
 from raftq.host import Group
 from raftq.ids import GroupId
 from raftq.raft import Role
@@ -53,7 +54,7 @@ class LeaderDirectory:
     def announce(self) -> None:
         """Send each peer the queue groups led here in which it has no vote, if they have changed."""
         host = self._context.host
-        if host.identity.level < 2:
+        if not levels.LEADER_ANNOUNCEMENTS.at(host.identity.level):
             return
         led = [group for group in host.groups.values() if group.leading and group.group]
         rows = [

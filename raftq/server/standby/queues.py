@@ -1,10 +1,10 @@
 """The standby operations that read or change the metadata."""
 
 from collections.abc import Callable
-from typing import Final
 
 from msgspec import UNSET, UnsetType
 
+from raftq import levels
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
 from raftq.ids import QueueId
 from raftq.metadata import MetadataMachine, Queue, QueueReply, commands
@@ -20,8 +20,6 @@ from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.wire import cbor
 from raftq.wire import operations as ops
-
-_LEVEL: Final = 3
 
 
 class StandbyQueues:
@@ -48,10 +46,9 @@ class StandbyQueues:
 
     def _metadata(self) -> MetadataMachine:
         """Raises: UnsupportedVersion."""
-        if (metadata := self._router.metadata()).level < _LEVEL:
-            raise UnsupportedVersion(
-                f"standby queues need feature level {_LEVEL}; upgrade every node"
-            )
+        metadata = self._router.metadata()
+        if not levels.STANDBYS.at(metadata.level):
+            raise UnsupportedVersion(f"{levels.STANDBYS.requirement}; upgrade every node")
         return metadata
 
     def _find(self, number: QueueId) -> tuple[Standby, Queue]:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftq import levels
 from raftq.errors import RaftqError
 from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import SECOND
@@ -90,7 +91,10 @@ class GroupHealth:
             for group in self._queue_groups()
             if self._router.leaders.of(group.group) is None
             # At feature level 1, leaders do not announce themselves to nodes without a replica.
-            and (identity.level > 1 or group.replica_on(identity.name) is not None)
+            and (
+                levels.LEADER_ANNOUNCEMENTS.at(identity.level)
+                or group.replica_on(identity.name) is not None
+            )
         ]
 
     def _conclude(self, overdue: list[GroupId], survey: Survey) -> None:

@@ -1,0 +1,86 @@
+"""Every rule that depends on the feature level, by name.
+
+A log starts at level 1 and an entry raises it, so each entry replays under the rules it was written
+with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)` and does not
+compare a level with a number.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """A behavior, and the feature level from which it applies."""
+
+    level: int
+    subject: str
+    """What the rule gives, in a user's words."""
+    is_plural: bool = False
+
+    def at(self, level: int) -> bool:
+        """Whether the rule applies at `level`."""
+        return level >= self.level
+
+    @property
+    def requirement(self) -> str:
+        """The start of an error message, such as "backups need feature level 3"."""
+        return f"{self.subject} {'need' if self.is_plural else 'needs'} feature level {self.level}"
+
+
+# --- Level 2, release 0.2.0 --------------------------------------------------------------------
+
+USERS: Final = Rule(2, "users", is_plural=True)
+"""A cluster can have users, permissions and rate quotas."""
+SCALING: Final = Rule(2, "changing the cluster")
+"""Members join, move and leave, and the metadata group records the member list."""
+GROWTH: Final = Rule(2, "adding partitions")
+"""A queue can grow, and every node reports the old clients that would not notice."""
+LEADER_ANNOUNCEMENTS: Final = Rule(2, "announcing leaders")
+"""A leader announces itself to the nodes that have no vote in its group."""
+PREFETCH: Final = Rule(2, "prefetching")
+"""A receive can prefetch: its messages count as attempted only once the consumer starts them."""
+LEASES: Final = Rule(2, "leases", is_plural=True)
+"""Messages can be delivered and settled without a session."""
+FEDERATION: Final = Rule(2, "federation")
+"""A cluster can hold some partitions of a queue that spans clusters."""
+
+# --- Level 3, release 0.3.0: what users can ask for --------------------------------------------
+
+FAIR_QUEUES: Final = Rule(3, "fair queues and delivery limits", is_plural=True)
+"""A queue can share deliveries among keys and limit them; a change to it is checked against the backlog."""
+SQS_SEMANTICS: Final = Rule(3, "SQS semantics", is_plural=True)
+"""A queue can follow the rules of Amazon SQS."""
+PARTITION_MOVES: Final = Rule(3, "moves", is_plural=True)
+"""Partitions move between groups and clusters, and a rebalance moves them too."""
+BACKUPS: Final = Rule(3, "backups", is_plural=True)
+"""Groups can be held at a consistent cut, and a restored queue can be imported."""
+STANDBYS: Final = Rule(3, "standby queues", is_plural=True)
+"""A queue can be a copy of one in another cluster until it is promoted."""
+MIRROR_HOLDS: Final = Rule(3, "mirror holds", is_plural=True)
+"""A mirror keeps retention from its source's messages without a subscription."""
+SWEEPS: Final = Rule(3, "purging and redriving in steps")
+"""A purge or redrive runs as a series of bounded SWEEP commands, and can select messages."""
+TENANTS: Final = Rule(3, "limits on queues, stored bytes, producers and sessions", is_plural=True)
+"""Queues, producers and sessions are counted against the user who created them."""
+FORWARDING_USERS: Final = Rule(3, "forwarding on behalf of a user")
+"""Dead letters are forwarded with the permissions of the user who named the dead-letter queue."""
+ABANDONED_GROUPS: Final = Rule(3, "abandoning a group")
+"""A group without a quorum can be given up, and new partitions avoid it."""
+LINEAGE: Final = Rule(3, "refusing copies of a data directory")
+"""Nodes exchange the history of their data directories, and an empty node can replace a lost member."""
+RELOCATION: Final = Rule(3, "moving a cluster to new addresses")
+"""A stopped cluster can take new addresses, and with them a new cluster id."""
+
+# --- Level 3, release 0.3.0: between nodes, and in the metadata group --------------------------
+
+REPLICA_SURVEYS: Final = Rule(3, "surveying replicas")
+"""Nodes report their copies of a group, so that a recovery cannot discard a newer one."""
+RECEIVER_COUNTS: Final = Rule(3, "counting old consumers")
+"""Every node reports the consumers of a queue that are too old for a new option."""
+FORWARDER_OWNERS: Final = Rule(3, "owning a forwarder's producer")
+"""A dead-letter forwarder opens its producer under an owner, which follows the partition in a move."""
+QUEUE_HISTORY: Final = Rule(3, "truncating the metadata log")
+"""The metadata snapshot records past queues, so the log before it can be deleted."""
+TRANSACTION_RECORDS: Final = Rule(3, "recording transactions")
+"""The metadata group records which queues share transactions, so that no move separates them."""
