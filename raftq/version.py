@@ -1,8 +1,3 @@
-"""Which version of raftq this is."""
+"""The version of raftq. A literal, because importing `importlib.metadata` slows every start."""
 
-from importlib.metadata import PackageNotFoundError, version
-
-try:
-    VERSION = version("raftq")
-except PackageNotFoundError:  # A checkout that is not installed has no metadata.
-    VERSION = "0.0.0"
+VERSION = "0.4.0"

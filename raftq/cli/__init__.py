@@ -1,4 +1,4 @@
-"""The `raftq` command. `main` registers the commands and turns errors into an exit status.
+"""The `raftq` command. `registry` lists the commands, and `main` turns errors into an exit status.
 
     messages/     send, receive, tail, dead, worker
     queues/       queue, top, standbys
@@ -17,11 +17,14 @@ Rules
 2. An error is one line: its name, what happened, what to do, and whether the request may have been
    applied; with `--json` it is an object. Exit status: 0 success, 1 failure, 2 usage error.
 3. The library can do everything that a command does; a command only calls it and prints.
+4. Only the command that runs is imported. A server or worker imports all that it needs before it
+   serves: a later import would stall its event loop, and could read files of a newer version.
 """
 
 import gc
 import os
 import signal
+import sys
 
 _INTERRUPTED = 130
 _TERMINATED = 143
@@ -29,15 +32,16 @@ _TERMINATED = 143
 
 def main() -> None:
     """Run the command that the process was started with."""
-    # Ctrl-C while modules are loaded ends the process silently: nothing has been begun.
+    # Ctrl-C during the imports exits silently: there is nothing to clean up yet.
     if ours := signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, lambda *_: os._exit(_INTERRUPTED))
     if os.getpid() == 1:  # A container's first process gets only the signals that it handles.
         signal.signal(signal.SIGTERM, lambda *_: os._exit(_TERMINATED))
     gc.disable()  # Imports leave little garbage. Freezing them also spares the collection at exit.
-    # Imported here, so that whoever needs one file of this package does not pay for all of it.
-    from raftq.cli.main import run  # noqa: PLC0415
+    # Imported here, after the signal handlers are installed.
+    from raftq.cli.main import preload, run  # noqa: PLC0415
 
+    preload(sys.argv[1:])
     gc.freeze()
     gc.enable()
     if ours:

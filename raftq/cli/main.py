@@ -1,4 +1,4 @@
-"""The commands together, and how an error ends one: a line on standard error, and a status."""
+"""The root of the command tree, which turns an error into a line and an exit status."""
 
 import sys
 from collections.abc import Iterator
@@ -6,31 +6,11 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from raftq import __version__
-from raftq.cli import demo, simulate
-from raftq.cli.backup import commands as backup
-from raftq.cli.bench import backup as bench_backup
-from raftq.cli.bench import commands as bench
-from raftq.cli.bench import compare
-from raftq.cli.bench import fair as bench_fair
-from raftq.cli.bench import features as bench_features
-from raftq.cli.bench import move as bench_move
-from raftq.cli.bench import standby as bench_standby
-from raftq.cli.cluster import commands as cluster
-from raftq.cli.framework import ignored, token_file
-from raftq.cli.framework.declared import App
-from raftq.cli.framework.options import wants_json
-from raftq.cli.framework.output import print_failure
-from raftq.cli.logs import audit, export, log, replay
-from raftq.cli.messages import dead, send, worker
-from raftq.cli.messages import receive as messages
-from raftq.cli.queues import commands as queue
-from raftq.cli.queues import subscriptions, top
-from raftq.cli.replication import federation, mirror
-from raftq.cli.security import tls, usage, users
-from raftq.cli.servers import dev, gateway, node
+from raftq.cli.framework.output import print_failure, wants_json
+from raftq.cli.registry import COMMANDS, LazyCommands, load
 from raftq.errors import RaftqError
 from raftq.redaction import redact
 
@@ -58,13 +38,25 @@ def _redacted_usage_errors() -> Iterator[None]:
 
 
 class Commands(TyperGroup):
-    """The top of the command tree: what leaves it as an exception becomes a line and a status."""
+    """The group `raftq`."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        tls.add_ca_option(self)
-        token_file.add_option(self)
-        ignored.watch(self)
+        self.commands: Any = LazyCommands()
+
+    def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
+        return list(COMMANDS)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """List the commands by their summaries, without loading them."""
+        commands = self.commands
+        self.commands = {
+            name: TyperCommand(name, help=entry.summary) for name, entry in COMMANDS.items()
+        }
+        try:
+            super().format_help(ctx, formatter)
+        finally:
+            self.commands = commands
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         with _redacted_usage_errors():
@@ -75,7 +67,7 @@ class Commands(TyperGroup):
             with _redacted_usage_errors():
                 return super().invoke(ctx)
         except BrokenPipeError:
-            raise  # Whoever read the output has left: typer ends the process silently.
+            raise  # The reader closed the pipe: typer exits silently.
         except (RaftqError, OSError) as error:
             print_failure(error, as_json=wants_json(ctx))
             raise typer.Exit(FAILED) from error
@@ -83,7 +75,7 @@ class Commands(TyperGroup):
             raise typer.Exit(INTERRUPTED) from None
 
 
-app = App(
+app = typer.Typer(
     name="raftq",
     cls=Commands,
     no_args_is_help=True,
@@ -125,51 +117,17 @@ def program(
         False, "--version", callback=_version, is_eager=True, help="Print the version."
     ),
 ) -> None:
-    """Options of the program itself are handled where they are declared."""
+    """Declares --version, which its callback handles."""
     assert not version, "printed already"
 
 
-app.command("dev")(dev.dev)
-app.command("node")(node.node)
-app.command("gateway")(gateway.gateway)
-for verb in (
-    subscriptions.subscribe,
-    subscriptions.unsubscribe,
-    subscriptions.cancel,
-    subscriptions.cursors,
-):
-    queue.app.command()(verb)
-app.add_typer(queue.app, name="queue")
-app.command("send")(send.send)
-app.command("receive")(messages.receive)
-app.command("worker")(worker.worker)
-app.command("tail")(messages.tail)
-app.command("top")(top.top)
-app.add_typer(dead.app, name="dead")
-app.add_typer(cluster.app, name="cluster")
-app.add_typer(federation.app, name="federation")
-app.command("mirror")(mirror.mirror)
-app.add_typer(backup.app, name="backup")
-app.add_typer(tls.app, name="tls")
-app.add_typer(users.app, name="user")
-app.add_typer(users.quotas, name="quota")
-app.command("usage")(usage.usage)
-app.add_typer(log.app, name="log")
-app.command("audit")(audit.audit)
-app.command("export")(export.export)
-app.command("replay")(replay.replay)
-bench.app.command()(bench_features.features)
-bench.app.command()(bench_move.move)
-bench.app.command()(bench_backup.backup)
-bench.app.command()(bench_standby.standby)
-bench.app.command()(bench_fair.fair)
-bench.app.command()(compare.compare)
-app.add_typer(bench.app, name="bench")
-app.command("simulate")(simulate.simulate)
-app.command("demo")(demo.demo)
+def preload(arguments: list[str]) -> None:
+    """Import the command that `arguments` name, if any. No option can precede it."""
+    if arguments and arguments[0] in COMMANDS:
+        load(arguments[0])
 
 
 def run() -> NoReturn:
-    """The program."""
+    """Run the command line of this process, and exit."""
     app(prog_name="raftq")
     raise AssertionError("the command line ends by itself")

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftq.cli.framework.options import DURATION, JsonOption, canonical
-from raftq.cli.framework.output import print_error, print_json, print_note, print_table, print_text
+from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.parent import exit_with_pool
+from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 
 if TYPE_CHECKING:

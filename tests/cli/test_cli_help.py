@@ -1,9 +1,15 @@
 """Goal: every command teaches: its --help says what it does, and shows examples on their own lines."""
 
+import tomllib
+from functools import reduce
+from pathlib import Path
+
 import pytest
 import typer
 
 from raftq import __version__
+from raftq.cli import registry
+from raftq.cli.framework.ignored import WarningCommand
 from raftq.cli.main import app
 
 
@@ -15,7 +21,8 @@ def leaves(command, path=()):
             yield (*path, name)
 
 
-COMMANDS = list(leaves(typer.main.get_command(app)))
+ROOT = typer.main.get_command(app)
+COMMANDS = list(leaves(ROOT))
 
 
 def test_the_commands_that_scripts_rely_on_are_there():
@@ -48,3 +55,29 @@ def test_help_has_examples(run, path):
 
 def test_the_version(run):
     assert run("--version").stdout == f"raftq {__version__}\n"
+
+
+def test_the_version_is_that_of_the_package():
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    assert __version__ == project["version"]
+
+
+def test_the_listed_summaries_are_those_of_the_commands():
+    for name, command in ROOT.commands.items():
+        first_paragraph = command.help.partition("\n\n")[0].replace("\n", " ")
+        assert registry.COMMANDS[name].summary == first_paragraph
+
+
+@pytest.mark.parametrize("path", COMMANDS, ids=" ".join)
+def test_a_command_is_declared_with_the_shared_options(path):
+    command = reduce(lambda group, word: group.commands[word], path, ROOT)
+    flags = {flag for each in command.params for flag in each.opts}
+    assert isinstance(command, WarningCommand)
+    if "--url" in flags:
+        assert {"--tls-ca", "--token-file"} <= flags
+
+
+def test_a_misspelt_command_gets_a_suggestion(run):
+    result = run("sned", env={"COLUMNS": "200"})
+    assert result.exit_code == 2
+    assert "Did you mean 'send'" in result.stderr

@@ -27,15 +27,9 @@ from raftq.cli.framework.options import (
     TimeoutOption,
     ToOption,
 )
-from raftq.cli.framework.output import (
-    iso,
-    print_json,
-    print_result,
-    print_table,
-    print_text,
-    print_warning,
-)
+from raftq.cli.framework.output import iso, print_json, print_result, print_text, print_warning
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
 from raftq.env.offload import set_threads

@@ -27,9 +27,11 @@ from raftq.bench.results import NODES, row_of
 from raftq.bench.workloads import CASES, Bench
 from raftq.cli.bench.tables import print_workloads
 from raftq.cli.framework import spark_jobs
+from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, JsonOption, canonical
-from raftq.cli.framework.output import console, error_console, print_json, print_table, print_text
+from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.passwords import local_admin_password
+from raftq.cli.framework.tables import console, error_console, print_table
 from raftq.client.client import DEFAULT_TIMEOUT, AsyncClient
 from raftq.client.transport.url import parse_url
 from raftq.embedded.ledger import LedgerRow, write_ledger
@@ -49,7 +51,7 @@ class _RunUnlessNamed(TyperGroup):
         return super().parse_args(ctx, args)
 
 
-app = typer.Typer(
+app = App(
     cls=_RunUnlessNamed,
     rich_markup_mode="markdown",
     help="""Benchmark raftq, alone or against other brokers.

@@ -19,8 +19,8 @@ from raftq.bench.plots import draw
 from raftq.bench.rounds import Rounds
 from raftq.cli.bench.commands import Messages, cleaning_up, progress_bar
 from raftq.cli.bench.compare_table import print_comparison
-from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, canonical, note_json
-from raftq.cli.framework.output import print_json, print_note
+from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, canonical
+from raftq.cli.framework.output import note_json, print_json, print_note
 from raftq.env import loop
 
 _OUTPUT: Final = Path("-")

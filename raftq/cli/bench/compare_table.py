@@ -6,7 +6,8 @@ from typing import Final
 
 from raftq.bench.cases import CASES, Case
 from raftq.bench.summary import Row, Summary, summarise
-from raftq.cli.framework.output import console, print_table, print_text
+from raftq.cli.framework.output import print_text
+from raftq.cli.framework.tables import console, print_table
 
 _CLIENT_IS_BUSY: Final = 0.85
 """The share of one processor from which the client, not the broker, may be what is measured."""

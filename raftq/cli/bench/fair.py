@@ -13,7 +13,8 @@ from raftq.bench.results import NODES
 from raftq.cli.bench.commands import cleaning_up, progress_bar
 from raftq.cli.bench.move import check_room
 from raftq.cli.framework.options import JsonOption
-from raftq.cli.framework.output import print_json, print_table
+from raftq.cli.framework.output import print_json
+from raftq.cli.framework.tables import print_table
 from raftq.env import loop
 
 

@@ -11,7 +11,8 @@ from raftq.bench.metering import Row
 from raftq.bench.results import NODES
 from raftq.cli.bench.commands import cleaning_up, progress_bar
 from raftq.cli.framework.options import SIZE, JsonOption
-from raftq.cli.framework.output import print_json, print_table
+from raftq.cli.framework.output import print_json
+from raftq.cli.framework.tables import print_table
 from raftq.env import loop
 from raftq.limits import DISK_PRESSED_BYTES, MAX_MESSAGE_BYTES
 

@@ -6,7 +6,8 @@ import typer
 
 from raftq.cli.bench.commands import cleaning_up, progress_bar
 from raftq.cli.framework.options import SIZE, JsonOption
-from raftq.cli.framework.output import print_json, print_table
+from raftq.cli.framework.output import print_json
+from raftq.cli.framework.tables import print_table
 from raftq.env import loop
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 

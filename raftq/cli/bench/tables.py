@@ -7,7 +7,7 @@ from typing import Final
 from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
 from raftq.bench.features import BASELINE, WORKLOADS
 from raftq.bench.metering import Row
-from raftq.cli.framework.output import print_table
+from raftq.cli.framework.tables import print_table
 
 _CHECKS: Final = {"lost": "lost", "duplicates": "duplicates"}
 _TABLES: Final = {

@@ -7,7 +7,8 @@ import typer
 
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
-from raftq.cli.framework.output import print_json, print_table, print_text
+from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 from raftq.wire import operations as ops
 

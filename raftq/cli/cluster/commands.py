@@ -12,7 +12,8 @@ from raftq.cli.cluster.relocate import relocate
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
-from raftq.cli.framework.output import print_error, print_json, print_table, print_text
+from raftq.cli.framework.output import print_error, print_json, print_text
+from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.moves import show_moves
 from raftq.client.client import AsyncClient
 from raftq.errors import ConnectionFailed, NoQuorum, Timeout

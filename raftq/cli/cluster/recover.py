@@ -14,7 +14,8 @@ import msgspec
 import typer
 
 from raftq.cli.framework.options import DIRECTORY, JsonOption
-from raftq.cli.framework.output import print_json, print_note, print_table, print_text
+from raftq.cli.framework.output import print_json, print_note, print_text
+from raftq.cli.framework.tables import print_table
 from raftq.embedded.recovery import (
     METADATA_GROUP,
     Decision,

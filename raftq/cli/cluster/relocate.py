@@ -7,7 +7,8 @@ from typing import Annotated
 import typer
 
 from raftq.cli.framework.options import DIRECTORY, JsonOption
-from raftq.cli.framework.output import print_json, print_table, print_text
+from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.tables import print_table
 from raftq.cli.servers.node_settings import parse_cluster
 from raftq.embedded import relocation
 from raftq.embedded.address import Address, format_address

@@ -7,8 +7,9 @@ import typer
 
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, Servers
-from raftq.cli.framework.output import print_json, print_table, print_text
+from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.client.administration.cluster import ClusterAdmin, Transferred
 from raftq.client.client import AsyncClient
 from raftq.limits import MIB

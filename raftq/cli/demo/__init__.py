@@ -17,7 +17,3 @@ Rules
 2. The demo fails if anything is lost, handed out twice without a reason, out of order, not
    identical, or simply not known.
 """
-
-from raftq.cli.demo.command import demo
-
-__all__ = ["demo"]

@@ -21,8 +21,9 @@ from raftq.cli.demo.rebuild import Rebuild, consume
 from raftq.cli.demo.replay import run_replay
 from raftq.cli.demo.verdict import Verdict
 from raftq.cli.framework.options import DIRECTORY, FILE, JsonOption
-from raftq.cli.framework.output import print_error, print_json, print_note, print_table, print_text
+from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.embedded.ledger import write_ledger
 from raftq.env import loop
 from raftq.launcher.processes import Processes

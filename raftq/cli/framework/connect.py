@@ -3,12 +3,13 @@
 import asyncio
 import os
 import re
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar
 
 from raftq.cli.framework.options import Servers
-from raftq.cli.framework.output import error_console, print_note
+from raftq.cli.framework.output import is_terminal, print_note
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import read_keys
 from raftq.client.transport.url import parse_url
@@ -55,7 +56,7 @@ def with_client(servers: Servers, work: Callable[[AsyncClient], Awaitable[Result
 
 
 def _say_who_is_awaited(servers: Servers) -> None:
-    if error_console().is_terminal:
+    if is_terminal(sys.stderr):
         # Not the url as it was given: it may hold a secret.
         nodes = ", ".join(map(str, parse_url(servers.url).addresses))
         print_note(f"still trying to reach {nodes}, for up to {servers.timeout:g} s")

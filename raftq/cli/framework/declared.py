@@ -1,7 +1,4 @@
-"""Adds shared options to the signatures of commands, from which typer reads them.
-
-`App` adds --url and --timeout, and `takes` adds the options of a table.
-"""
+"""Declares commands. Typer reads options from signatures, so shared options are added there."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -10,7 +7,14 @@ from typing import Annotated, Any, Final, TypeVar
 
 import typer
 
-from raftq.cli.framework.options import Servers, TimeoutOption, UrlOption
+from raftq.cli.framework.ignored import WarningCommand
+from raftq.cli.framework.options import (
+    Servers,
+    TimeoutOption,
+    TlsCaOption,
+    TokenFileOption,
+    UrlOption,
+)
 
 _BITS_MAX: Final = 64
 
@@ -18,30 +22,53 @@ Command = TypeVar("Command", bound=Callable[..., None])
 
 
 class App(typer.Typer):
-    """A group of commands, in which a parameter `servers` stands for --url and --timeout."""
+    """A group of commands, which get the shared options and warn about ignored input.
+
+    A parameter `servers` stands for --url and --timeout. A command that connects to a cluster also
+    gets --tls-ca and --token-file, which reach its clients through the environment.
+    """
 
     def command(self, *args: Any, **settings: Any) -> Callable[[Any], Any]:
-        register = super().command(*args, **settings)
-        return lambda command: register(_expand_servers(command))
+        register = super().command(*args, cls=WarningCommand, **settings)
+        return lambda command: register(_with_shared_options(command))
 
 
-def _expand_servers(command: Callable[..., None]) -> Callable[..., None]:
+def _with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
     declared = signature(command)
-    if (servers := declared.parameters.get("servers")) is None:
+    own = declared.parameters
+    parameters: list[Parameter] = []
+    for each in own.values():
+        if each.name == "servers":
+            parameters.append(_parameter("url", UrlOption, each.default.url))
+            parameters.append(_parameter("timeout", TimeoutOption, each.default.timeout))
+        else:
+            parameters.append(each.replace(kind=Parameter.KEYWORD_ONLY))
+    url = next((position for position, each in enumerate(parameters) if _is_url(each)), None)
+    if url is None:
         return command
+    if "tls_ca" not in own:
+        parameters.insert(url + 1, _parameter("tls_ca", TlsCaOption))
+    parameters.append(_parameter("token_file", TokenFileOption))
 
     @wraps(command)
-    def run(*, url: str, timeout: float, **others: Any) -> None:
-        command(servers=Servers(url, timeout), **others)
+    def run(**values: Any) -> None:
+        if "servers" in own:
+            values["servers"] = Servers(values["url"], values["timeout"])
+        command(**{name: values[name] for name in own})
 
-    parameters = list(declared.parameters.values())
-    position = parameters.index(servers)
-    parameters[position : position + 1] = [
-        servers.replace(name="url", annotation=UrlOption, default=servers.default.url),
-        servers.replace(name="timeout", annotation=TimeoutOption, default=servers.default.timeout),
-    ]
     run.__signature__ = declared.replace(parameters=parameters)  # type: ignore[attr-defined]  # Typer reads it.
     return run
+
+
+def _parameter(name: str, option: Any, default: Any = None) -> Parameter:
+    return Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=option)
+
+
+def _is_url(parameter: Parameter) -> bool:
+    """Whether it is --url or `--to URL`."""
+    if parameter.name == "to":
+        return bool(parameter.annotation.__metadata__[0].metavar == "URL")
+    return parameter.name == "url"
 
 
 def optional(kind: Any, panel: str, text: str, *names: str, **settings: Any) -> Any:
@@ -69,10 +96,7 @@ def takes(options: dict[str, Any]) -> Callable[[Command], Command]:
             for each in declared.parameters.values()
             if each.kind is not Parameter.VAR_KEYWORD
         ]
-        added = [
-            Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=option)
-            for name, option in options.items()
-        ]
+        added = [_parameter(name, option) for name, option in options.items()]
         command.__signature__ = declared.replace(parameters=[*own, *added])  # type: ignore[attr-defined]  # Typer reads it.
         return command
 

@@ -12,8 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from raftq.cli.framework.options import wants_json
-from raftq.cli.framework.output import print_warning
+from typer.core import TyperCommand
+
+from raftq.cli.framework.output import print_warning, wants_json
 
 STDIN_NAMES: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"})
 
@@ -73,21 +74,23 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
 """By command."""
 
 
-def watch(command: Any, name: str = "") -> None:
-    """Make every command in this tree warn about what it ignores."""
-    if hasattr(command, "commands"):
-        for word, child in command.commands.items():
-            watch(child, f"{name} {word}".strip())
-        return
-    parse_args, invoke = command.parse_args, command.invoke
+class WarningCommand(TyperCommand):
+    """A command that warns about what it ignores."""
 
-    def parse_and_count(context: Any, arguments: list[str]) -> Any:
-        _, _, order = command.make_parser(context).parse_args(list(arguments))
-        context.meta[_REPEATED] = Counter(order)
-        return parse_args(context, arguments)
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _, _, order = self.make_parser(ctx).parse_args(list(args))
+        ctx.meta[_REPEATED] = Counter(order)
+        return super().parse_args(ctx, args)
 
-    command.parse_args = parse_and_count
-    command.invoke = lambda context: _invoke(invoke, name, context)
+    def invoke(self, ctx: Any) -> Any:
+        return _invoke(super().invoke, _name(ctx), ctx)
+
+
+def _name(context: Any) -> str:
+    """A command's words after the program's name."""
+    if context.parent is None:
+        return ""
+    return f"{_name(context.parent)} {context.command.name}".strip()
 
 
 def flags(command: Any) -> dict[str, Any]:

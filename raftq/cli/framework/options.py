@@ -1,12 +1,15 @@
 """The options that many commands share, each with one name, one text, one meaning."""
 
+import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
-from raftq.client.transport.url import parse_url
+from raftq.cli.framework.output import note_json
+from raftq.client.transport.credentials import TokenFile
+from raftq.client.transport.url import CA_VARIABLE, TOKEN_FILE_VARIABLE, parse_url
 from raftq.errors import InvalidArgument
 from raftq.parsing import (
     normalize_choice,
@@ -22,9 +25,8 @@ DEFAULT_URL = "raftq://127.0.0.1:7400"
 DEFAULT_SUBSCRIPTION = "default"
 DEFAULT_TIMEOUT = 10.0
 
-_JSON = "raftq.json"
-TLS_CA_GIVEN = "raftq.tls_ca"
-TOKEN_FILE_GIVEN = "raftq.token_file"  # noqa: S105
+_TLS_CA_GIVEN = "raftq.tls_ca"
+_TOKEN_FILE_GIVEN = "raftq.token_file"  # noqa: S105
 
 
 def _parser(parse: Callable[[Any], Any], metavar: str) -> dict[str, Any]:
@@ -57,30 +59,72 @@ def canonical(text: str, choices: Iterable[str]) -> str:
     return next((each for each in choices if normalize_choice(each) == wanted), text)
 
 
-def note_json(context: typer.Context, value: bool) -> bool:
-    """Remembered for whoever prints the error, when the command is gone."""
-    context.meta[_JSON] = value
-    return value
-
-
-def wants_json(context: typer.Context) -> bool:
-    """Whether the command that ran below this context was asked for JSON."""
-    return bool(context.meta.get(_JSON))
-
-
 def _check_url(context: typer.Context, url: str) -> str:
     """Raises: typer.BadParameter."""
     try:
         servers = parse_url(url)
     except InvalidArgument as error:
         raise typer.BadParameter(f"{error}; for example {DEFAULT_URL}") from error
-    if context.meta.get(TLS_CA_GIVEN) and not servers.tls:
+    if context.meta.get(_TLS_CA_GIVEN) and not servers.tls:
         raise typer.BadParameter("--tls-ca is given, but the url is plain text; use raftqs://")
-    if context.meta.get(TOKEN_FILE_GIVEN) and servers.user is not None:
+    if context.meta.get(_TOKEN_FILE_GIVEN) and servers.user is not None:
         raise typer.BadParameter("--token-file is given, but the url has a login too; remove one")
     return url
 
 
+def _export(context: typer.Context, variable: str, value: str) -> None:
+    """Set a variable while the command runs, so that all its clients and processes see it."""
+    previous = os.environ.get(variable)
+
+    def restore() -> None:
+        os.environ.pop(variable, None)
+        if previous is not None:
+            os.environ[variable] = previous
+
+    context.find_root().call_on_close(restore)
+    os.environ[variable] = value
+
+
+def _export_ca(context: typer.Context, value: str | None) -> None:
+    if value is None:
+        return
+    if not value:
+        raise typer.BadParameter("the file name is empty")
+    _export(context, CA_VARIABLE, value)
+    context.meta[_TLS_CA_GIVEN] = True
+
+
+def _export_token_file(context: typer.Context, value: str | None) -> None:
+    if value is None:
+        return
+    try:
+        path = TokenFile.at(value).path
+    except InvalidArgument:
+        raise typer.BadParameter("give the path of a file that holds the token") from None
+    _export(context, TOKEN_FILE_VARIABLE, str(path))
+    context.meta[_TOKEN_FILE_GIVEN] = True
+
+
+def _exported(callback: Callable[..., None], text: str) -> Any:
+    """Eager, so that the check of --url knows whether it was given."""
+    return typer.Option(
+        metavar="FILE", help=text, callback=callback, expose_value=False, is_eager=True
+    )
+
+
+TlsCaOption = Annotated[
+    str | None,
+    _exported(
+        _export_ca, f"CA file for a raftqs:// URL. By default {CA_VARIABLE}, or the system's CAs."
+    ),
+]
+TokenFileOption = Annotated[
+    str | None,
+    _exported(
+        _export_token_file,
+        f"Log in with the token in this file, read at each login. By default {TOKEN_FILE_VARIABLE}.",
+    ),
+]
 UrlOption = Annotated[
     str,
     typer.Option(

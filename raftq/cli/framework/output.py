@@ -1,26 +1,29 @@
 """What goes to standard output: text for people, JSON for machines. Errors go to standard error.
 
-Rule: whatever a command prints goes through here, so that `--json` never has a stray line.
+Commands print only through this module and `tables`, so that `--json` never has a stray line.
+This one does not import rich, which takes longer to load than a send takes to run.
 """
 
 import base64
 import errno
 import json
+import os
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
+import typer
 
-from raftq.batch import HeaderValue
 from raftq.errors import RaftqError
 from raftq.redaction import redact
 
-PIPE_WIDTH = 1_000
+if TYPE_CHECKING:
+    from raftq.batch import HeaderValue
+
+_JSON: Final = "raftq.json"
+_DIM, _YELLOW, _BOLD_RED = "2", "33", "1;31"
 
 _CONTROLS: Final = re.compile(
     "[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]"
@@ -28,9 +31,15 @@ _CONTROLS: Final = re.compile(
 """What ends a line, moves the cursor, changes colours or the direction of writing, or is no character."""
 
 
-def _visible(text: str, *, style: str = "") -> Text:
-    """What people read: who wrote a reason, a label or a key must not command their terminal."""
-    return Text(escape_controls(text), style=style)
+def note_json(context: typer.Context, value: bool) -> bool:
+    """The callback of --json. Records it, so that an error can be printed as JSON too."""
+    context.meta[_JSON] = value
+    return value
+
+
+def wants_json(context: typer.Context) -> bool:
+    """Whether the command that ran in this context was given --json."""
+    return bool(context.meta.get(_JSON))
 
 
 def escape_controls(text: str, *, keep: str = "") -> str:
@@ -47,15 +56,25 @@ def print_body(body: bytes) -> None:
     sys.stdout.buffer.write(body + b"\n")
 
 
-def console() -> Console:
-    """Where people read; made anew, because tests and pipes change standard output."""
-    # A pipe has no width: nothing is folded there.
-    width = None if sys.stdout.isatty() else PIPE_WIDTH
-    return Console(file=sys.stdout, highlight=False, soft_wrap=True, width=width)
+def is_terminal(stream: TextIO) -> bool:
+    """Whether to treat `stream` as a terminal. The variables override it, as they do in rich."""
+    if (forced := os.environ.get("TTY_COMPATIBLE")) in {"0", "1"}:
+        return forced == "1"
+    return bool(os.environ.get("FORCE_COLOR")) or stream.isatty()
 
 
-def error_console() -> Console:
-    return Console(file=sys.stderr, highlight=False, soft_wrap=True)
+def _print_line(stream: TextIO | None, text: str, style: str = "") -> None:
+    """Control characters are escaped, so that a label or a key cannot control the terminal."""
+    if stream is None:  # The process was started with it closed.
+        return
+    # A progress bar replaces both streams with proxies that write to standard error.
+    file: TextIO = getattr(stream, "rich_proxied_file", stream)
+    text = escape_controls(text)
+    is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") in {"dumb", "unknown"}
+    if style and not is_plain and is_terminal(file):
+        text = f"\x1b[{style}m{text}\x1b[0m"
+    file.write(text + "\n")
+    file.flush()
 
 
 def print_json(value: Mapping[str, Any]) -> None:
@@ -65,7 +84,7 @@ def print_json(value: Mapping[str, Any]) -> None:
 
 
 def print_text(text: str) -> None:
-    console().print(_visible(text))
+    _print_line(sys.stdout, text)
 
 
 def print_result(as_json: bool, text: str, /, **fields: Any) -> None:
@@ -78,7 +97,7 @@ def print_result(as_json: bool, text: str, /, **fields: Any) -> None:
 
 def print_note(text: str) -> None:
     """Something for people that is not the answer."""
-    error_console().print(_visible(text, style="dim"))
+    _print_line(sys.stderr, text, _DIM)
 
 
 def print_warning(text: str, *, as_json: bool) -> None:
@@ -87,13 +106,13 @@ def print_warning(text: str, *, as_json: bool) -> None:
     if as_json:
         sys.stderr.write(json.dumps({"warning": text}) + "\n")
     else:
-        error_console().print(_visible(f"warning: {text}", style="yellow"))
+        _print_line(sys.stderr, f"warning: {text}", _YELLOW)
 
 
 def print_error(name: str, message: str) -> None:
     """The one line that a failed command ends with, for people."""
     line = " ".join(f"{name}: {redact(message)}".split())
-    error_console().print(_visible(line, style="bold red"))
+    _print_line(sys.stderr, line, _BOLD_RED)
 
 
 def print_failure(
@@ -132,26 +151,6 @@ def print_failure(
         print_error(name, message)
 
 
-def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """A small table; numbers stand on the right."""
-    body = [[_cell(value) for value in row] for row in rows]
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for position, name in enumerate(columns):
-        numeric = bool(body) and all(row[position].isdigit() for row in body)
-        table.add_column(name, justify="right" if numeric else "left", overflow="fold")
-    for row in body:
-        table.add_row(*map(_visible, row))
-    console().print(table)
-
-
-def _cell(value: object) -> str:
-    if value is None:
-        return "-"
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return str(value)
-
-
 def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:
     """Bytes as JSON can carry them: as text where they are text, else in base64 under `NAME_base64`."""
     if value is None:
@@ -162,7 +161,7 @@ def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:
         return {f"{name}_base64": base64.b64encode(value).decode("ascii")}
 
 
-def headers_map(headers: Mapping[str, HeaderValue]) -> dict[str, Any]:
+def headers_map(headers: Mapping[str, "HeaderValue"]) -> dict[str, Any]:
     """Headers as JSON can carry them. Bytes become an object, which no header is: as a string they would
     pass for text.
     """

@@ -12,7 +12,8 @@ from rich.progress import (
 )
 from rich.progress import Progress as Bars
 
-from raftq.cli.framework.output import error_console, escape_controls, print_note
+from raftq.cli.framework.output import escape_controls, print_note
+from raftq.cli.framework.tables import error_console
 
 
 class Progress:

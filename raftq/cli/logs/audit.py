@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftq.cli.framework.options import FILE, JsonOption, given_directory
-from raftq.cli.framework.output import print_error, print_json, print_table, print_text
+from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import Progress
 from raftq.cli.framework.spark_jobs import BackupOption
+from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument, NotInstalled
 
 if TYPE_CHECKING:

@@ -6,14 +6,9 @@ import typer
 
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import DEFAULT_TIMEOUT, DEFAULT_URL, JsonOption, TimeoutOption
-from raftq.cli.framework.output import (
-    print_json,
-    print_note,
-    print_table,
-    print_text,
-    print_warning,
-)
+from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 
 
 def export(

@@ -12,8 +12,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import JsonOption, given_directory
-from raftq.cli.framework.output import print_error, print_json, print_table, print_text
+from raftq.cli.framework.output import print_error, print_json, print_text
+from raftq.cli.framework.tables import print_table
 from raftq.cli.logs.audit import INCOMPLETE, AllowPartialOption
 from raftq.ids import METADATA_GROUP
 from raftq.past.moves import ACTIONS, steps_in
@@ -30,7 +32,7 @@ from raftq.storage.reader import (
 )
 from raftq.storage.recovered import recovered_in
 
-app = typer.Typer(
+app = App(
     no_args_is_help=True,
     rich_markup_mode="markdown",
     help="Inspect and verify log files offline, without changing them.",

@@ -8,8 +8,9 @@ import typer
 
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import FILE, JsonOption, TimeoutOption, choice
-from raftq.cli.framework.output import print_error, print_json, print_note, print_table
+from raftq.cli.framework.output import print_error, print_json, print_note
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument, NotInstalled

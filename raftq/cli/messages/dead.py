@@ -23,9 +23,9 @@ from raftq.cli.framework.output import (
     iso,
     print_json,
     print_result,
-    print_table,
     print_text,
 )
+from raftq.cli.framework.tables import print_table
 from raftq.client.results import DeadLetter
 from raftq.parsing import normalize_choice
 

@@ -16,8 +16,9 @@ from raftq.cli.framework.options import (
     Servers,
     SubscriptionOption,
 )
-from raftq.cli.framework.output import iso, print_json, print_result, print_table, print_text
-from raftq.cli.queues import deliveries, moves, past, standby
+from raftq.cli.framework.output import iso, print_json, print_result, print_text
+from raftq.cli.framework.tables import print_table
+from raftq.cli.queues import deliveries, moves, past, standby, subscriptions
 from raftq.cli.queues.queue_options import CHANGEABLE, FIXED, given
 from raftq.client.client import AsyncClient
 from raftq.client.results import Outlook, QueueDescription, QueueSummary
@@ -345,3 +346,10 @@ def _counts_map(counts: Any) -> Mapping[str, int]:
 def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
     text = f"{verb} {queue.name}: {queue.partitions} partitions, {_state(queue)}"
     print_result(as_json, text, **summary_map(queue))
+
+
+# Registered last, so that the help lists them last.
+app.command()(subscriptions.subscribe)
+app.command()(subscriptions.unsubscribe)
+app.command()(subscriptions.cancel)
+app.command()(subscriptions.cursors)

@@ -13,7 +13,8 @@ from raftq.cli.framework.options import (
     Servers,
     SubscriptionOption,
 )
-from raftq.cli.framework.output import print_json, print_result, print_table, print_text
+from raftq.cli.framework.output import print_json, print_result, print_text
+from raftq.cli.framework.tables import print_table
 from raftq.client.results import KeyBacklog
 from raftq.limits import MAX_LISTED_KEYS
 

@@ -7,8 +7,9 @@ import typer
 
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers
-from raftq.cli.framework.output import print_json, print_result, print_table, print_text
+from raftq.cli.framework.output import print_json, print_result, print_text
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.limits import MIB
 from raftq.wire import operations as ops

@@ -15,8 +15,9 @@ from raftq.cli.framework.options import (
     QueueArgument,
     Servers,
 )
-from raftq.cli.framework.output import print_json, print_table, print_text
+from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.env import loop
 from raftq.parsing import parse_timestamp
 from raftq.past.cluster import Cluster

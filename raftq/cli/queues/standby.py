@@ -8,15 +8,9 @@ import typer
 
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
-from raftq.cli.framework.output import (
-    iso,
-    print_failure,
-    print_json,
-    print_note,
-    print_result,
-    print_table,
-)
+from raftq.cli.framework.output import iso, print_failure, print_json, print_note, print_result
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.client.administration import standbys
 from raftq.client.client import AsyncClient
 from raftq.env.signals import stop_on_signal

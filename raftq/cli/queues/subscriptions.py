@@ -14,13 +14,8 @@ from raftq.cli.framework.options import (
     read_places,
     read_start,
 )
-from raftq.cli.framework.output import (
-    print_json,
-    print_result,
-    print_table,
-    print_text,
-    print_warning,
-)
+from raftq.cli.framework.output import print_json, print_result, print_text, print_warning
+from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 
 SubscriptionArgument = Annotated[

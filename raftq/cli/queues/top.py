@@ -17,7 +17,8 @@ from rich.text import Text
 
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, Servers, choice
-from raftq.cli.framework.output import console, escape_controls, iso, print_json
+from raftq.cli.framework.output import escape_controls, iso, print_json
+from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError

@@ -10,9 +10,10 @@ import typer
 from raftq.cli.framework.connect import client_options
 from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers, choice
-from raftq.cli.framework.output import print_json, print_note, print_result, print_table, print_text
+from raftq.cli.framework.output import print_json, print_note, print_result, print_text
 from raftq.cli.framework.progress import Progress
 from raftq.cli.framework.spark_jobs import steps
+from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.queue_options import CHANGEABLE, FIXED, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop

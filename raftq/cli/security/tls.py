@@ -1,19 +1,18 @@
-"""`raftq tls`, and the option --tls-ca of every command that connects to a cluster."""
+"""`raftq tls`: create and renew certificates."""
 
-import os
 import shlex
-from functools import cache
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from raftq.cli.framework.options import DIRECTORY, TLS_CA_GIVEN, JsonOption
+from raftq.cli.framework.declared import App
+from raftq.cli.framework.options import DIRECTORY, JsonOption
 from raftq.cli.framework.output import print_json, print_text
 from raftq.client.transport.url import CA_VARIABLE
 from raftq.env.tls import DEFAULT_DAYS
 
-app = typer.Typer(no_args_is_help=True, help="Create and renew TLS certificates.")
+app = App(no_args_is_help=True, help="Create and renew TLS certificates.")
 
 DirectoryArgument = Annotated[Path, typer.Argument(**DIRECTORY, help="Directory of the files.")]
 DaysOption = Annotated[
@@ -84,54 +83,3 @@ def _report(directory: Path, *, as_json: bool) -> None:
     print_text(f"Nodes:   raftq node ... --tls-cert {cert} --tls-key {key} --tls-ca {ca}")
     print_text(f"Clients: export {CA_VARIABLE}={ca} RAFTQ_URL=raftqs://HOST:7400")
     print_text(f"Keep {ca_key} off the nodes: only `raftq tls renew` needs it.")
-
-
-def add_ca_option(command: Any) -> None:
-    """Give --tls-ca to each command in this tree that has --url or `--to URL`."""
-    for child in getattr(command, "commands", {}).values():
-        add_ca_option(child)
-    names = [parameter.name for parameter in command.params]
-    urls = [
-        position
-        for position, each in enumerate(command.params)
-        if each.name == "url" or (each.name, each.metavar) == ("to", "URL")
-    ]
-    if urls and "tls_ca" not in names:
-        command.params.insert(urls[0] + 1, _ca_option())
-
-
-@cache
-def _ca_option() -> Any:
-    """Taken from a template command, because the constructor of options differs between versions."""
-    template = typer.Typer(add_completion=False)
-    text = f"CA file for a raftqs:// URL. By default {CA_VARIABLE}, or the system's CAs."
-
-    @template.command()
-    def command(
-        tls_ca: Annotated[
-            str | None,
-            typer.Option(
-                metavar="FILE", help=text, callback=_export_ca, expose_value=False, is_eager=True
-            ),
-        ] = None,
-    ) -> None: ...
-
-    return typer.main.get_command(template).params[0]
-
-
-def _export_ca(context: typer.Context, value: str | None) -> None:
-    """Set the variable while the command runs, so that its worker processes see it too."""
-    if value is None:
-        return
-    if not value:
-        raise typer.BadParameter("the file name is empty")
-    previous = os.environ.get(CA_VARIABLE)
-
-    def restore() -> None:
-        del os.environ[CA_VARIABLE]
-        if previous is not None:
-            os.environ[CA_VARIABLE] = previous
-
-    os.environ[CA_VARIABLE] = value
-    context.meta[TLS_CA_GIVEN] = True
-    context.find_root().call_on_close(restore)

@@ -7,8 +7,9 @@ import typer
 
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
-from raftq.cli.framework.output import iso, print_json, print_table, print_text
+from raftq.cli.framework.output import iso, print_json, print_text
 from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_duration, parse_timestamp
 

@@ -9,8 +9,9 @@ import typer
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, SIZE, JsonOption, Servers
-from raftq.cli.framework.output import iso, print_note, print_result, print_table
+from raftq.cli.framework.output import iso, print_note, print_result
 from raftq.cli.framework.passwords import new_password
+from raftq.cli.framework.tables import print_table
 from raftq.client.administration.users import Quota
 from raftq.security.permissions import CLUSTER_PERMISSIONS, User
 

@@ -8,8 +8,8 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.cli.framework.options import DURATION, FILE, choice, note_json
-from raftq.cli.framework.output import print_error, print_json
+from raftq.cli.framework.options import DURATION, FILE, choice
+from raftq.cli.framework.output import note_json, print_error, print_json
 from raftq.cli.framework.parent import exit_with_parent
 from raftq.cli.framework.passwords import read_password
 from raftq.cli.servers.node_settings import LOG_LEVELS, NodeSettings, load_settings

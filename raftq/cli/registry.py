@@ -1,0 +1,127 @@
+"""The top-level commands. Only the one that runs is imported and built."""
+
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+import typer
+
+
+class Entry(NamedTuple):
+    """A command, or a group of commands."""
+
+    target: str
+    """MODULE:NAME below `raftq.cli`, of a function or an `App`."""
+    summary: str
+    """The first paragraph of its help, which `raftq --help` lists without importing it."""
+
+
+COMMANDS: Final = {
+    "dev": Entry(
+        "servers.dev:dev", "Run a cluster on this machine for development. Ctrl-C stops it."
+    ),
+    "node": Entry(
+        "servers.node:node",
+        "Run one node. On SIGTERM or Ctrl-C it transfers its leaderships and exits.",
+    ),
+    "gateway": Entry("servers.gateway:gateway", "Serve the Amazon SQS API in front of a cluster."),
+    "send": Entry(
+        "messages.send:send",
+        "Send messages: the arguments, a file, or else each line of standard input.",
+    ),
+    "receive": Entry(
+        "messages.receive:receive", "Receive messages, print them, and then acknowledge them."
+    ),
+    "worker": Entry(
+        "messages.worker:worker", "Call a Python function for each message of one or more queues."
+    ),
+    "tail": Entry(
+        "messages.receive:tail",
+        "Print messages as they arrive, without consuming them. Ctrl-C stops it.",
+    ),
+    "top": Entry(
+        "queues.top:top",
+        "Watch nodes and queues: depth, age of the oldest message, rates and consumers.",
+    ),
+    "mirror": Entry(
+        "replication.mirror:mirror",
+        "Copy a queue to another cluster continuously, exactly once and in order.",
+    ),
+    "usage": Entry(
+        "security.usage:usage",
+        "Report the messages and bytes that each user sent and received, and throttled requests.",
+    ),
+    "audit": Entry(
+        "logs.audit:audit",
+        "Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.",
+    ),
+    "export": Entry(
+        "logs.export:export",
+        "Export messages to Parquet, partitioned by queue and day, so that they outlive retention.",
+    ),
+    "replay": Entry(
+        "logs.replay:replay",
+        "Replay a recorded log against a cluster, measure it, and verify the result.",
+    ),
+    "simulate": Entry(
+        "simulate:simulate",
+        "Run the real node and client code on simulated disks, networks and clocks.",
+    ),
+    "demo": Entry(
+        "demo.command:demo",
+        "Send real files through a local cluster, kill a leader halfway, and verify the result.",
+    ),
+    "queue": Entry(
+        "queues.commands:app", "Create, inspect, update, pause, move, promote and delete queues."
+    ),
+    "dead": Entry("messages.dead:app", "Inspect, redrive and purge dead letters."),
+    "cluster": Entry(
+        "cluster.commands:app",
+        "Show cluster status; rebalance; drain, remove or replace a node; recover from quorum loss.",
+    ),
+    "federation": Entry("replication.federation:app", "Use several clusters behind one name."),
+    "backup": Entry(
+        "backup.commands:app", "Back up a running cluster, and restore queues into one."
+    ),
+    "tls": Entry("security.tls:app", "Create and renew TLS certificates."),
+    "user": Entry("security.users:app", "Manage users, permissions, tokens and access keys."),
+    "quota": Entry("security.users:quotas", "Limit what users and queues may use."),
+    "log": Entry("logs.log:app", "Inspect and verify log files offline, without changing them."),
+    "bench": Entry("bench.group:app", "Benchmark raftq, alone or against other brokers."),
+}
+
+
+def load(name: str) -> Any:
+    """Import a command's function or `App`."""
+    module, _, attribute = COMMANDS[name].target.partition(":")
+    return getattr(import_module(f"raftq.cli.{module}"), attribute)
+
+
+class LazyCommands(Mapping[str, Any]):
+    """The built commands by name. Each is built when it is first looked up."""
+
+    def __init__(self) -> None:
+        self._built: dict[str, Any] = {}
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(COMMANDS)
+
+    def __len__(self) -> int:
+        return len(COMMANDS)
+
+    def __getitem__(self, name: str) -> Any:
+        if name not in self._built:
+            self._built[name] = _build(name, load(name))
+        return self._built[name]
+
+
+def _build(name: str, target: Any) -> Any:
+    # `raftq --help` builds no command, and so does not need the shared options.
+    from raftq.cli.framework.declared import App  # noqa: PLC0415
+
+    parent = App(rich_markup_mode="markdown")
+    if isinstance(target, typer.Typer):
+        parent.add_typer(target, name=name)
+    else:
+        parent.command(name)(target)
+    return typer.main.get_group(parent).commands[name]
