@@ -23,11 +23,11 @@ from raftq.errors import (
 from raftq.federation.clusters.health import ClusterRow, FederationStatus, least_utilized, survey
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import check_quotas
-from raftq.federation.member import ClusterClient, Member, log
+from raftq.federation.member import ClusterClient, MemberClient, log
 from raftq.federation.moves import ending
 from raftq.federation.moves.checks import check_move
 from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
-from raftq.federation.moves.republishing import PartMove, Progress, adopt_copy, close_part
+from raftq.federation.moves.republishing import Progress, RepublishingMove, adopt_copy, close_part
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
@@ -50,7 +50,9 @@ class MovedMessages(int):
         return made
 
 
-async def _why_not_exact(queue: QueueRecord, source: Member, target: Member) -> str | None:
+async def _why_not_exact(
+    queue: QueueRecord, source: MemberClient, target: MemberClient
+) -> str | None:
     """Raises: AccessDenied if an exact move has begun that this user cannot continue."""
     move = queue.layout.move
     if target.name in queue.layout.parts:
@@ -65,7 +67,7 @@ async def _why_not_exact(queue: QueueRecord, source: Member, target: Member) -> 
     return reason
 
 
-async def _keep_copy(target: Member, copy: QueueInfo) -> bool:
+async def _keep_copy(target: MemberClient, copy: QueueInfo) -> bool:
     """After the loss of its source. An exact copy is of use only if it is complete."""
     if ending.attempt_of(copy) is None:
         await adopt_copy(target, copy.name)
@@ -80,7 +82,7 @@ async def _keep_copy(target: Member, copy: QueueInfo) -> bool:
     return False
 
 
-async def _reopen(queue: QueueRecord, member: Member) -> None:
+async def _reopen(queue: QueueRecord, member: MemberClient) -> None:
     """Release 0.2.0 ends a move in the registry without telling a source that is fenced or closed."""
     await ending.clean_source(queue, member)
     part = queue.layout.parts[member.name]
@@ -229,7 +231,7 @@ class FederationAdministration:
                 return MovedMessages(copied + more, is_exact=is_exact and more.is_exact)
             if reason:
                 log.warning("moving %r by publishing its messages again, because %s", name, reason)
-                move = PartMove(registry, queue, part, to, progress)
+                move = RepublishingMove(registry, queue, part, to, progress)
                 queue = await move.run()
                 copied, is_exact = copied + move.copied, False
             else:

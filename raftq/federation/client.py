@@ -23,12 +23,12 @@ from raftq.federation import receiving
 from raftq.federation.admin import FederationAdministration
 from raftq.federation.clusters.registry import ClusterOptions, Registry
 from raftq.federation.consumer import FederatedConsumer
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated, FederatedMessage, cluster_of
 from raftq.federation.moves import stalled
 from raftq.federation.producer import FederatedProducer
 from raftq.federation.queues import QueueAdministration
-from raftq.federation.sending import FederatedReceipt, FederatedReceipts, Sender
+from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender
 from raftq.parsing import Duration, Size
 
 
@@ -51,7 +51,7 @@ class BaseFederatedClient(
     def _use(self, registry: Registry) -> None:
         self._registry = registry
         self.timeout = registry.timeout
-        self._sender = Sender(registry)
+        self._sender = FederatedSender(registry)
         self._manage(registry.resources)
         registry.watch_move = stalled.watch
         registry.keep_open = self._finalizer
@@ -167,7 +167,7 @@ class BaseFederatedClient(
             )
             return await tracing.receive(work, queue, subscription, None)
 
-        def take(member: Member, count: int) -> Coroutine[Any, Any, list[Any]]:
+        def take(member: MemberClient, count: int) -> Coroutine[Any, Any, list[Any]]:
             return member.receive(
                 queue,
                 max_messages=count,
@@ -186,7 +186,7 @@ class BaseFederatedClient(
         )
 
     async def _by_cluster(
-        self, items: Messages, work: Callable[[Member, list[Any]], Coroutine[Any, Any, Any]]
+        self, items: Messages, work: Callable[[MemberClient, list[Any]], Coroutine[Any, Any, Any]]
     ) -> None:
         """Finish on every cluster before raising, so that a lost one does not affect the others."""
         names: dict[str, list[Any]] = {}
@@ -211,7 +211,7 @@ class BaseFederatedClient(
         if tracing.is_enabled and tracing.is_outermost():
             await tracing.settle(self.ack, "ack", messages, None)
             return
-        await self._by_cluster(messages, Member.ack)
+        await self._by_cluster(messages, MemberClient.ack)
 
     async def nack(
         self,
@@ -258,7 +258,7 @@ class BaseFederatedClient(
             return await tracing.receive(work, queue, subscription, None)
         request = request_id or f"{self._registry.outside.entropy.bits(128):x}"
 
-        async def take(member: Member, count: int) -> list[Lease]:
+        async def take(member: MemberClient, count: int) -> list[Lease]:
             found = await member.lease(
                 queue,
                 max_messages=count,
@@ -311,7 +311,7 @@ class BaseFederatedClient(
         queue: str,
         pairs: list[tuple[str, Duration]],
         settle: Callable[
-            [Member, list[tuple[str, Duration]]], Coroutine[Any, Any, list[LeaseResult]]
+            [MemberClient, list[tuple[str, Duration]]], Coroutine[Any, Any, list[LeaseResult]]
         ],
     ) -> list[LeaseResult]:
         registry = self._registry

@@ -11,7 +11,7 @@ from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
 
@@ -32,10 +32,10 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._queue = queue
         self._reconnects = bool(options.get("reconnect"))
         self._options: dict[str, Any] = options | {"reconnect": True}
-        self._parts: dict[Member, Consumer[AnyFederated]] = {}
-        self._leaving: dict[Consumer[AnyFederated], Member] = {}
+        self._parts: dict[MemberClient, Consumer[AnyFederated]] = {}
+        self._leaving: dict[Consumer[AnyFederated], MemberClient] = {}
         """Former parts. Their consumers fetch nothing, and extend what the application still holds."""
-        self._active: list[tuple[Member, Consumer[AnyFederated]]] = []
+        self._active: list[tuple[MemberClient, Consumer[AnyFederated]]] = []
         self._taken: deque[AnyFederated] = deque()
         self._changed = asyncio.Event()
         self._error: Exception | None = None
@@ -139,7 +139,7 @@ class FederatedConsumer(Generic[AnyFederated]):
             self._error = error
             self._announce()
 
-    async def _open_part(self, member: Member) -> None:
+    async def _open_part(self, member: MemberClient) -> None:
         with suppress(ConnectionFailed, QueueNotFound):
             consumer: Consumer[Any] = member.consumer(self._queue, **self._options)
             consumer.nacks_overdue = self.nacks_overdue
@@ -152,7 +152,7 @@ class FederatedConsumer(Generic[AnyFederated]):
     def _opened(self, consumer: Consumer[AnyFederated]) -> None:
         """For subclasses: a part's consumer has opened, and has no message yet."""
 
-    def _leave(self, member: Member) -> None:
+    def _leave(self, member: MemberClient) -> None:
         """Requeue what was prefetched from a part, and fetch no more."""
         if consumer := self._parts.pop(member, None):
             consumer.prefetch = 0
@@ -213,7 +213,7 @@ class FederatedConsumer(Generic[AnyFederated]):
                 raise StopAsyncIteration
             self._registry.check_open()
             self._turn += 1
-            gone: list[Member] = []
+            gone: list[MemberClient] = []
             takes = [partial(self._take, *part, gone) for part in rotated(self._active, self._turn)]
             await race([*takes, self._changed.wait])
             for member in gone:
@@ -221,7 +221,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         return self._taken.popleft()
 
     async def _take(
-        self, member: Member, consumer: Consumer[AnyFederated], gone: list[Member]
+        self, member: MemberClient, consumer: Consumer[AnyFederated], gone: list[MemberClient]
     ) -> None:
         try:
             self._taken.append(await anext(consumer))

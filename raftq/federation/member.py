@@ -56,7 +56,7 @@ class ProducerKey(NamedTuple):
     window: int
 
 
-class Departure(msgspec.Struct, frozen=True):
+class DepartureStatus(msgspec.Struct, frozen=True):
     """The response to `queue_departure`."""
 
     destination: Destination | None = None
@@ -90,7 +90,7 @@ class ClusterClient(PartitionClient):
         self._router.cluster = ClusterId(int(cluster_id, 16))
 
 
-class Member(ClusterClient):
+class MemberClient(ClusterClient):
     """A registered cluster. Probing starts with the first call of `run`; the registry closes it.
 
     Its messages have the class `kind`, although the inherited methods are annotated with `Message`.
@@ -104,7 +104,7 @@ class Member(ClusterClient):
         kind: type[BaseMessage],
         wrap_settler: WrapSettler,
         options: dict[str, Any],
-        member_at: "Callable[[Destination], Coroutine[Any, Any, Member | None]]",
+        member_at: "Callable[[Destination], Coroutine[Any, Any, MemberClient | None]]",
     ) -> None:
         def wrap(settler: Settler) -> Settler:
             return wrap_settler(settler if settler is self else self.tolerant(settler))
@@ -172,7 +172,7 @@ class Member(ClusterClient):
             await self._check_users()
 
     @staticmethod
-    async def _watch(router: Router, reference: "weakref.ref[Member]") -> None:
+    async def _watch(router: Router, reference: "weakref.ref[MemberClient]") -> None:
         """Holds the member weakly, so that an unclosed client can be garbage collected."""
         failures = 0
         while not router.is_closed:
@@ -277,13 +277,13 @@ class Member(ClusterClient):
         """This cluster, as a source records it."""
         return Destination(self.name, self.record.id, self.record.url, queue, revision)
 
-    async def departure(self, name: str, queue: int, *, probe: bool = False) -> Departure:
+    async def departure(self, name: str, queue: int, *, probe: bool = False) -> DepartureStatus:
         """Where the queue with this id is going, or has gone."""
         try:
             reply = await self.call(ops.QUEUE_DEPARTURE(name=name, id=QueueId(queue), probe=probe))
         except ProtocolError:  # Release 0.2.0 lacks the operation.
-            return Departure()
-        return msgspec.convert(reply, Departure)
+            return DepartureStatus()
+        return msgspec.convert(reply, DepartureStatus)
 
     async def _receiver(
         self, queue: str, subscription: str, settler: Settler, *, refresh: bool = False
@@ -305,7 +305,7 @@ class Member(ClusterClient):
         """Whether `moved_to` needs no request to this cluster."""
         return queue in self._moves
 
-    async def moved_to(self, name: str, queue: QueueId) -> "tuple[Member, QueueId] | None":
+    async def moved_to(self, name: str, queue: QueueId) -> "tuple[MemberClient, QueueId] | None":
         """After an exact move of the queue with this id: the member that took it, and its id there."""
         if queue not in self._moves:
             found = await self.departure(name, queue)
@@ -363,7 +363,9 @@ class Member(ClusterClient):
         await self.close(flush=False, goodbye=False)
 
 
-async def _arrival(reference: "weakref.ref[Member]", name: str, queue: QueueId) -> Arrival | None:
+async def _arrival(
+    reference: "weakref.ref[MemberClient]", name: str, queue: QueueId
+) -> Arrival | None:
     member = reference()
     place = await member.moved_to(name, queue) if member else None
     return await place[0].arrival(name, place[1]) if place else None

@@ -15,7 +15,7 @@ from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.client import BaseFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.consumer import FederatedConsumer
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.federation.receiving import rotated
 
 
@@ -30,7 +30,7 @@ class PolledParts(FederatedConsumer[Any]):
         self._info: QueueInfo
         self._is_eligible: Callable[[BaseMessage], bool] = lambda _: False
         self._wake = asyncio.Event()
-        self._running: dict[BaseMessage, tuple[Member, Consumer[Any]]] = {}
+        self._running: dict[BaseMessage, tuple[MemberClient, Consumer[Any]]] = {}
         """The messages that were polled, at least until they are settled."""
         self._suspect: tuple[BaseMessage, Consumer[Any]] | None = None
 

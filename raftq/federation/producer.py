@@ -18,9 +18,9 @@ from raftq.client.transport.retry import final_error
 from raftq.env.process import thread_id
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
-from raftq.federation.sending import Call, FederatedReceipt, FederatedReceipts, Sender
+from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
 
 _MESSAGE_OVERHEAD: Final = 512
 _LIMIT_SECONDS: Final = 1.0
@@ -49,7 +49,12 @@ class FederatedProducer:
     """
 
     def __init__(
-        self, registry: Registry, sender: Sender, queue: str, linger: float | None, window: int
+        self,
+        registry: Registry,
+        sender: FederatedSender,
+        queue: str,
+        linger: float | None,
+        window: int,
     ) -> None:
         self.queue = queue
         self._registry = registry
@@ -64,7 +69,7 @@ class FederatedProducer:
         self._window = window
         self._buffer: deque[_Submitted] = deque()
         self._bytes = 0
-        self._call: Call | None = None
+        self._call: SendCall | None = None
         """Sends the first messages of the buffer. It outlives a cancelled task, to avoid duplicates."""
         self._is_due = asyncio.Event()
         """Ends the linger early."""
@@ -85,7 +90,7 @@ class FederatedProducer:
         layout = (await registry.lookup(self.queue)).layout
         self._max_bytes = None
 
-        async def ask(member: Member) -> None:
+        async def ask(member: MemberClient) -> None:
             try:
                 info = await member.run(member.current_queue(self.queue))
             except RaftqError:
@@ -311,7 +316,7 @@ class FederatedProducer:
         return []
 
     def _split(
-        self, messages: list[_Submitted], call: Call, error: MessageTooLarge
+        self, messages: list[_Submitted], call: SendCall, error: MessageTooLarge
     ) -> list[_Submitted]:
         """One message failed a list that `submit` had accepted: the limit differs or has changed."""
         failed, receipts = set(error.failed), FederatedReceipts(len(messages), call.done)
@@ -321,7 +326,7 @@ class FederatedProducer:
         self._list_max = max(len(failed) // 2, 1)
         return [message for at, message in enumerate(messages) if at in failed]
 
-    async def _finish(self, call: Call, until: float) -> FederatedReceipts:
+    async def _finish(self, call: SendCall, until: float) -> FederatedReceipts:
         """After a list has timed out, the next ones get only what is left of their own timeout."""
         left, outage = until - self._registry.now(), self._outage
         limit = asyncio.timeout(left if outage else None)

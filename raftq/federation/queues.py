@@ -31,7 +31,7 @@ from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.copying.partition import options_of
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.federation.sending import moving_error
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
@@ -71,7 +71,7 @@ def _on_cluster(letter: DeadLetter, cluster: str) -> FederatedDeadLetter:
     return FederatedDeadLetter(**values, cluster=cluster)
 
 
-def _only_part(name: str, parts: list[Member], argument: str) -> str:
+def _only_part(name: str, parts: list[MemberClient], argument: str) -> str:
     """The cluster to which a bare offset refers. Raises: InvalidArgument if that is ambiguous."""
     if len(parts) > 1:
         raise InvalidArgument(
@@ -193,18 +193,18 @@ class QueueAdministration:
                 f"queue {queue.name!r} exists on {', '.join(present)} with prefer={layout.prefer!r}"
             )
 
-        async def confirm(member: Member) -> QueueSummary:
+        async def confirm(member: MemberClient) -> QueueSummary:
             part = await member.get_queue(queue.name)
             return part if layout.move else await member.create_queue(queue.name, **options)
 
         return _summary(*await self._on_any(queue.name, confirm))
 
-    async def _reach(self, clusters: Sequence[str]) -> list[Member]:
+    async def _reach(self, clusters: Sequence[str]) -> list[MemberClient]:
         members = list(map(self._registry.member, clusters))
         await gather(member.reach() for member in members)
         return members
 
-    async def _parts(self, name: str, cluster: str | None = None) -> list[Member]:
+    async def _parts(self, name: str, cluster: str | None = None) -> list[MemberClient]:
         """The members that hold the queue, or only the one named `cluster`."""
         layout = (await self._registry.fetch(name)).layout
         if layout.move:
@@ -214,7 +214,7 @@ class QueueAdministration:
         return await self._reach(layout.involved if cluster is None else [cluster])
 
     async def _on_any(
-        self, name: str, work: Callable[[Member], Coroutine[Any, Any, Result]]
+        self, name: str, work: Callable[[MemberClient], Coroutine[Any, Any, Result]]
     ) -> tuple[QueueRecord, Result]:
         registry = self._registry
         deadline = registry.now() + registry.timeout
@@ -231,11 +231,11 @@ class QueueAdministration:
             await asyncio.sleep(REFRESH_SECONDS / 5)
 
     async def _on_available(
-        self, clusters: Sequence[str], work: Callable[[Member], Coroutine[Any, Any, Result]]
+        self, clusters: Sequence[str], work: Callable[[MemberClient], Coroutine[Any, Any, Result]]
     ) -> dict[str, Result]:
         found: dict[str, Result] = {}
 
-        async def ask(member: Member) -> None:
+        async def ask(member: MemberClient) -> None:
             with suppress(ConnectionFailed, QueueNotFound):
                 found[member.name] = await member.run(work(member))
 
@@ -250,7 +250,7 @@ class QueueAdministration:
         """List the federated queues. One with no reachable part has the state "unavailable"."""
         queues = await self._registry.list_queues()
         clusters = sorted({name for queue in queues for name in queue.layout.parts})
-        listed = await self._on_available(clusters, Member.list_queues)
+        listed = await self._on_available(clusters, MemberClient.list_queues)
         parts = {(cluster, part.id): part for cluster, some in listed.items() for part in some}
         return [
             _summary(queue, next(filter(None, map(parts.get, queue.layout.parts.items())), None))
@@ -262,7 +262,7 @@ class QueueAdministration:
     ) -> FederatedDescription:
         """Count a subscription's messages over the available parts."""
 
-        def describe(member: Member) -> Coroutine[Any, Any, QueueDescription]:
+        def describe(member: MemberClient) -> Coroutine[Any, Any, QueueDescription]:
             return member.describe_queue(name, subscription=subscription)
 
         queue, first = await self._on_any(name, describe)
@@ -311,7 +311,7 @@ class QueueAdministration:
             raise moving_error(name, queue.layout)
         done: dict[str, QueueSummary] = {}
 
-        async def change(member: Member) -> RaftqError | None:
+        async def change(member: MemberClient) -> RaftqError | None:
             try:
                 await member.reach()
                 done[member.name] = await member.update_queue(name, paused=is_paused)

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 
 _RETRY_SECONDS: Final = 0.05
 Item = TypeVar("Item")
@@ -40,7 +40,7 @@ async def receive(
     registry: Registry,
     queue: str,
     subscription: str,
-    take: Callable[[Member, int], Coroutine[Any, Any, list[Item]]],
+    take: Callable[[MemberClient, int], Coroutine[Any, Any, list[Item]]],
     *,
     max_messages: int,
     wait: float,
@@ -49,7 +49,7 @@ async def receive(
     """Call `take` on each part for what is still wanted. Fails only if no part responds."""
     begun = responded = registry.now()
 
-    async def watch(member: Member, seconds: float) -> None:
+    async def watch(member: MemberClient, seconds: float) -> None:
         with suppress(RaftqError):  # The next `take` reports it.
             await member.run(member.wait_for_messages(queue, subscription, seconds))
 

@@ -11,7 +11,7 @@ from raftq.client.producing.producer import DEFAULT_WINDOW, Results
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import Member, ProducerKey
+from raftq.federation.member import MemberClient, ProducerKey
 from raftq.federation.part_producer import MovedReceipts
 from raftq.placement.federation import Layout
 
@@ -78,13 +78,13 @@ def _pick(value: Any, positions: Sequence[int]) -> Any:
 class _Sent(NamedTuple):
     """A share that a part's producer has accepted."""
 
-    member: Member
+    member: MemberClient
     share: _Share
     key: ProducerKey
     results: Callable[[], Awaitable[Results]]
 
 
-class Call:
+class SendCall:
     """The state of one `send_many`."""
 
     def __init__(
@@ -95,7 +95,7 @@ class Call:
         self.routes = routes
         self.window = window
         self.is_resumable = False
-        """Set it to allow another `Sender.finish` after a cancelled one."""
+        """Set it to allow another `FederatedSender.finish` after a cancelled one."""
         self.is_bounded = True
         """Clear it if no caller waits, so that the timeout starts again while the upload advances."""
         self.in_flight: list[_Sent] = []
@@ -106,7 +106,7 @@ class Call:
         self.is_unknown = False
 
 
-class Sender:
+class FederatedSender:
     """Shared by all sends of a client."""
 
     def __init__(self, registry: Registry) -> None:
@@ -121,7 +121,7 @@ class Sender:
         headers: Any,
         options: dict[str, Any],
         window: int = DEFAULT_WINDOW,
-    ) -> Call:
+    ) -> SendCall:
         """Validate the arguments of `send_many`."""
         registry = self._registry
         if not isinstance(bodies, Sequence) or isinstance(bodies, str | bytes | bytearray):
@@ -133,9 +133,9 @@ class Sender:
         if options and (ids := read_many_options(options, count, registry.home.wall_us()).dedup):
             routes = [key or other for key, other in zip(routes or ids, ids, strict=True)]
         columns = {"bodies": list(bodies), "keys": keys, "headers": headers, **options}
-        return Call(queue, columns, routes, window)
+        return SendCall(queue, columns, routes, window)
 
-    async def finish(self, call: Call) -> FederatedReceipts:
+    async def finish(self, call: SendCall) -> FederatedReceipts:
         """Send the messages of `call` that are neither stored nor in flight, and wait for all."""
         registry, queue, count = self._registry, call.queue, len(call.columns["bodies"])
         left: Sequence[int] = range(count)
@@ -176,7 +176,7 @@ class Sender:
                 return member.unavailable()
         return moving_error(queue, layout)
 
-    def _route(self, call: Call, layout: Layout, left: Sequence[int]) -> list[_Share]:
+    def _route(self, call: SendCall, layout: Layout, left: Sequence[int]) -> list[_Share]:
         available, routes = self._registry.available(layout.writable), call.routes
         if not available:
             call.left += left
@@ -203,7 +203,7 @@ class Sender:
             start = stop
         return shares
 
-    async def _send(self, call: Call, layout: Layout, share: _Share) -> None:
+    async def _send(self, call: SendCall, layout: Layout, share: _Share) -> None:
         member, positions = self._registry.member(share.cluster), share.positions
         key = ProducerKey(layout.parts[share.cluster], share.fails_over, call.window)
         columns = {name: _pick(value, positions) for name, value in call.columns.items()}
@@ -226,15 +226,15 @@ class Sender:
             call.in_flight.append(sent)
             await self._wait(call, sent)
 
-    async def _wait(self, call: Call, sent: _Sent) -> None:
+    async def _wait(self, call: SendCall, sent: _Sent) -> None:
         results = await sent.results()
         call.in_flight.remove(sent)
         self._record(call, sent.member, sent.share, sent.key, results, was_sent=True)
 
     def _record(
         self,
-        call: Call,
-        member: Member,
+        call: SendCall,
+        member: MemberClient,
         share: _Share,
         key: ProducerKey,
         results: Results,

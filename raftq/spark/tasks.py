@@ -22,7 +22,7 @@ Result = TypeVar("Result")
 Rows = Callable[[], Iterator["RecordBatch"]]
 Item = TypeVar("Item")
 Task = Callable[[Item], Coroutine[Any, Any, Result]]
-Step = Callable[[str, int, int | None], None]
+Progress = Callable[[str, int, int | None], None]
 """Reports progress: what is being done, how much is done, and out of how much if that is known."""
 
 DEFAULT_MASTER: Final = "local[*,3]"
@@ -152,4 +152,4 @@ def own_session(master: str, name: str) -> Iterator["SparkSession"]:
 
 
 def no_progress(_text: str, _done: int, _total: int | None) -> None:
-    """A `Step` that shows nothing."""
+    """A `Progress` that shows nothing."""

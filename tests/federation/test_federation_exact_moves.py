@@ -24,7 +24,7 @@ from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.federation.moves import ending
 from raftq.federation.moves.exact import ExactMove
-from raftq.federation.moves.republishing import PartMove
+from raftq.federation.moves.republishing import RepublishingMove
 from raftq.partition_copy import PartitionCopy
 from raftq.wire import operations as ops
 
@@ -591,12 +591,12 @@ def test_a_move_that_began_the_old_way_ends_that_way(step, sequel, without_admin
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
         await client.send_many("q", numbered(3))
-        original = getattr(PartMove, step)
+        original = getattr(RepublishingMove, step)
 
         async def dying(self, *phase):
             await (original(self, *phase) if phase == ("preparing",) else kill())
 
-        monkeypatch.setattr(PartMove, step, dying)
+        monkeypatch.setattr(RepublishingMove, step, dying)
         with pytest.raises(Killed):
             await client.move_queue("q", "b")
         monkeypatch.undo()

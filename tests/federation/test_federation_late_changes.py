@@ -7,7 +7,7 @@ from federation_world import at_level_2, bodies, numbered, simulate, take_all
 
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.federation.moves.republishing import PartMove
+from raftq.federation.moves.republishing import RepublishingMove
 
 pytestmark = pytest.mark.sampled
 
@@ -15,13 +15,13 @@ RETAIN = pytest.mark.parametrize("retain", ["until_settled", "log"])
 
 
 def before_switching(monkeypatch, action):
-    switch = PartMove._switch
+    switch = RepublishingMove._switch
 
     async def delayed(self):
         await action()
         await switch(self)
 
-    monkeypatch.setattr(PartMove, "_switch", delayed)
+    monkeypatch.setattr(RepublishingMove, "_switch", delayed)
 
 
 @RETAIN

@@ -26,7 +26,7 @@ from raftq.queue.structures.spans import Span
 from raftq.raft.entry import Command
 from raftq.spark.audits.activity import Activity
 from raftq.spark.audits.html_report import render_html
-from raftq.spark.audits.lifecycle import NAMES, Outcome, audit_group, check
+from raftq.spark.audits.lifecycle import NAMES, GroupOutcome, audit_group, check
 from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.files.remote import remote_nodes
 from raftq.spark.logs.plan import plan
@@ -284,7 +284,7 @@ def test_a_delivery_from_compacted_history_can_be_acked(tmp_path):
     ],
 )
 def test_event_sequences(kinds, expected):
-    outcome = Outcome(1)
+    outcome = GroupOutcome(1)
     check([Event(kind, 1, 0, 0, 5, 1, 0, "s", delivery=1) for kind in kinds.split()], outcome)
     assert outcome.violations == expected
 

@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq import batch
 from raftq.errors import Corrupted
-from raftq.spark.audits.acknowledged import LetGo, acknowledged
+from raftq.spark.audits.acknowledged import Compaction, acknowledged
 from raftq.spark.audits.history import read_history
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.offsets import offsets
@@ -277,8 +277,8 @@ class Tables:
         self.bounds = spark.createDataFrame(read_history(plan([root])).bounds, _BOUNDS)
 
     def acknowledged(self, *, is_complete=True):
-        let_go = LetGo(self.bounds, self.entries)
-        return acknowledged(self.batches, self.ledger, let_go, is_complete=is_complete)
+        compaction = Compaction(self.bounds, self.entries)
+        return acknowledged(self.batches, self.ledger, compaction, is_complete=is_complete)
 
 
 def told(answer):

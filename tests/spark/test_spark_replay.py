@@ -22,7 +22,7 @@ from raftq.placement.partitioner import partition_for
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import blocks, live
 from raftq.spark.pipeline.export import export
-from raftq.spark.pipeline.measurements import Histogram
+from raftq.spark.pipeline.measurements import LatencyHistogram
 from raftq.spark.pipeline.recordings import archive
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.pipeline.replaying import player
@@ -315,7 +315,7 @@ def test_commands(source, target, tmp_path):
 
 
 def test_percentiles_are_within_one_percent():
-    histogram = Histogram()
+    histogram = LatencyHistogram()
     histogram.record(np.arange(1, 1001) / 1000)
     expected = {"p50": 500, "p90": 900, "p99": 990, "p999": 999, "max": 1000}
     assert histogram.percentiles_ms() == pytest.approx(expected, rel=0.01)

@@ -27,7 +27,7 @@ from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings.archive import MANIFEST, read_manifest
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, Repeats, TargetIds
+from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 from raftq.wire.reading import StoredBatch
 
@@ -275,7 +275,7 @@ def test_records_of_duplicates_span_pages_and_export_runs(cluster, tmp_path, mon
     [(0, [0, 0, 0], False), (1, [0, 1, 0], True), (2, [0, 1, 1], False), (3, [0, 1, 1], True)],
 )
 def test_guessed_duplicates_must_add_up_to_the_discarded_ones(discarded, expected, is_doubtful):
-    repeats = Repeats(10, (0, discarded))
+    repeats = DuplicateMarker(10, (0, discarded))
     marked = repeats.mark(block_of([(at, b"%d" % at, b"x" * 16, 1) for at in (1, 2, 3)]))
     assert (marked[IS_REPEAT].to_pylist(), repeats.is_doubtful) == (expected, is_doubtful)
 
@@ -297,7 +297,10 @@ def block_of(messages, first=0):
 def test_an_id_whose_first_use_may_be_gone_hides_only_equal_messages(first, expected):
     sent = zip((1, 2, 9, 11, 12), (b"a", b"a", b"b", b"b", b"c"), strict=True)
     block = block_of([(at, body, b"x" * 16, 1) for at, body in sent], first)
-    assert Repeats(10, None, has_one_window=True).mark(block)[IS_REPEAT].to_pylist() == expected
+    assert (
+        DuplicateMarker(10, None, has_one_window=True).mark(block)[IS_REPEAT].to_pylist()
+        == expected
+    )
 
 
 def test_an_id_is_sent_again_only_when_the_target_surely_knows_or_has_forgotten_it():

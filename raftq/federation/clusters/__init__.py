@@ -3,5 +3,5 @@
 - `registry`: the home cluster's tables, cached, and a connection to each member.
 - `health`: each member's health and utilization.
 - `tenancy`: gives a part the creator and the quota of its queue.
-- `releasing`: requeues a closing client's messages in the clusters that they have moved to.
+- `requeueing`: requeues a closing client's messages in the clusters that they have moved to.
 """

@@ -15,8 +15,8 @@ from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.ports import SECOND_US, Outside, real_outside
 from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
-from raftq.federation.clusters.releasing import release_moved
-from raftq.federation.member import ClusterClient, Member
+from raftq.federation.clusters.requeueing import requeue_moved
+from raftq.federation.member import ClusterClient, MemberClient
 from raftq.federation.message import FederatedMessage
 from raftq.placement.federation import (
     ClusterRecord,
@@ -76,8 +76,8 @@ class Registry:
         login = parse_url(url).with_login(**{name: options.get(name) for name in _LOGIN})
         self._options = options | _login_options(login)
         self._overrides = {name: dict(given) for name, given in overrides.items()}
-        self._members: dict[str, Member] = {}
-        self._replaced: dict[Member, asyncio.Task[None]] = {}
+        self._members: dict[str, MemberClient] = {}
+        self._replaced: dict[MemberClient, asyncio.Task[None]] = {}
         """Members that are shutting down."""
         self._queues: dict[str, tuple[QueueRecord, float]] = {}
         self._refreshing: dict[str, tuple[asyncio.Task[None], float]] = {}
@@ -128,18 +128,18 @@ class Registry:
             raise unknown_cluster(name, self.clusters)
         return self.clusters[name]
 
-    def member(self, name: str) -> Member:
+    def member(self, name: str) -> MemberClient:
         self.check_open()
         record = self.cluster(name)
         if name not in self._members:
             options = self.options_for(name, record.url)
-            self._members[name] = Member(
+            self._members[name] = MemberClient(
                 record, self._kind, self._wrap_settler, options, self.member_at
             )
             self._members[name].keep_open = self.keep_open
         return self._members[name]
 
-    async def member_at(self, destination: Destination) -> Member | None:
+    async def member_at(self, destination: Destination) -> MemberClient | None:
         """None unless that cluster is registered: no other is given this client's credentials."""
         if destination.cluster not in self.clusters:
             await self.list_clusters()
@@ -271,7 +271,7 @@ class Registry:
         for ended in [ended for task, ended in self._moves.items() if task.cancelling()]:
             await ended.wait()
         if flush or goodbye:
-            await release_moved(list(self._members.values()), goodbye=goodbye)
+            await requeue_moved(list(self._members.values()), goodbye=goodbye)
         self._is_closed = True
         tasks = [task for task, _ in self._refreshing.values()] + list(self._watches.values())
         for task in tasks:

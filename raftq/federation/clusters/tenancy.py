@@ -6,24 +6,24 @@ from typing import Any
 from raftq.client.administration.users import Quota
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
-from raftq.federation.member import Member, log
+from raftq.federation.member import MemberClient, log
 from raftq.ids import QueueId
 from raftq.wire import operations as ops
 
 
-async def _is_admin(member: Member) -> bool:
+async def _is_admin(member: MemberClient) -> bool:
     """False in an open cluster, which has neither creators nor quotas."""
     user = await member.whoami()
     return user.name is not None and user.may("admin")
 
 
-async def _can_record(target: Member, creator: str) -> bool:
+async def _can_record(target: MemberClient, creator: str) -> bool:
     if not await _is_admin(target) or ((await target.status()).get("feature_level") or 1) < 3:
         return False
     return any(each.name == creator for each in await target.list_users())
 
 
-async def check_quotas(source: Member, target: Member, name: str) -> None:
+async def check_quotas(source: MemberClient, target: MemberClient, name: str) -> None:
     """Raises: InvalidArgument if moving the part would lift a quota."""
     if not await _is_admin(source):
         return
@@ -44,7 +44,7 @@ async def check_quotas(source: Member, target: Member, name: str) -> None:
 
 
 async def create_part(
-    source: Member, target: Member, name: str, options: Mapping[str, Any]
+    source: MemberClient, target: MemberClient, name: str, options: Mapping[str, Any]
 ) -> QueueId:
     """Create the queue on `target`, in the name of its creator on `source` if possible."""
     creator = (await source.get_queue(name)).creator
@@ -57,7 +57,7 @@ async def create_part(
     return QueueId((await target.create_queue(name, **options)).id)
 
 
-async def copy_quota(source: Member, target: Member, name: str) -> None:
+async def copy_quota(source: MemberClient, target: MemberClient, name: str) -> None:
     """Also lifts a quota that the target has kept from an earlier queue of this name."""
     if await _is_admin(source) and await _is_admin(target):
         quota, present = await _quota_of(source, name), await _quota_of(target, name)
@@ -70,6 +70,6 @@ async def copy_quota(source: Member, target: Member, name: str) -> None:
             )
 
 
-async def _quota_of(member: Member, name: str) -> Quota:
+async def _quota_of(member: MemberClient, name: str) -> Quota:
     found = (each for each in await member.list_quotas() if each.queue == name)
     return next(found, Quota(queue=name))

@@ -3,7 +3,7 @@
 The target assigns its own offsets and delivery state. For a copy that keeps both, see `raftq.partition_copy`.
 
 - `partition`: the copy itself.
-- `repeats`, `cancellations`: the stored messages that the source does not deliver.
+- `duplicates`, `cancellations`: the stored messages that the source does not deliver.
 - `publish_options`: the queue options under which a message was published.
 - `origin`: the identity of a source, which survives exact moves.
 """

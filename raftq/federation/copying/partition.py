@@ -29,8 +29,8 @@ from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import Busy, OffsetOutOfRange
 from raftq.federation.copying.cancellations import Cancellations
+from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
-from raftq.federation.copying.repeats import Repeats
 from raftq.federation.member import ClusterClient
 from raftq.limits import DELAY_MICROS_MAX
 
@@ -53,7 +53,7 @@ def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
     return options
 
 
-class PartitionCopy:
+class RepublishingCopy:
     """`position` is the next source offset. After an error, make a new one."""
 
     def __init__(
@@ -74,7 +74,7 @@ class PartitionCopy:
         self.history = OptionHistory(PublishOptions.of(self._from.config))
         self.on_gap: Callable[[range], None] = self._refuse_gap
         """Called with offsets that the source no longer stores. They are skipped unless it raises."""
-        self.repeats = Repeats(*source, partition)
+        self.repeats = DuplicateFinder(*source, partition)
         self._cancellations = Cancellations(self._source, self._from.name, partition)
         self.copied_ids: set[bytes] | None = None
         """Every dedup id that the target was given. With None, no ids are copied."""

@@ -13,8 +13,8 @@ from raftq.batch import Batch, read_header
 from raftq.client.partitions import PartitionClient, StoredBatch, gather
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.cancellations import Cancellations
+from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory
-from raftq.federation.copying.repeats import Repeats
 from raftq.federation.mirrors.holds import partition_state
 from raftq.limits import DELAY_MICROS_MAX, SECOND
 from raftq.wire import operations as ops
@@ -82,7 +82,7 @@ class Comparison:
         self._partition = partition
         self._producer = producer
         self._now = self._source.wall_us()
-        self._repeats = Repeats(*source, partition)
+        self._repeats = DuplicateFinder(*source, partition)
 
     async def run(self, offsets: range) -> tuple[Counter[str], list[range]]:
         """The findings in these offsets of the target, and the runs of source offsets in them.
@@ -130,7 +130,7 @@ class Comparison:
         """Release 0.2.0 does not report outcomes, so derive them from what is stored."""
         page = await partition_state(self._target, self._copy.name, self._partition)
         history = OptionHistory.read(page, self._copy.config)
-        repeats, found = Repeats(self._target, self._copy, self._partition), set[int]()
+        repeats, found = DuplicateFinder(self._target, self._copy, self._partition), set[int]()
         async for response in self._target.batches(self._copy, self._partition, offsets):
             found |= await repeats.among(response, offsets, history)
         cancellations = Cancellations(self._target, self._copy.name, self._partition)

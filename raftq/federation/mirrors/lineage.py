@@ -24,7 +24,7 @@ async def _queue_id(client: ClusterClient, queue: QueueInfo) -> str:
     return xxh3_64_hexdigest((await origin(client, queue)).encode())
 
 
-class Lineage:
+class MirrorLineage:
     """The records of one mirror."""
 
     def __init__(self, source: Side, target: Side) -> None:

@@ -19,7 +19,7 @@ from raftq.errors import (
 )
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.origin import origin
-from raftq.federation.copying.partition import PartitionCopy
+from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import ClusterClient, log
 from raftq.federation.mirrors.following import follow, grow, target_options
@@ -33,7 +33,7 @@ from raftq.federation.mirrors.holds import (
     remove_hold,
     target_note,
 )
-from raftq.federation.mirrors.lineage import Lineage
+from raftq.federation.mirrors.lineage import MirrorLineage
 from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.redaction import printable
 from raftq.wire import operations as ops
@@ -62,9 +62,9 @@ class _Session:
 
     queue: QueueInfo
     target_queue: QueueInfo
-    copies: list[PartitionCopy]
+    copies: list[RepublishingCopy]
     hold: Hold
-    lineage: Lineage
+    lineage: MirrorLineage
 
     @property
     def positions(self) -> list[int]:
@@ -181,7 +181,7 @@ class Mirror:
             with suppress(RaftqError):  # The records only guard against a loop.
                 source = self._source, await self._source.current_queue(self._queue)
                 target = self._target, await self._target.current_queue(self._target_queue)
-                await Lineage(source, target).record(set())
+                await MirrorLineage(source, target).record(set())
 
     async def _run_session(self, *, once: bool) -> bool:
         """Returns whether the mirror is done."""
@@ -208,7 +208,7 @@ class Mirror:
                 return True
         return False
 
-    async def _copy(self, session: _Session, copies: list[PartitionCopy]) -> bool:
+    async def _copy(self, session: _Session, copies: list[RepublishingCopy]) -> bool:
         """Copy up to the present ends. Returns False if the session is out of date."""
         source, target, name = self._source, self._target, self._queue
         pages = await gather(partition_state(source, name, copy.partition) for copy in copies)
@@ -253,7 +253,7 @@ class Mirror:
         history = history.assuming(any_size, below=settled)
         return history.assuming(any_size._replace(message_ttl_us=0))
 
-    async def _advance(self, copy: PartitionCopy, target_queue: QueueInfo, end: int) -> None:
+    async def _advance(self, copy: RepublishingCopy, target_queue: QueueInfo, end: int) -> None:
         copy.target_queue = target_queue
         await copy.copy(copy.position, end)
         self._stored[copy.partition] = copy.position
@@ -282,13 +282,13 @@ class Mirror:
         hold = Hold(source, queue.name, name, self._note)
         await hold.check(queue.config)
         other = await self._prepare(queue)
-        lineage = Lineage((source, queue), (target, other))
+        lineage = MirrorLineage((source, queue), (target, other))
         present = await target.bounds(other)
         producer = await producer_name(source, queue)
 
-        async def open_one(partition: int) -> PartitionCopy:
+        async def open_one(partition: int) -> RepublishingCopy:
             counter = self._counter(partition)
-            copy = PartitionCopy((source, queue), (target, other), partition, producer, counter)
+            copy = RepublishingCopy((source, queue), (target, other), partition, producer, counter)
             copy.on_gap = partial(self._on_gap, partition)
             copy.repeats.holds = hold.subscriptions
             if (await copy.open()).position:
@@ -311,7 +311,7 @@ class Mirror:
         self._opened = queue, other
         return _Session(queue, other, copies, hold, lineage)
 
-    async def _closes_loop(self, lineage: Lineage) -> bool:
+    async def _closes_loop(self, lineage: MirrorLineage) -> bool:
         """A mirror of release 0.2.0 records no lineage, but its subscription names its target."""
         reverse = hold_name(await self._source.cluster_id(), self._queue)
         holds = await list_holds(self._target, self._target_queue)
@@ -325,7 +325,7 @@ class Mirror:
 
         return count
 
-    async def _recover(self, copy: PartitionCopy, queue: QueueInfo, end: int) -> int:
+    async def _recover(self, copy: RepublishingCopy, queue: QueueInfo, end: int) -> int:
         """The position according to the target's last batch, if it has forgotten the producer."""
         responses = self._target.batches(queue, copy.partition, range(end - 1, end))
         async with aclosing(responses):

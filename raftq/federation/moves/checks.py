@@ -17,7 +17,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueExists
 from raftq.federation.copying.partition import copied_columns
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.lineage import CURSOR_PREFIX
 from raftq.ids import Partition
@@ -38,8 +38,8 @@ class _LossError(Exception):
 
 async def check_move(
     name: str,
-    sources: list[Member],
-    target: Member,
+    sources: list[MemberClient],
+    target: MemberClient,
     *,
     is_merge: bool,
     is_exact: bool,
@@ -85,7 +85,7 @@ async def check_move(
             ) from None
 
 
-async def _check_ties(source: Member, name: str) -> None:
+async def _check_ties(source: MemberClient, name: str) -> None:
     """What ties a queue to its cluster, however it is moved."""
     for other in await source.list_queues():
         if other.config.get("dead_letter_queue") == name:
@@ -120,7 +120,7 @@ class _PartitionCheck:
 
     def __init__(
         self,
-        source: Member,
+        source: MemberClient,
         queue: QueueInfo,
         partition: int,
         config: Mapping[str, Any],

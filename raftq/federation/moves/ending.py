@@ -20,7 +20,7 @@ from raftq.errors import (
 )
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import copy_quota
-from raftq.federation.member import Member, log
+from raftq.federation.member import MemberClient, log
 from raftq.federation.queues import extend_dead_letter_queue
 from raftq.ids import QueueId
 from raftq.placement.federation import MOVE_LABEL, Move, QueueRecord
@@ -53,14 +53,14 @@ def marked(config: Mapping[str, Any], attempt: int) -> dict[str, Any]:
     return kept | {_LABEL_OPTION: str(attempt)}
 
 
-async def find_queue(member: Member, name: str) -> QueueInfo | None:
+async def find_queue(member: MemberClient, name: str) -> QueueInfo | None:
     try:
         return await member.current_queue(name)
     except QueueNotFound:
         return None
 
 
-async def import_of(member: Member, queue: int) -> ops.MoveStatus | None:
+async def import_of(member: MemberClient, queue: int) -> ops.MoveStatus | None:
     for move in reversed((await member.call(ops.PARTITION_MOVES()))["moves"]):
         if (move["parts"][0]["queue"], move["parts"][0]["source"]) == (queue, 0):
             return move
@@ -68,7 +68,7 @@ async def import_of(member: Member, queue: int) -> ops.MoveStatus | None:
 
 
 async def copy_config(
-    target: Member, queue: QueueId, config: Mapping[str, Any], attempt: int | None
+    target: MemberClient, queue: QueueId, config: Mapping[str, Any], attempt: int | None
 ) -> None:
     """Give an import the source's configuration. With an `attempt` it stays marked and deletable."""
     copied = {k: v for k, v in config.items() if k not in ("colocate_with", _LABEL_OPTION)}
@@ -77,7 +77,7 @@ async def copy_config(
     await target.call(ops.CONFIGURE_IMPORT(id=queue, config=cast("ops.StoredConfig", copied)))
 
 
-async def _end(member: Member, move: int, *, switch: bool) -> bool:
+async def _end(member: MemberClient, move: int, *, switch: bool) -> bool:
     """Returns whether the move is switched, once its groups have followed."""
     row = (await member.call(ops.END_MOVE(move=move, switch=switch)))["move"]
     is_switched, waited = row["phase"] == "switched", 0.0
@@ -123,7 +123,7 @@ async def finish_cancelling(registry: Registry, queue: QueueRecord) -> QueueReco
     return queue
 
 
-async def clean_source(queue: QueueRecord, source: Member) -> None:
+async def clean_source(queue: QueueRecord, source: MemberClient) -> None:
     """Cancel the export of an attempt that is older than this record, in which `source` has a part."""
     found = await source.departure(queue.name, queue.layout.parts[source.name])
     if found.destination is None or found.has_left or found.destination.revision >= queue.revision:
@@ -132,7 +132,7 @@ async def clean_source(queue: QueueRecord, source: Member) -> None:
         await _end(source, found.move, switch=False)
 
 
-async def remove_copy(queue: QueueRecord, target: Member) -> None:
+async def remove_copy(queue: QueueRecord, target: MemberClient) -> None:
     """Delete the target queue of an attempt that is older than this record."""
     copy = await find_queue(target, queue.name)
     attempt = attempt_of(copy) if copy else None
@@ -180,7 +180,7 @@ async def finish(
 
 
 async def _complete_config(
-    registry: Registry, source: Member | None, target: Member, name: str
+    registry: Registry, source: MemberClient | None, target: MemberClient, name: str
 ) -> None:
     """The source refuses updates now, so its configuration is final."""
     copy = await target.current_queue(name)

@@ -30,7 +30,7 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.copying.origin import record_origin
 from raftq.federation.copying.partition import options_of
-from raftq.federation.member import Member, log
+from raftq.federation.member import MemberClient, log
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.moves import ending
 from raftq.federation.moves.ending import attempt_of, copy_config, import_of, marked
@@ -51,7 +51,7 @@ _RESTART_SECONDS: Final = 0.05
 _RESTART_DOUBLINGS_MAX: Final = 10
 
 
-async def obstacle(source: Member, target: Member) -> str | None:
+async def obstacle(source: MemberClient, target: MemberClient) -> str | None:
     """Why a part cannot move exactly between these clusters; None if it can."""
     for member in (source, target):
         if ((await member.status()).get("feature_level") or 1) < _LEVEL:
@@ -83,7 +83,7 @@ async def move_exactly(
             move = Move(source, target, "copying")
 
 
-async def _has_old_receivers(source: Member, queue: QueueRecord) -> bool:
+async def _has_old_receivers(source: MemberClient, queue: QueueRecord) -> bool:
     request = ops.OLD_RECEIVERS(id=QueueId(queue.layout.parts[source.name]))
     return bool((await source.call(request))["count"])
 
@@ -252,7 +252,7 @@ class ExactMove:
             raise QueueExists(f"cluster {target.name!r} has a queue {name!r} of its own")
         return new
 
-    async def _call(self, member: Member, request: ops.Call[Any]) -> Any:
+    async def _call(self, member: MemberClient, request: ops.Call[Any]) -> Any:
         self._is_fencing |= request["do"] == ops.FENCE_PARTITION.name
         if request["do"] == ops.EXPORT_STATE.name and not request["stream"]:
             await self._yield_to_others(request["partition"])
@@ -262,7 +262,7 @@ class ExactMove:
             await asyncio.sleep(_ACTIVATION_SECONDS)
         return await self._send(member, request)
 
-    async def _send(self, member: Member, request: ops.Call[Any]) -> Any:
+    async def _send(self, member: MemberClient, request: ops.Call[Any]) -> Any:
         if not self._is_fencing:
             return await member.call_group(request, member.timeout)
         return await member.run(
@@ -294,7 +294,7 @@ def _side(move: ops.MoveStatus, part: ops.MovedPartition, group: Any) -> ops.InM
     }
 
 
-async def held_messages(member: Member, name: str) -> int:
+async def held_messages(member: MemberClient, name: str) -> int:
     """How many messages of the part some subscription has yet to settle, at least."""
     try:
         rows = (await member.describe_queue(name)).partitions

@@ -31,9 +31,9 @@ from raftq.federation.clusters.registry import STALE_SECONDS, Registry
 from raftq.federation.clusters.tenancy import copy_quota, create_part
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.origin import ORIGIN_PREFIX
-from raftq.federation.copying.partition import PartitionCopy, options_of
+from raftq.federation.copying.partition import RepublishingCopy, options_of
 from raftq.federation.copying.publish_options import OptionHistory
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.wire import operations as ops
@@ -48,7 +48,7 @@ _SWITCH_SECONDS_MAX: Final = 60.0
 _SUBSCRIBE_ATTEMPTS: Final = 20
 
 
-async def adopt_copy(target: Member, name: str) -> int:
+async def adopt_copy(target: MemberClient, name: str) -> int:
     """Remove a copy's placeholder subscription. Returns the queue's id."""
     queue = await target.describe_queue(name)
     if _GUARD in queue.subscriptions:
@@ -60,7 +60,7 @@ async def adopt_copy(target: Member, name: str) -> int:
 
 
 async def close_part(
-    source: Member, name: str, queue: int, destination: Destination | None
+    source: MemberClient, name: str, queue: int, destination: Destination | None
 ) -> None:
     """Turn direct senders away to `destination`, or with None accept them again. Needs feature level 3."""
     request = ops.CLOSE_QUEUE(
@@ -70,7 +70,7 @@ async def close_part(
         await source.call(request)
 
 
-async def wait_for_consumers(registry: Registry, source: Member, name: str) -> None:
+async def wait_for_consumers(registry: Registry, source: MemberClient, name: str) -> None:
     """Once the layout says "copying": wait, for a limited time, until no message is in flight."""
     await asyncio.sleep(STALE_SECONDS + 2 * _POLL_SECONDS)
     visibility = (await source.current_queue(name)).visibility_us / SECOND_US
@@ -82,7 +82,7 @@ async def wait_for_consumers(registry: Registry, source: Member, name: str) -> N
         await asyncio.sleep(_POLL_SECONDS)
 
 
-class PartMove:
+class RepublishingMove:
     """One run of a move; `copied` counts its messages."""
 
     def __init__(
@@ -186,7 +186,7 @@ class PartMove:
             f"move/{await source.cluster_id()}/{old.id}",
         )
         copies = await gather(
-            PartitionCopy((source, old), (target, new), partition, producer, self._count).open()
+            RepublishingCopy((source, old), (target, new), partition, producer, self._count).open()
             for partition in range(len(old.groups))
         )
         held = await source.bounds(old)
@@ -207,7 +207,7 @@ class PartMove:
                         )
                     )
 
-    async def _copy_partition(self, queue: QueueInfo, copy: PartitionCopy, first: int) -> None:
+    async def _copy_partition(self, queue: QueueInfo, copy: RepublishingCopy, first: int) -> None:
         if not copy.position:  # Otherwise an earlier run may have copied any id.
             self._copied_ids[copy.partition] = set()
         copy.copied_ids = self._copied_ids.get(copy.partition)
@@ -230,7 +230,7 @@ class PartMove:
             if not more:
                 return
 
-    async def _subscribe(self, copy: PartitionCopy, name: str, begin: int, expires: int) -> None:
+    async def _subscribe(self, copy: RepublishingCopy, name: str, begin: int, expires: int) -> None:
         """Start a subscription on the target at the copy of source offset `begin`."""
         place: ops.OfPartition = {"name": self._name, "partition": copy.partition}
         fields = ops.SubscribePartition(

@@ -28,18 +28,18 @@ from typing import Final, NamedTuple
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import Answer, findings, joined, summary
+from raftq.spark.audits.answer import QueryResult, findings, joined, summary
 
 NAME: Final = "acknowledged"
 
 _ROW: Final = ("queue", "partition", "index", "row_chain", "row_offset", "row_count")
 
 
-class LetGo(NamedTuple):
+class Compaction(NamedTuple):
     """What tells which entries are gone, and that they were released."""
 
     bounds: DataFrame
-    """One row for each partition of a group: `raftq.spark.audits.history.Bound`."""
+    """One row for each partition of a group: `raftq.spark.audits.history.CompactionBound`."""
     entries: DataFrame
     """What is held; needed of it: group, index, chain."""
 
@@ -47,14 +47,14 @@ class LetGo(NamedTuple):
 def acknowledged(
     batches: DataFrame,
     ledger: DataFrame,
-    let_go: LetGo | None = None,
+    compaction: Compaction | None = None,
     *,
     loads: DataFrame | None = None,
     is_complete: bool = False,
-) -> Answer:
+) -> QueryResult:
     """Needs of batches: node, group, queue, partition, index, base_offset, count, producer, chain,
     chain_ok, checksum_ok, body_released, digest, run_offset, run_count, run_digest, marked, imported,
-    chosen. Without `let_go` no entry is known to be released. `loads` is None if nothing has moved;
+    chosen. Without `compaction` no entry is known to be released. `loads` is None if nothing has moved;
     else it has the queue, partition, index and chain of the entries that loaded a moved state.
     """
     log = _held(batches)
@@ -68,7 +68,7 @@ def acknowledged(
             "group": "row_group",
         }
     )
-    told, originals = _with_release(rows, let_go), log.where("not imported")
+    told, originals = _with_release(rows, compaction), log.where("not imported")
     if loads is None:
         outcomes = _outcomes(told.withColumn("copy_digest", F.lit(None).cast("bigint")), log)
         told = rows
@@ -95,7 +95,7 @@ def acknowledged(
         missing=F.sum(F.when(~good, messages)),
         bodies_compared=F.sum(F.when(good & F.col("is_compared"), messages)),
     )
-    return Answer(found, figures)
+    return QueryResult(found, figures)
 
 
 def _held(batches: DataFrame) -> DataFrame:
@@ -124,15 +124,15 @@ _BATCH: Final = ("group", "queue", "partition", "index", "base_offset", "count",
 _RUN: Final = ("run_offset", "run_count", "run_digest")
 
 
-def _with_release(rows: DataFrame, let_go: LetGo | None) -> DataFrame:
+def _with_release(rows: DataFrame, compaction: Compaction | None) -> DataFrame:
     """The ledger's rows, with whether their entry is held nowhere and was released, all settled."""
-    if let_go is None:
+    if compaction is None:
         return rows.withColumn("is_released", F.expr("false"))
-    bounds = let_go.bounds.dropDuplicates(["group", "queue", "partition"]).select(
+    bounds = compaction.bounds.dropDuplicates(["group", "queue", "partition"]).select(
         "queue", "partition", "released_index", "released", F.col("group").alias("known_group")
     )
     held = (
-        let_go.entries.where("chain is not null")
+        compaction.entries.where("chain is not null")
         .select(F.col("group").alias("known_group"), "index", F.expr("true").alias("is_held"))
         .distinct()
     )

@@ -14,7 +14,7 @@ _PLACES: Final = {
 }
 
 
-class Answer(NamedTuple):
+class QueryResult(NamedTuple):
     """The results of the functions `findings` and `summary`."""
 
     findings: DataFrame

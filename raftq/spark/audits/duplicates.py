@@ -13,12 +13,12 @@ from typing import Final
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import Answer, findings, numbered_summary
+from raftq.spark.audits.answer import QueryResult, findings, numbered_summary
 
 NAME: Final = "duplicates"
 
 
-def duplicates(batches: DataFrame) -> Answer:
+def duplicates(batches: DataFrame) -> QueryResult:
     """Needs of batches: node, group, queue, partition, base_offset, count, producer, epoch, sequence,
     body_released, arrival.
     """
@@ -43,4 +43,4 @@ def duplicates(batches: DataFrame) -> Answer:
         F.col("reach.base_offset"),
     )
     found = findings(twice, NAME, detail)
-    return Answer(found, numbered_summary(batches))
+    return QueryResult(found, numbered_summary(batches))

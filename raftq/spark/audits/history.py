@@ -24,7 +24,7 @@ from raftq.past.directory import Chains
 from raftq.past.moves import EVERYTHING, state_of
 from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.machine_replay import starts, states
-from raftq.spark.logs.plan import Chunk, Planned, by_group
+from raftq.spark.logs.plan import Planned, SegmentChunk, by_group
 from raftq.spark.logs.rows import batch_rows, entry_rows
 from raftq.spark.report import Finding
 from raftq.spark.tasks import IN_PROCESS, Tasks
@@ -35,7 +35,7 @@ Partitions = Sequence[tuple[int, int]]
 _finding = partial(Finding.about, AUDIT)
 
 
-class Beginning(NamedTuple):
+class LogStart(NamedTuple):
     """Where the history of one replica begins, and how much behind that has no body any more."""
 
     node: str
@@ -69,7 +69,7 @@ class Beginning(NamedTuple):
         return _finding(self.node, self.group, str(self), is_note=True)
 
 
-class Bound(NamedTuple):
+class CompactionBound(NamedTuple):
     """Of one partition: the messages in entries up to `released_index` are those below `released`, and
     all of them are settled. `released` is EVERYTHING if the partition was dropped, or has moved since.
     """
@@ -85,38 +85,42 @@ class GroupHistory(NamedTuple):
     """What a group's state machine says about its compacted history."""
 
     group: int
-    bounds: tuple[Bound, ...]
+    bounds: tuple[CompactionBound, ...]
     findings: tuple[Finding, ...]
 
 
-def _bounds(group: int, machine: QueueMachine, partitions: Partitions) -> tuple[Bound, ...]:
+def _bounds(
+    group: int, machine: QueueMachine, partitions: Partitions
+) -> tuple[CompactionBound, ...]:
     """Of the group's partitions, and of those among `partitions` that were dropped or have left."""
     through = machine.released[0]
     found = []
     for kept in machine.kept():
         state = state_of(machine, kept.queue, kept.partition)
         released = EVERYTHING if state is None else state.released
-        found.append(Bound(group, kept.queue, kept.partition, through, released))
+        found.append(CompactionBound(group, kept.queue, kept.partition, through, released))
     known = {(bound.queue, bound.partition) for bound in found}
     for queue, partition in sorted(set(partitions) - known):
         if machine.is_settled(QueueId(queue), Partition(partition), Offset(0), EVERYTHING):
-            found.append(Bound(group, queue, partition, through, EVERYTHING))
+            found.append(CompactionBound(group, queue, partition, through, EVERYTHING))
     return tuple(found)
 
 
-class History(NamedTuple):
+class CompactionHistory(NamedTuple):
     """Of all replicas and groups that have let go of something; empty when none has."""
 
-    beginnings: tuple[Beginning, ...]
+    beginnings: tuple[LogStart, ...]
     groups: tuple[GroupHistory, ...]
     checked: int
     """Messages whose bodies are gone, on all replicas together, and whether they were settled."""
 
     @property
-    def bounds(self) -> list[Bound]:
+    def bounds(self) -> list[CompactionBound]:
         return [bound for group in self.groups for bound in group.bounds]
 
-    def bounds_after(self, activations: Mapping[int, Mapping[tuple[int, int], int]]) -> list[Bound]:
+    def bounds_after(
+        self, activations: Mapping[int, Mapping[tuple[int, int], int]]
+    ) -> list[CompactionBound]:
         """The bounds, given by group the index at which each moved partition last arrived.
 
         Entries before an arrival hold only messages that the move has carried, or that were settled.
@@ -141,7 +145,7 @@ class History(NamedTuple):
         return [finding for group in self.groups for finding in group.findings] + notes
 
 
-def _limit(audit: str, begun: list[Beginning]) -> Finding:
+def _limit(audit: str, begun: list[LogStart]) -> Finding:
     parts = []
     late = [
         f"at entry {found.first_index} on {found.node}" for found in begun if found.first_index > 1
@@ -157,7 +161,7 @@ def _limit(audit: str, begun: list[Beginning]) -> Finding:
 
 def read_history(
     planned: Sequence[Planned], partitions: Partitions = (), tasks: Tasks = IN_PROCESS
-) -> History:
+) -> CompactionHistory:
     """Examine each compacted queue group in a task. `partitions` are those that a ledger names.
 
     A truncated metadata log limits no audit: its snapshot has all that they need.
@@ -170,12 +174,12 @@ def read_history(
     found = tasks.run([partial(_examine, members, partitions) for members in compacted])
     beginnings = tuple(each for shorter, _ in found for each in shorter)
     groups = tuple(group for _, group in found if group is not None)
-    return History(beginnings, groups, sum(each.bodies_released for each in beginnings))
+    return CompactionHistory(beginnings, groups, sum(each.bodies_released for each in beginnings))
 
 
 def _examine(
     members: list[Planned], partitions: Partitions
-) -> tuple[list[Beginning], GroupHistory | None]:
+) -> tuple[list[LogStart], GroupHistory | None]:
     gone = {one.node: list(_stamps_without_body(one)) for one in members}
     begun = [_beginning(one, gone[one.node]) for one in members]
     shorter = [found for found in begun if found.first_index > 1 or found.bodies_released]
@@ -186,16 +190,16 @@ def _stamps_without_body(one: Planned) -> Iterator[tuple[int, Stamp]]:
     """(index, stamp) of the batches of a replica whose bodies are gone."""
     for live in one.replica.ranges:
         if live.not_whole:
-            chunk = Chunk(one.node, one.group, one.directory, live, one.marked_through)
+            chunk = SegmentChunk(one.node, one.group, one.directory, live, one.marked_through)
             for row in entry_rows(chunk):
                 for batch in batch_rows(row, check=False):
                     if batch.body_released:
                         yield row.index, batch.stamp
 
 
-def _beginning(one: Planned, gone: list[tuple[int, Stamp]]) -> Beginning:
+def _beginning(one: Planned, gone: list[tuple[int, Stamp]]) -> LogStart:
     base = one.replica.base
-    return Beginning(
+    return LogStart(
         node=one.node,
         group=one.group,
         first_index=one.replica.first_index,

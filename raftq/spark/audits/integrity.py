@@ -13,12 +13,12 @@ from typing import Final
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import Answer, findings, joined, summary
+from raftq.spark.audits.answer import QueryResult, findings, joined, summary
 
 NAME: Final = "integrity"
 
 
-def integrity(replicas: DataFrame, entries: DataFrame, batches: DataFrame) -> Answer:
+def integrity(replicas: DataFrame, entries: DataFrame, batches: DataFrame) -> QueryResult:
     """Needs of entries: node, group, index, chain_ok, bodies_released, error; of batches: also queue, partition,
     base_offset, checksum_ok.
     """
@@ -47,7 +47,9 @@ def integrity(replicas: DataFrame, entries: DataFrame, batches: DataFrame) -> An
         ),
     )
     found = joined(damage, _holes(replicas, entries), broken, corrupt)
-    return Answer(found, summary(entries, F.count("*"), bodies_released=F.sum("bodies_released")))
+    return QueryResult(
+        found, summary(entries, F.count("*"), bodies_released=F.sum("bodies_released"))
+    )
 
 
 def _holes(replicas: DataFrame, entries: DataFrame) -> DataFrame:

@@ -26,7 +26,7 @@ _FINISHES: Final = frozenset(("acked", "dead", "discarded", FINISHED))
 
 
 @dataclass
-class Outcome:
+class GroupOutcome:
     """Of one group. The counters are by audit; `findings` has the first ones of each."""
 
     group: int
@@ -47,9 +47,9 @@ class Outcome:
             )
 
 
-def audit_group(members: Sequence[Planned]) -> Outcome:
+def audit_group(members: Sequence[Planned]) -> GroupOutcome:
     """Replay one group and check its events."""
-    outcome = Outcome(members[0].group)
+    outcome = GroupOutcome(members[0].group)
     try:
         start, events = group_events(members)
         if start:
@@ -65,7 +65,7 @@ def audit_group(members: Sequence[Planned]) -> Outcome:
     return outcome
 
 
-def check(events: Iterable[Event], outcome: Outcome) -> None:
+def check(events: Iterable[Event], outcome: GroupOutcome) -> None:
     """Check the events of one group, which are in log order."""
     subscriptions = defaultdict[tuple[int, int, str | None], _Subscription](_Subscription)
     for (_, transaction), run in groupby(events, lambda event: (event.index, event.transaction)):
@@ -92,7 +92,7 @@ class _Subscription:
         self._finished = RangeSet()
         self._deliveries = defaultdict[int | None, RangeSet](RangeSet)
 
-    def apply(self, event: Event, outcome: Outcome) -> None:
+    def apply(self, event: Event, outcome: GroupOutcome) -> None:
         if event.event == "delivered":
             self._deliver(event, outcome)
         elif event.event == HELD:
@@ -104,7 +104,7 @@ class _Subscription:
         if event.event in _FINISHES:
             _add(self._finished, event)
 
-    def _deliver(self, event: Event, outcome: Outcome) -> None:
+    def _deliver(self, event: Event, outcome: GroupOutcome) -> None:
         outcome.checked["deliveries"] += event.count
         for taken, when in (
             (self._held, "while an overlapping delivery still held them"),
@@ -118,7 +118,7 @@ class _Subscription:
         _add(self._held, event)
         _add(self._deliveries[event.delivery], event)
 
-    def _settle(self, event: Event, outcome: Outcome) -> None:
+    def _settle(self, event: Event, outcome: GroupOutcome) -> None:
         outcome.checked["settled"] += event.count
         own = self._deliveries[event.delivery]
         for part in own.missing(event.offset, event.stop):
@@ -130,7 +130,7 @@ class _Subscription:
             del self._deliveries[event.delivery]
 
 
-def _check_transaction(events: list[Event], outcome: Outcome) -> None:
+def _check_transaction(events: list[Event], outcome: GroupOutcome) -> None:
     outcome.checked["transactions"] += 1
     ranges = defaultdict[tuple[str, int, int, str | None], RangeSet](RangeSet)
     for event in events:

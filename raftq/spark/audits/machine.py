@@ -37,7 +37,7 @@ _OWN_TASK_ENTRIES: Final = 10_000
 _finding = partial(Finding.about, NAME)
 
 
-class MachineAnswer(NamedTuple):
+class MachineResult(NamedTuple):
     """Findings, and how many entries were replayed on all nodes together."""
 
     findings: list[Finding]
@@ -51,7 +51,7 @@ def machine(
     entries_max: int,
     every: int = CHECKPOINT_ENTRIES,
     tasks: Tasks = IN_PROCESS,
-) -> MachineAnswer:
+) -> MachineResult:
     """Replay each node's logs with a different hash seed, and compare the digests.
 
     Raises: OSError, subprocess.SubprocessError when a process cannot be started or dies.
@@ -163,7 +163,7 @@ def _replay(seed: int, items: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _compared(
     told: dict[str, list[dict[str, Any]]], checked: int, found: list[Finding]
-) -> MachineAnswer:
+) -> MachineResult:
     digests: dict[tuple[int, int], dict[str, str]] = {}
     for node, lines in told.items():
         for line in lines:
@@ -183,4 +183,4 @@ def _compared(
             states = ", ".join(f"{node} has {digest}" for node, digest in sorted(by_node.items()))
             detail = f"the machines differ at entry {index}, or before: {states}"
             found.append(_finding(None, group, detail))
-    return MachineAnswer(found, checked, compared)
+    return MachineResult(found, checked, compared)

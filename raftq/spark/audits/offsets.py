@@ -20,7 +20,7 @@ from pyspark.sql import functions as F  # noqa: N812
 
 from raftq.ids import GENERATION_OFFSETS
 from raftq.past.moves import EVERYTHING
-from raftq.spark.audits.answer import Answer, findings, joined, summary
+from raftq.spark.audits.answer import QueryResult, findings, joined, summary
 
 NAME: Final = "offsets"
 
@@ -32,9 +32,9 @@ def offsets(
     batches: DataFrame,
     ledger: DataFrame | None,
     bounds: DataFrame | None = None,
-) -> Answer:
+) -> QueryResult:
     """Needs of batches: node, group, index, queue, partition, base_offset, count, arrival, imported.
-    `bounds` has a row for each partition of groups that have let go of something: `raftq.spark.audits.history.Bound`.
+    `bounds` has a row for each partition of groups that have let go of something: `raftq.spark.audits.history.CompactionBound`.
     """
     known = batches.where("base_offset is not null")
     in_order = Window.partitionBy(*_PARTITION, "arrival", "imported").orderBy(
@@ -65,7 +65,7 @@ def offsets(
     if ledger is not None:
         found = joined(found, _short_ends(known, ledger, bounds))
     partitions = F.countDistinct("queue", "partition")
-    return Answer(found, summary(known, F.count("*"), partitions=partitions))
+    return QueryResult(found, summary(known, F.count("*"), partitions=partitions))
 
 
 def _with_first(batches: DataFrame, replicas: DataFrame, bounds: DataFrame | None) -> DataFrame:

@@ -11,7 +11,7 @@ from typing import Final
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import Answer, findings, numbered_summary
+from raftq.spark.audits.answer import QueryResult, findings, numbered_summary
 
 NAME: Final = "order"
 
@@ -27,7 +27,7 @@ def suspicions(batches: DataFrame) -> DataFrame:
     return _out_of_order(numbered, _LANE, "base_offset").select(*_LANE).distinct()
 
 
-def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -> Answer:
+def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -> QueryResult:
     """Needs of batches: producer, base_offset, count, body_released. `messages` may be None when there
     are no suspects; needs of them: the places, arrival, producer, epoch,
     sequence, offset, key_hash.
@@ -35,7 +35,7 @@ def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -
     total = numbered_summary(batches)
     if messages is None:
         nothing = findings(suspects.where("false"), NAME, F.lit(""))
-        return Answer(nothing, total)
+        return QueryResult(nothing, total)
     looked_at = messages.join(F.broadcast(suspects), list(_LANE), "left_semi")
     lanes = looked_at.withColumn("key_hash", F.coalesce("key_hash", F.lit(0)))
     wrong = _out_of_order(lanes, (*_LANE, "key_hash"), "offset")
@@ -47,7 +47,7 @@ def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -
         F.col("latest.sequence"),
         F.col("latest.epoch"),
     )
-    return Answer(findings(wrong, NAME, detail), total)
+    return QueryResult(findings(wrong, NAME, detail), total)
 
 
 def _out_of_order(rows: DataFrame, lane: tuple[str, ...], place: str) -> DataFrame:

@@ -9,11 +9,11 @@ at its beginning, or that has let go of bodies, is named in a note.
 No query either: a machine is asked (`raftq.spark.audits.history`).
 """
 
-from raftq.spark.audits.history import History
+from raftq.spark.audits.history import CompactionHistory
 from raftq.spark.report import Finding
 
 
-def released(history: History) -> tuple[list[Finding], int, dict[str, int]]:
+def released(history: CompactionHistory) -> tuple[list[Finding], int, dict[str, int]]:
     """Findings, how many messages have no body (on all replicas together), and figures."""
     figures = {
         "replicas": len(history.beginnings),

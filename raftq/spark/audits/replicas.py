@@ -20,14 +20,14 @@ from typing import Final
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import Answer, findings, joined, summary
+from raftq.spark.audits.answer import QueryResult, findings, joined, summary
 
 NAME: Final = "replicas"
 
 
 def replicas(
     replica_table: DataFrame, entries: DataFrame, unknown_majorities: Sequence[int] = ()
-) -> Answer:
+) -> QueryResult:
     """Needs of entries: node, group, index, kind, commands, chain, chain_ok, marked."""
     marked = entries.where("marked and chain is not null")
     held = marked.groupBy("group", "index").agg(
@@ -40,7 +40,7 @@ def replicas(
     # What differs is rare: only that is listed node by node.
     differs = "lowest != highest or (is_right_somewhere and not is_right_everywhere)"
     different = marked.join(F.broadcast(held.where(differs)), ["group", "index"])
-    return Answer(
+    return QueryResult(
         joined(
             _diverged(different.where("lowest != highest")),
             _other_bytes(different.where("lowest = highest and not chain_ok")),

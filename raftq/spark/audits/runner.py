@@ -23,8 +23,8 @@ from raftq.spark.audits import (
     replicas,
 )
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.answer import Answer
-from raftq.spark.audits.history import History, read_history
+from raftq.spark.audits.answer import QueryResult
+from raftq.spark.audits.history import CompactionHistory, read_history
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.moves import moves
 from raftq.spark.audits.released import released
@@ -54,7 +54,7 @@ _AT_ONCE: Final = 3
 """Audits that run concurrently: Spark plans one while it computes another."""
 
 
-class Tables(NamedTuple):
+class AuditTables(NamedTuple):
     """The inputs of the audits that are queries."""
 
     replicas: DataFrame
@@ -76,7 +76,7 @@ def questions(
     *,
     machine_entries_max: int,
     is_complete: bool,
-) -> Iterator["Questions"]:
+) -> Iterator["AuditRunner"]:
     """Cache the log headers and size the session's shuffles for them, until the block ends."""
     planned = logs.planned
     named = (
@@ -96,7 +96,7 @@ def questions(
         spark.conf.set(_SHUFFLE, partitions)
         listed = replica_columns(planned, arrow_schema(schema_of(REPLICAS)))
         in_entry = ("node", "group", "`index`", "chain", "chain_ok", "marked", "inline(batches)")
-        tables = Tables(
+        tables = AuditTables(
             replicas=spark.createDataFrame(pa.Table.from_batches([listed])).coalesce(1),
             entries=entries.drop("batches"),
             batches=entries.selectExpr(*in_entry),
@@ -106,7 +106,7 @@ def questions(
         )
         pool = ThreadPoolExecutor(_AT_ONCE)
         stack.callback(pool.shutdown, cancel_futures=True)
-        yield Questions(
+        yield AuditRunner(
             spark, tasks, pool, logs, history, copies, tables, machine_entries_max, is_complete
         )
 
@@ -125,16 +125,16 @@ def _headers(
 
 
 @dataclass(frozen=True, slots=True)
-class Questions:
+class AuditRunner:
     """Runs audits on one set of logs."""
 
     spark: SparkSession
     tasks: Tasks
     pool: ThreadPoolExecutor
     logs: Logs
-    history: History
+    history: CompactionHistory
     copies: list[GroupCopies]
-    tables: Tables
+    tables: AuditTables
     machine_entries_max: int
     ledger_is_complete: bool
     activity: Activity = field(default_factory=Activity)
@@ -160,7 +160,7 @@ class Questions:
             for name in names
         }
 
-    def _replay(self) -> tuple[list[lifecycle.Outcome], float]:
+    def _replay(self) -> tuple[list[lifecycle.GroupOutcome], float]:
         begun = time.monotonic()
         groups = by_group(one for one in self.logs.planned if one.group != METADATA_GROUP)
         outcomes = self.tasks.run(
@@ -197,7 +197,7 @@ class Questions:
         findings = (*summary.findings, *limits)[:FINDINGS_MAX]
         return replace(summary, findings=findings, notes=summary.notes + len(limits))
 
-    def _query(self, name: str) -> Answer:
+    def _query(self, name: str) -> QueryResult:
         replica_table, entries, batches, ledger, bounds, loads = self.tables
         if name == "integrity":
             return integrity.integrity(replica_table, entries, batches)
@@ -211,12 +211,12 @@ class Questions:
             return self._order()
         assert name == "acknowledged"
         assert ledger is not None
-        let_go = None if bounds is None else acknowledged.LetGo(bounds, entries)
+        compaction = None if bounds is None else acknowledged.Compaction(bounds, entries)
         return acknowledged.acknowledged(
-            batches, ledger, let_go, loads=loads, is_complete=self.ledger_is_complete
+            batches, ledger, compaction, loads=loads, is_complete=self.ledger_is_complete
         )
 
-    def _order(self) -> Answer:
+    def _order(self) -> QueryResult:
         """Messages are read only from queues whose batches are out of order."""
         batches = self.tables.batches
         suspects = order.suspicions(batches)
@@ -231,7 +231,9 @@ class Questions:
         return order.order(batches, suspects, messages)
 
 
-def _summary_from(replay: Future[tuple[list[lifecycle.Outcome], float]], name: str) -> AuditSummary:
+def _summary_from(
+    replay: Future[tuple[list[lifecycle.GroupOutcome], float]], name: str
+) -> AuditSummary:
     outcomes, seconds = replay.result()
     found = [finding for each in outcomes for finding in each.findings if finding.audit == name]
     summary = _listed(name, found, sum(each.checked[name] for each in outcomes), {})
@@ -253,7 +255,7 @@ def _listed(name: str, found: list[Finding], checked: int, figures: dict[str, in
     )
 
 
-def _collected(name: str, answer: Answer) -> AuditSummary:
+def _collected(name: str, answer: QueryResult) -> AuditSummary:
     """The findings of an audit, and how many there are: one query, unless there are very many."""
     first = answer.findings.limit(FINDINGS_MAX + 1)
     *rows, total = first.unionByName(answer.summary, allowMissingColumns=True).collect()

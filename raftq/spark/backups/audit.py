@@ -12,16 +12,16 @@ from raftq.past.coverage import Coverage
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.scan import (
-    Expected,
+    ExpectedOffsets,
+    LedgerReceipt,
     Needs,
-    Receipt,
     Scanned,
     ScanPieces,
     ScanState,
     run_scans,
 )
 from raftq.spark.backups.shares import Place
-from raftq.spark.backups.verdict import BACKUP_AUDITS, PartitionAudit, Promises, Tally
+from raftq.spark.backups.verdict import BACKUP_AUDITS, AuditTally, PartitionAudit, PartitionLedger
 from raftq.spark.report import AUDITS, AuditReport
 from raftq.spark.tasks import Tasks
 
@@ -74,9 +74,9 @@ class BackupAudit:
         self._repository = location.open()
         name = location.name or next(reversed(self._repository.backups()), None)
         self._location = location._replace(name=name)
-        self._tally = Tally()
+        self._tally = AuditTally()
         self._manifest: Manifest | None = None
-        self._receipts: dict[Key, list[Receipt]] = {}
+        self._receipts: dict[Key, list[LedgerReceipt]] = {}
         self._producers: dict[int, set[int]] = {}
         """Those that the ledgers name, by queue."""
         self._tally.checked["integrity"] += 1
@@ -93,13 +93,13 @@ class BackupAudit:
         return self._manifest.size if self._manifest else 0
 
     def _read_receipts(self, ledgers: "Ledgers") -> None:
-        found: dict[Key, dict[Receipt, None]] = {}
+        found: dict[Key, dict[LedgerReceipt, None]] = {}
         names = ["queue", "partition", "base_offset", "count", "digest", "producer"]
         for rows in ledgers.rows.select(names).to_batches():
             columns = (each.to_pylist() for each in rows.columns)
             for queue, partition, offset, count, digest, producer in zip(*columns, strict=True):
                 if count:
-                    receipt = Receipt(offset, offset + count, digest)
+                    receipt = LedgerReceipt(offset, offset + count, digest)
                     found.setdefault((queue, partition), {})[receipt] = None
                 self._producers.setdefault(queue, set()).add(producer % (1 << 64))
         self._receipts = {key: sorted(each, key=lambda r: r[:2]) for key, each in found.items()}
@@ -158,7 +158,9 @@ class BackupAudit:
             )
             first, stop = (bisect_left(receipts, at, key=lambda r: r.start) for at in bounds)
             digested = [each for each in receipts[first:stop] if each.digest is not None]
-            expected = None if told is None else Expected(producers, list(told.covered(*bounds)))
+            expected = (
+                None if told is None else ExpectedOffsets(producers, list(told.covered(*bounds)))
+            )
             yield ScanPieces(share, digested, expected)
 
     def _check_partitions(self, manifest: Manifest, tasks: Tasks) -> int:
@@ -182,11 +184,11 @@ class BackupAudit:
             messages += partition.messages
         return messages
 
-    def _promises(self, place: Place) -> Promises | None:
+    def _promises(self, place: Place) -> PartitionLedger | None:
         if self._claims.ledgers is None:
             return None
         receipts = self._receipts.pop((place.queue, place.partition), [])
-        return Promises(receipts, self._claims.is_before_cut)
+        return PartitionLedger(receipts, self._claims.is_before_cut)
 
     def _coverage(self, manifest: Manifest) -> Coverage:
         """Call it last: the receipts that are left name partitions that the backup lacks."""

@@ -11,13 +11,13 @@ from raftq.backup.repository import Repository
 from raftq.errors import Corrupted, ProtocolError
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
-from raftq.spark.backups.shares import Place, Share
+from raftq.spark.backups.shares import BackupShare, Place
 
 Ranges = list[tuple[int, int]]
 _UNSIGNED = (1 << 64) - 1
 
 
-class Receipt(NamedTuple):
+class LedgerReceipt(NamedTuple):
     """The offsets in a row of a ledger, and the digest of their bodies if it has one."""
 
     start: int
@@ -25,7 +25,7 @@ class Receipt(NamedTuple):
     digest: int | None
 
 
-class Run(NamedTuple):
+class SequenceRun(NamedTuple):
     """Consecutive sequence numbers of one producer, and the offset of the first."""
 
     producer: int
@@ -35,7 +35,7 @@ class Run(NamedTuple):
     offset: int
 
 
-class Expected(NamedTuple):
+class ExpectedOffsets(NamedTuple):
     """These producers sent nothing but these offsets. No producers stands for all."""
 
     producers: Collection[int]
@@ -50,10 +50,10 @@ class Scanned:
     """The first offset of each piece that is not intact, and why."""
     offsets: Ranges = field(default_factory=list)
     batches: int = 0
-    runs: list[Run] = field(default_factory=list)
+    runs: list[SequenceRun] = field(default_factory=list)
     phantoms: Ranges = field(default_factory=list)
-    """The offsets that were not `Expected`."""
-    altered: list[Receipt] = field(default_factory=list)
+    """The offsets that were not `ExpectedOffsets`."""
+    altered: list[LedgerReceipt] = field(default_factory=list)
     compared: int = 0
     """The messages whose bodies have the digest of their receipt."""
 
@@ -68,14 +68,14 @@ class Needs(NamedTuple):
 class ScanPieces(NamedTuple):
     """Verifies a share, and compares its bodies with receipts."""
 
-    share: Share
-    receipts: Sequence[Receipt]
+    share: BackupShare
+    receipts: Sequence[LedgerReceipt]
     """Those with a digest that begin in the share, by offset."""
-    expected: Expected | None
+    expected: ExpectedOffsets | None
 
     def run(self, repository: Repository) -> Scanned:
         found = Scanned()
-        digests, runs = _Digests(self.receipts, found), dict[tuple[int, int], list[Run]]()
+        digests, runs = _Digests(self.receipts, found), dict[tuple[int, int], list[SequenceRun]]()
         producers, offsets = self.expected or ((), [])
         told = shares.union(offsets)
         for piece in self.share.pieces:
@@ -122,21 +122,21 @@ def run_scans(
     return [each.run(repository) for each in scans]
 
 
-def _add_run(runs: list[Run], offset: int, header: batch.Header) -> None:
+def _add_run(runs: list[SequenceRun], offset: int, header: batch.Header) -> None:
     """`runs` are those of the batch's producer and epoch."""
     stop = header.sequence + header.count
     if runs and runs[-1].stop == header.sequence:
         runs[-1] = runs[-1]._replace(stop=stop)
     else:
-        runs.append(Run(header.producer, header.epoch, header.sequence, stop, offset))
+        runs.append(SequenceRun(header.producer, header.epoch, header.sequence, stop, offset))
 
 
 class _Digests:
     """Compares receipts with batches that arrive by offset. A receipt may span several."""
 
-    def __init__(self, receipts: Sequence[Receipt], found: Scanned) -> None:
+    def __init__(self, receipts: Sequence[LedgerReceipt], found: Scanned) -> None:
         self._waiting = list(reversed(receipts))
-        self._begun: list[tuple[Receipt, int, xxh3_64]] = []
+        self._begun: list[tuple[LedgerReceipt, int, xxh3_64]] = []
         """Each with the offset that it needs next."""
         self._found = found
 

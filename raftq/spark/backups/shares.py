@@ -29,7 +29,7 @@ class Place(NamedTuple):
     group: int | None
 
 
-class Share(NamedTuple):
+class BackupShare(NamedTuple):
     """Consecutive pieces of one partition."""
 
     place: Place
@@ -72,15 +72,15 @@ def lacking(manifest: Manifest, queue: str) -> str:
     return f"backup {manifest.name} lacks the messages of queue {queue!r}, which was being imported"
 
 
-def split(place: Place, saved: SavedPartition) -> Iterator[Share]:
+def split(place: Place, saved: SavedPartition) -> Iterator[BackupShare]:
     """Shares that fit a task. A partition without pieces has one."""
     first = size = 0
     for at, piece in enumerate(saved.pieces):
         if size >= TASK_BYTES:
-            yield Share(place, saved.pieces[first:at])
+            yield BackupShare(place, saved.pieces[first:at])
             first, size = at, 0
         size += piece.size + _FILE_BYTES
-    yield Share(place, saved.pieces[first:])
+    yield BackupShare(place, saved.pieces[first:])
 
 
 def pack(weights: Iterable[int]) -> list[slice]:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftq.backup.manifest import SavedPartition
-from raftq.spark.backups.scan import Needs, Receipt, Run, Scanned
+from raftq.spark.backups.scan import LedgerReceipt, Needs, Scanned, SequenceRun
 from raftq.spark.backups.shares import Place, union
 from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
 
@@ -18,14 +18,14 @@ BACKUP_AUDITS: Final = {
 }
 
 
-class Promises(NamedTuple):
+class PartitionLedger(NamedTuple):
     """What the ledgers say about one partition."""
 
-    receipts: Sequence[Receipt]
+    receipts: Sequence[LedgerReceipt]
     are_before_cut: bool
 
 
-class Tally:
+class AuditTally:
     """The results of all audits so far."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class PartitionAudit:
 
     def __init__(
         self,
-        tally: Tally,
+        tally: AuditTally,
         place: Place,
         saved: SavedPartition,
         state: Needs | str,
@@ -79,7 +79,7 @@ class PartitionAudit:
     def _violation(self, audit: str, offset: int | None, detail: str) -> None:
         self._tally.violation(audit, self._place, offset, detail)
 
-    def run(self, promises: Promises | None) -> None:
+    def run(self, promises: PartitionLedger | None) -> None:
         self._integrity()
         self._offsets()
         self._needed_messages()
@@ -122,7 +122,7 @@ class PartitionAudit:
 
     def _duplicates(self) -> None:
         self._tally.checked["duplicates"] += sum(scan.batches for scan in self._scans)
-        furthest: Run | None = None
+        furthest: SequenceRun | None = None
         for run in sorted(run for scan in self._scans for run in scan.runs):
             if furthest is None or furthest[:2] != run[:2]:
                 furthest = run
@@ -136,7 +136,7 @@ class PartitionAudit:
             if run.stop > furthest.stop:
                 furthest = run
 
-    def _acknowledged(self, promises: Promises) -> None:
+    def _acknowledged(self, promises: PartitionLedger) -> None:
         figures = self._tally.figures["acknowledged"]
         figures["bodies_compared"] += sum(scan.compared for scan in self._scans)
         altered = {receipt for scan in self._scans for receipt in scan.altered}

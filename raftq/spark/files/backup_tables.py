@@ -14,7 +14,7 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Offset, Partition, QueueId
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
-from raftq.spark.backups.shares import Place, Share
+from raftq.spark.backups.shares import BackupShare, Place
 from raftq.spark.files.columns import batch_columns
 from raftq.spark.files.messages import message_columns
 from raftq.spark.files.options import FileOptions
@@ -40,7 +40,7 @@ class BackupScan:
     fails: bool
     rows_at_once: int
 
-    def read(self, portion: Sequence[Share]) -> Iterator[pa.RecordBatch]:
+    def read(self, portion: Sequence[BackupShare]) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set; OSError."""
         repository = self.location.open()
         stored = [field for field in self.schema if field.name not in _OF_LOGS]

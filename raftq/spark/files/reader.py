@@ -59,7 +59,7 @@ class TableScan:
     choice: Choice = field(default_factory=partial(choose, ()))
     all_copies: bool = False
 
-    def read(self, portion: plan.Portion) -> Iterator[pa.RecordBatch]:
+    def read(self, portion: plan.LogPortion) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set."""
         columns = frozenset(self.schema.names)
         entries = (self._checked(row) for chunk in portion.chunks for row in entry_rows(chunk))

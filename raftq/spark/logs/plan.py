@@ -26,9 +26,9 @@ from raftq.past.location import Location
 from raftq.storage.reader import LiveRange, Replica
 
 __all__ = [
-    "Chunk",
+    "LogPortion",
     "Planned",
-    "Portion",
+    "SegmentChunk",
     "by_group",
     "catalog_of",
     "data_directories",
@@ -60,12 +60,12 @@ class Planned(NamedTuple):
     lost_after: int = 0
     """A sealed segment whose successor is missing, or 0."""
 
-    def chunks(self) -> Iterator["Chunk"]:
+    def chunks(self) -> Iterator["SegmentChunk"]:
         for live in self.replica.ranges:
-            yield Chunk(self.node, self.group, self.directory, live, self.marked_through)
+            yield SegmentChunk(self.node, self.group, self.directory, live, self.marked_through)
 
 
-class Chunk(NamedTuple):
+class SegmentChunk(NamedTuple):
     """A live range of one segment."""
 
     node: str
@@ -77,10 +77,10 @@ class Chunk(NamedTuple):
     """The entry indexes to read; None for all."""
 
 
-class Portion(NamedTuple):
+class LogPortion(NamedTuple):
     """What one task reads."""
 
-    chunks: tuple[Chunk, ...]
+    chunks: tuple[SegmentChunk, ...]
 
 
 def plan(directories: Iterable[str | Path], groups: frozenset[int] | None = None) -> list[Planned]:
@@ -149,17 +149,17 @@ def _common(one: Chains, other: Chains, limit: int) -> int:
     return equal
 
 
-def portions(planned: Sequence[Planned], nodes: frozenset[str] | None = None) -> list[Portion]:
+def portions(planned: Sequence[Planned], nodes: frozenset[str] | None = None) -> list[LogPortion]:
     """Tasks that read all replicas, or those on `nodes`."""
     return pack(
         chunk for one in planned if nodes is None or one.node in nodes for chunk in one.chunks()
     )
 
 
-def pack(chunks: Iterable[Chunk]) -> list[Portion]:
+def pack(chunks: Iterable[SegmentChunk]) -> list[LogPortion]:
     """Pack chunks into tasks, keeping their order."""
-    packed: list[Portion] = []
-    waiting: list[Chunk] = []
+    packed: list[LogPortion] = []
+    waiting: list[SegmentChunk] = []
     load = 0.0
     for chunk in chunks:
         live = chunk.live
@@ -168,11 +168,11 @@ def pack(chunks: Iterable[Chunk]) -> list[Portion]:
             (live.last_index - live.first_index + 1) / PORTION_ENTRIES,
         )
         if waiting and load + share > 1:
-            packed.append(Portion(tuple(waiting)))
+            packed.append(LogPortion(tuple(waiting)))
             waiting, load = [], 0.0
         waiting.append(chunk)
         load += share
-    return [*packed, Portion(tuple(waiting))] if waiting else packed
+    return [*packed, LogPortion(tuple(waiting))] if waiting else packed
 
 
 def by_group(planned: Iterable[Planned]) -> dict[int, list[Planned]]:
@@ -195,7 +195,7 @@ def most_recent(members: Sequence[Planned]) -> Planned:
     return max(ends.values(), key=position) if len(ends) > 1 else next(iter(ends.values()))
 
 
-def distinct_chunks(planned: Sequence[Planned]) -> Iterator[Chunk]:
+def distinct_chunks(planned: Sequence[Planned]) -> Iterator[SegmentChunk]:
     """Chunks that hold each entry once, in log order within each group.
 
     They come from the most recent replica. Others supply the entries and bodies it no longer has.
@@ -212,7 +212,7 @@ def distinct_chunks(planned: Sequence[Planned]) -> Iterator[Chunk]:
                 offers.append(((compacted, one is not best), held, chunk))
         offers.sort(key=lambda offer: offer[0])
         borders = sorted({index for _, held, _ in offers for index in (held.start, held.stop)})
-        sources: dict[int, Chunk] = {}
+        sources: dict[int, SegmentChunk] = {}
         for _, held, chunk in offers:
             for start in borders[
                 bisect_left(borders, held.start) : bisect_left(borders, held.stop)

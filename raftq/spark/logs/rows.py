@@ -18,15 +18,15 @@ from raftq.batch import Header, Stamp
 from raftq.errors import Corrupted, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, QueueId
 from raftq.past.location import open_file
-from raftq.spark.logs.plan import Chunk
+from raftq.spark.logs.plan import SegmentChunk
 from raftq.storage.reader import FoundEntry, commands, entries_in, replaced
 
 __all__ = [
     "KINDS",
     "NO_STAMP",
     "BatchRow",
+    "BatchRun",
     "EntryRow",
-    "Run",
     "batch_rows",
     "blobs_start",
     "bodies_of",
@@ -45,7 +45,7 @@ class EntryRow(NamedTuple):
     Without an entry the bytes at `index` could not be read, and `error` says why.
     """
 
-    chunk: Chunk
+    chunk: SegmentChunk
     index: int  # type: ignore[assignment]  # Hides a method of tuples that nobody needs.
     found: FoundEntry | None
     chain_ok: bool | None
@@ -74,7 +74,7 @@ class BatchRow(NamedTuple):
     header: Header | None
     checksum_ok: bool | None
     error: str | None
-    run: "Run | None" = None
+    run: "BatchRun | None" = None
     body_released: bool = False
     queue_name: str | None = None
     chosen: bool = True
@@ -92,7 +92,7 @@ class BatchRow(NamedTuple):
         return None if self.row.found is None else self.row.found.entry.log_time
 
 
-class Run(NamedTuple):
+class BatchRun(NamedTuple):
     """Neighbours of one partition in one entry; `digest` is over all their bodies, joined."""
 
     base_offset: int
@@ -100,7 +100,7 @@ class Run(NamedTuple):
     digest: int
 
 
-def entry_rows(chunk: Chunk) -> Iterator[EntryRow]:
+def entry_rows(chunk: SegmentChunk) -> Iterator[EntryRow]:
     """The entries of a chunk, in order. What lies behind bytes that are not understood is lost."""
     live = chunk.live
     before = live.first_index - 1
@@ -185,7 +185,7 @@ def with_runs(rows: list[BatchRow]) -> list[BatchRow]:
     return rows
 
 
-def _runs(rows: list[BatchRow]) -> Iterator[tuple[Run, list[int]]]:
+def _runs(rows: list[BatchRow]) -> Iterator[tuple[BatchRun, list[int]]]:
     by_partition: dict[tuple[int, int], list[int]] = {}
     for position, row in enumerate(rows):
         if row.header is not None:
@@ -202,14 +202,14 @@ def _runs(rows: list[BatchRow]) -> Iterator[tuple[Run, list[int]]]:
             start = end
 
 
-def _run(rows: list[BatchRow]) -> Run:
+def _run(rows: list[BatchRow]) -> BatchRun:
     hasher = xxh3_64()
     for row in rows:
         assert row.header is not None
         hasher.update(bodies_of(row.data, row.header))
     first, last = rows[0].stamp, rows[-1].stamp
     count = last.base_offset + last.count - first.base_offset
-    return Run(first.base_offset, count, hasher.intdigest())
+    return BatchRun(first.base_offset, count, hasher.intdigest())
 
 
 NO_STAMP = Stamp(QueueId(-1), Partition(-1), Offset(-1), 0, 0)

@@ -15,7 +15,7 @@ _COUNTER_OPENER: Final = 1
 _PAGE_LETTERS: Final = 500
 
 
-class ProducerState(NamedTuple):
+class ProducerPosition(NamedTuple):
     """How far a named producer has come in one partition."""
 
     producer: int
@@ -44,14 +44,14 @@ class PipelineClient(PartitionClient):
 
     async def producer_state(
         self, queue: QueueInfo, partition: int, name: str
-    ) -> ProducerState | None:
+    ) -> ProducerPosition | None:
         """Look at a named producer without fencing it; None if it does not exist."""
         # With its id as the opener, a producer that this request creates can be evicted.
         producer = producer_id(name)
         reply = await self._open(queue, partition, producer, producer, 0)
         if reply["opened"]:
             return None
-        return ProducerState(producer, reply["last_sequence"] + 1, reply.get("last_offset", -1))
+        return ProducerPosition(producer, reply["last_sequence"] + 1, reply.get("last_offset", -1))
 
     async def _open(
         self, queue: QueueInfo, partition: int, producer: int, opener: int, minimum: int

@@ -59,7 +59,7 @@ def export(
     allow_gaps: bool = False,
     spark: SparkSession | None = None,
     master: str = spark_tasks.DEFAULT_MASTER,
-    progress: spark_tasks.Step = spark_tasks.no_progress,
+    progress: spark_tasks.Progress = spark_tasks.no_progress,
 ) -> ExportReport:
     """Add the messages of `source` that the export in `to` does not hold yet.
 
@@ -140,10 +140,10 @@ def _is_empty(root: Location) -> bool:
     return all(name.startswith((".", s3_files.LOCKS)) for name, _ in root.store.walk())
 
 
-def _prepare(root: Location, recording: Recording) -> archive.Manifest:
+def _prepare(root: Location, recording: Recording) -> archive.ExportManifest:
     """Enter the recording's queues in the manifest."""
     exists = (root / archive.MANIFEST).exists()
-    manifest = archive.read_manifest(root) if exists else archive.Manifest({})
+    manifest = archive.read_manifest(root) if exists else archive.ExportManifest({})
     for name, queue in recording.queues.items():
         known = manifest.queues.setdefault(
             name, archive.ExportedQueue(queue.id, queue.partitions, queue.config)
@@ -208,7 +208,7 @@ async def _call(root: Location, work: Callable[..., None], *arguments: Any) -> N
 
 
 def _summary(
-    name: str, partitions: list[archive.ExportedPartition], before: set[archive.Part]
+    name: str, partitions: list[archive.ExportedPartition], before: set[archive.ExportedFile]
 ) -> QueueExport:
     parts = [part for each in partitions if each.key[0] == name for part in each.parts]
     added = [part for part in parts if part not in before]

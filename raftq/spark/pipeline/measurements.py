@@ -13,7 +13,7 @@ _POINTS_MAX: Final = 200
 _PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p999": 0.999, "max": 1.0}
 
 
-class Histogram(Counter[int]):
+class LatencyHistogram(Counter[int]):
     """Durations in buckets that are 1% wide."""
 
     def record(self, seconds: np.ndarray, weight: int = 1) -> None:
@@ -36,8 +36,8 @@ class Histogram(Counter[int]):
 class Measurements:
     """Times are seconds since 1970."""
 
-    latency: Histogram = field(default_factory=Histogram)
-    lag: Histogram = field(default_factory=Histogram)
+    latency: LatencyHistogram = field(default_factory=LatencyHistogram)
+    lag: LatencyHistogram = field(default_factory=LatencyHistogram)
     acknowledged: Counter[int] = field(default_factory=Counter)
     worst_lag_us: Counter[int] = field(default_factory=Counter)
     """Both by tick."""

@@ -25,7 +25,7 @@ from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQu
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.pipeline.replaying import player
 from raftq.spark.pipeline.replaying.deliverable import Outcomes
-from raftq.spark.pipeline.replaying.player import Check, Played, Schedule, Target
+from raftq.spark.pipeline.replaying.player import Check, Played, ReplaySchedule, ReplayTarget
 
 _NOT_COPIED: Final = frozenset(
     (
@@ -58,7 +58,7 @@ def replay(
     tasks: int | None = None,
     spark: SparkSession | None = None,
     master: str = spark_tasks.DEFAULT_MASTER,
-    progress: spark_tasks.Step = spark_tasks.no_progress,
+    progress: spark_tasks.Progress = spark_tasks.no_progress,
 ) -> ReplayReport:
     """Publish the messages of `source` to a cluster, creating the queues that it lacks.
 
@@ -91,7 +91,7 @@ def replay(
     if not recording.queues:
         raise QueueNotFound(f"{recording.name} has no queues to replay")
     infos, created = connection.call(partial(_prepare, recording, prefix))
-    target = Target(connection, infos, secrets.token_hex(16))
+    target = ReplayTarget(connection, infos, secrets.token_hex(16))
     progress("starting Spark", 0, None)
     with spark_tasks.executors(spark, master, "raftq replay") as executors:
         executors.map(player.warm_up, [None] * executors.slots)
@@ -167,7 +167,7 @@ async def _prepare(
     return found, created
 
 
-def _ends(target: Target) -> dict[QueuePartition, int]:
+def _ends(target: ReplayTarget) -> dict[QueuePartition, int]:
     async def look(client: PartitionClient) -> dict[QueuePartition, int]:
         return {
             (name, partition): held.stop
@@ -178,7 +178,7 @@ def _ends(target: Target) -> dict[QueuePartition, int]:
     return target.connection.call(look)
 
 
-def _subscriptions(target: Target) -> _Subscriptions:
+def _subscriptions(target: ReplayTarget) -> _Subscriptions:
     async def look(client: PartitionClient) -> _Subscriptions:
         return {
             (name, each.partition): each.subscriptions
@@ -191,17 +191,17 @@ def _subscriptions(target: Target) -> _Subscriptions:
 
 def _schedule(
     executors: spark_tasks.Tasks, parts: list[Recording], column: str, speed: float
-) -> Schedule:
+) -> ReplaySchedule:
     """Start far enough in the future for every task to be running by then."""
     begun = time.monotonic()
     times = executors.map(partial(player.first_time, column), parts)
     start = time.time() + _LEAD_SECONDS + 2 * (time.monotonic() - begun)
-    return Schedule(column, min(filter(None, times), default=0), start, speed)
+    return ReplaySchedule(column, min(filter(None, times), default=0), start, speed)
 
 
 @contextmanager
 def _watching(
-    target: Target, before: int, total: int | None, progress: spark_tasks.Step
+    target: ReplayTarget, before: int, total: int | None, progress: spark_tasks.Progress
 ) -> Iterator[None]:
     """Report the growth of the target's queues once a second."""
     done = threading.Event()
@@ -224,7 +224,7 @@ def _watching(
 
 def _verify(
     executors: spark_tasks.Tasks,
-    target: Target,
+    target: ReplayTarget,
     played: list[Played],
     before: dict[QueuePartition, int],
     counts_before: _Subscriptions,
@@ -251,7 +251,7 @@ def _verify(
     return sorted(problem for problems in [*results, doubts] for problem in problems)
 
 
-def _notes(recording: Recording, target: Target) -> Iterator[str]:
+def _notes(recording: Recording, target: ReplayTarget) -> Iterator[str]:
     """Settings that make a target queue deliver otherwise than its source."""
     for name, source in recording.queues.items():
         info = target.queues[name]
@@ -275,7 +275,7 @@ def _notes(recording: Recording, target: Target) -> Iterator[str]:
 
 def _report(
     recording: Recording,
-    target: Target,
+    target: ReplayTarget,
     played: list[Played],
     created: list[str],
     speed: float | None,

@@ -4,5 +4,5 @@ recording.py                   the types
 sources.py                     opens a cluster or any of the following as a recording
 log_files.py, backup_files.py  data directories and backups
 archive.py, s3_files.py        the files of an export
-repeat_records.py              which messages the source discarded as duplicates
+duplicate_records.py           which messages the source discarded as duplicates
 """

@@ -31,6 +31,7 @@ from raftq.limits import MAX_PARTITIONS, MIB, SECOND
 from raftq.queue.config import check_queue_name
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 from raftq.spark.pipeline.recordings.recording import (
     GAP_ADVICE,
     QueuePartition,
@@ -39,7 +40,6 @@ from raftq.spark.pipeline.recordings.recording import (
     Window,
     select,
 )
-from raftq.spark.pipeline.recordings.repeat_records import RepeatRecord
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 
 Location = Path | S3Path
@@ -68,21 +68,21 @@ class ExportedQueue(msgspec.Struct):
     config: dict[str, Any]
     offsets: dict[int, tuple[int, int]] = {}
     discarded: dict[int, tuple[int, int]] = {}
-    repeats: dict[int, RepeatRecord] = {}
+    repeats: dict[int, DuplicateRecord] = {}
     has_one_window: bool = False
 
 
-class Manifest(msgspec.Struct):
+class ExportManifest(msgspec.Struct):
     """The content of `MANIFEST`."""
 
     queues: dict[str, ExportedQueue]
     format: int = _FORMAT
 
 
-def read_manifest(root: Location) -> Manifest:
+def read_manifest(root: Location) -> ExportManifest:
     """Raises: Corrupted, UnsupportedVersion, InvalidQueueName."""
     try:
-        manifest = msgspec.json.decode((root / MANIFEST).read_bytes(), type=Manifest)
+        manifest = msgspec.json.decode((root / MANIFEST).read_bytes(), type=ExportManifest)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Corrupted(f"{root / MANIFEST} cannot be read: {error}") from error
     if manifest.format != _FORMAT:
@@ -93,7 +93,7 @@ def read_manifest(root: Location) -> Manifest:
     return manifest
 
 
-def write_manifest(root: Location, manifest: Manifest) -> None:
+def write_manifest(root: Location, manifest: ExportManifest) -> None:
     data = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
     if isinstance(root, S3Path):
         (root / MANIFEST).upload(data)
@@ -129,7 +129,7 @@ def _sync(path: Path) -> None:
         os.close(descriptor)
 
 
-class Part(NamedTuple):
+class ExportedFile(NamedTuple):
     """One Parquet file and its offsets."""
 
     start: int
@@ -146,7 +146,7 @@ class ExportedPartition(NamedTuple):
 
     key: QueuePartition
     held: range
-    parts: list[Part]
+    parts: list[ExportedFile]
 
     @property
     def offsets(self) -> dict[QueuePartition, range]:
@@ -185,10 +185,12 @@ class ExportedPartition(NamedTuple):
 
 def exported_partitions(root: Location, name: str, queue: ExportedQueue) -> list[ExportedPartition]:
     """The partitions of a queue that have files or an entry in the manifest."""
-    files: dict[int, list[Part]] = {partition: [] for partition in queue.offsets}
+    files: dict[int, list[ExportedFile]] = {partition: [] for partition in queue.offsets}
     for path in (root / f"queue_name={name}").glob("date=*/*.parquet"):
         if match := _NAME.fullmatch(path.name):
-            files.setdefault(int(match[1]), []).append(Part(int(match[2]), int(match[3]), path))
+            files.setdefault(int(match[1]), []).append(
+                ExportedFile(int(match[2]), int(match[3]), path)
+            )
     found = []
     for partition, parts in sorted(files.items()):
         edges = [*queue.offsets.get(partition, ()), *(at for part in parts for at in part[:2])]

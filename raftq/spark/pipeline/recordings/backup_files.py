@@ -11,7 +11,7 @@ from raftq.ids import Micros, Partition
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings import repeat_records
+from raftq.spark.pipeline.recordings import duplicate_records
 from raftq.spark.pipeline.recordings.recording import (
     QueuePartition,
     RecordedQueue,
@@ -75,7 +75,7 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
                 state = shares.read_state(repository, place, saved.state)
             except Corrupted as error:
                 raise shares.damaged(manifest.name, place, error) from error
-            repeats[place.partition] = repeat_records.read_partition(state)
+            repeats[place.partition] = duplicate_records.read_partition(state)
             shards.append(_SavedShard(location, place, saved.pieces))
         queues[name] = RecordedQueue(
             f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats

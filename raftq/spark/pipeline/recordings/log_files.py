@@ -15,8 +15,8 @@ from raftq.past.inventory import NodeFiles, local_nodes
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, find_copies
 from raftq.spark.logs.plan import (
-    Chunk,
     Planned,
+    SegmentChunk,
     catalog_of,
     data_directories,
     distinct_chunks,
@@ -25,7 +25,7 @@ from raftq.spark.logs.plan import (
 )
 from raftq.spark.logs.rows import batch_rows, entry_rows
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings import repeat_records
+from raftq.spark.pipeline.recordings import duplicate_records
 from raftq.spark.pipeline.recordings.recording import (
     QueuePartition,
     RecordedQueue,
@@ -48,7 +48,7 @@ class _Batch(NamedTuple):
 class _Part(NamedTuple):
     """The batches of one log that a shard needs, in log order."""
 
-    chunks: list[Chunk]
+    chunks: list[SegmentChunk]
     series: frozenset[Series] | None = None
     """None stands for the originals of all its partitions."""
 
@@ -149,7 +149,7 @@ def _with_copies(
     shard: _GroupLog,
     group: int,
     copies: Sequence[GroupCopies],
-    chunks: Callable[[int], list[Chunk]],
+    chunks: Callable[[int], list[SegmentChunk]],
 ) -> _GroupLog:
     """Add the originals in other groups, and the imported batches that replace missing originals."""
     parts = []
@@ -169,7 +169,7 @@ def _with_copies(
     return shard._replace(parts=shard.parts + parts)
 
 
-def _within(chunks: list[Chunk], first: int, stop: int) -> list[Chunk]:
+def _within(chunks: list[SegmentChunk], first: int, stop: int) -> list[SegmentChunk]:
     return [
         chunk._replace(only=only)
         for chunk in chunks
@@ -211,7 +211,7 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
     cluster = next(node.identity.cluster for node in nodes if node.identity)
     queues, shards = {}, dict[int, _GroupLog]()
     replicas = cache(partial(_replicas, nodes))
-    records = cache(lambda group: repeat_records.read_replica(most_recent(replicas(group))))
+    records = cache(lambda group: duplicate_records.read_replica(most_recent(replicas(group))))
     chunks = cache(lambda group: list(distinct_chunks(replicas(group))))
     names = select(set(catalog.names.values()), wanted, where)
     groups = {group for name in names for group in catalog.groups_of(catalog.queue_id(name))}

@@ -12,7 +12,7 @@ from raftq.errors import QueueNotFound
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.recordings.repeat_records import RepeatRecord
+from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 
 QueuePartition = tuple[str, int]
 Window = dict[QueuePartition, list[pa.RecordBatch]]
@@ -33,7 +33,7 @@ class RecordedQueue(NamedTuple):
     partitions: int
     config: dict[str, Any]
     discarded: Mapping[int, tuple[int, int]] = {}
-    repeats: Mapping[int, RepeatRecord] = {}
+    repeats: Mapping[int, DuplicateRecord] = {}
     has_one_window: bool = False
 
 

@@ -16,7 +16,7 @@ from raftq.parsing import parse_path
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.recordings import archive, log_files, repeat_records
+from raftq.spark.pipeline.recordings import archive, duplicate_records, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
 from raftq.spark.pipeline.recordings.recording import (
     QueuePartition,
@@ -121,7 +121,7 @@ async def _open_cluster(
         for partition, held in enumerate(await client.bounds(info)):
             shards.append(_LivePartition(info, partition, held))
         discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
-        repeats = await repeat_records.read_cluster(client, name, len(info.groups))
+        repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
         queues[name] = RecordedQueue(
             f"{cluster}/{info.id}", len(info.groups), dict(info.config), discarded, repeats
         )

@@ -1,7 +1,7 @@
 """Makes the target of a replay discard the same duplicates as its source did.
 
 The target cannot decide that by itself, because its `dedup_window` runs by the time of the replay.
-`Repeats` finds the messages that the source discarded. `TargetIds` then chooses ids that lead the
+`DuplicateMarker` finds the messages that the source discarded. `TargetIds` then chooses ids that lead the
 target to the same result.
 """
 
@@ -14,38 +14,38 @@ from xxhash import xxh3_64_intdigest
 from raftq.batch import ALWAYS_REPEATED, NO_DEDUP
 from raftq.limits import SECOND
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings.repeat_records import RepeatRecord
+from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 
 IS_REPEAT: Final = "is_repeat"
-"""The column that `Repeats` adds."""
+"""The column that `DuplicateMarker` adds."""
 
 _IN_FLIGHT_SECONDS: Final = 30.0
 """Allowed for the time between sending a batch and the target appending it."""
 
 
-class Repeats:
+class DuplicateMarker:
     """For one source partition, read in order.
 
     The arguments are as in `RecordedQueue`. Where `record` says nothing, the window is applied to the
     log times. That is a guess, unless the window has never changed or the guesses add up to
-    `discarded`. Repeats beyond that number are delivered.
+    `discarded`. Duplicates beyond that number are delivered.
     """
 
     def __init__(
         self,
         window_us: int,
         discarded: tuple[int, int] | None,
-        record: RepeatRecord | None = None,
+        record: DuplicateRecord | None = None,
         *,
         has_one_window: bool = False,
     ) -> None:
         self._window_us = window_us
-        self._record = record or RepeatRecord([], [])
+        self._record = record or DuplicateRecord([], [])
         self._has_one_window = has_one_window
         self._counted_from = discarded[0] if discarded else 0
         self._limit = discarded[1] if discarded else None
         self._counted = 0
-        """Repeats from `_counted_from` on, recorded or guessed."""
+        """Duplicates from `_counted_from` on, recorded or guessed."""
         self._has_guessed = False
         self._is_unconfirmed = False
         """Whether `discarded` does not cover some guess."""

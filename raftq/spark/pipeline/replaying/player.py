@@ -38,14 +38,14 @@ from raftq.spark.pipeline.recordings.recording import (
     Shard,
 )
 from raftq.spark.pipeline.replaying import deliverable
-from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, Repeats, TargetIds
+from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 
 _UNPACED_SHARDS: Final = 4
 """Played at a time by one task at full speed. A timed replay plays all of them together."""
 
 
-class Schedule(NamedTuple):
+class ReplaySchedule(NamedTuple):
     """The message whose `column` is `origin_us` is due at `start`, in seconds since 1970."""
 
     column: str
@@ -60,7 +60,7 @@ class Schedule(NamedTuple):
         return due
 
 
-class Target(NamedTuple):
+class ReplayTarget(NamedTuple):
     """`queues` are by their name in the source; `run` is unique to one replay."""
 
     connection: Connection
@@ -113,10 +113,10 @@ class Played:
 
 
 class _Feed:
-    """Turns the blocks of one source partition into the rows to publish, marked by `Repeats`."""
+    """Turns the blocks of one source partition into the rows to publish, marked by `DuplicateMarker`."""
 
     def __init__(self, source: RecordedQueue, partition: int, target: QueueInfo) -> None:
-        self.repeats = Repeats(
+        self.repeats = DuplicateMarker(
             source.config.get("dedup_window_us", 0),
             source.discarded.get(partition),
             source.repeats.get(partition),
@@ -163,7 +163,7 @@ class _Flow:
         """How many of the next rows an earlier attempt has published."""
         return max(self.writer.first_sequence - self.hasher.messages, 0)
 
-    async def play(self, rows: pa.RecordBatch, schedule: Schedule | None) -> None:
+    async def play(self, rows: pa.RecordBatch, schedule: ReplaySchedule | None) -> None:
         if stored := self.already_stored:
             self._ids.resume(rows[:stored], time.monotonic())
         self.hasher.update(rows)
@@ -211,8 +211,8 @@ class _Player:
     def __init__(
         self,
         client: PartitionClient,
-        target: Target,
-        schedule: Schedule | None,
+        target: ReplayTarget,
+        schedule: ReplaySchedule | None,
         recording: Recording,
         cursor: Cursor,
     ) -> None:
@@ -301,7 +301,9 @@ async def first_time(column: str, recording: Recording) -> int | None:
     return min(times, default=None)
 
 
-async def play(target: Target, schedule: Schedule | None, recording: Recording) -> Played:
+async def play(
+    target: ReplayTarget, schedule: ReplaySchedule | None, recording: Recording
+) -> Played:
     """Publish a part of a recording; without a schedule, as fast as possible."""
     await warm_up(None)
     cpu_before = time.process_time()

@@ -33,15 +33,15 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
 from raftq.spark.options import LIVE, Options
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.client import PipelineClient, ProducerState
+from raftq.spark.pipeline.client import PipelineClient, ProducerPosition
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.writing import stored_rows
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
 from raftq.spark.pipeline.writing.write_history import (
     DRIVER,
     ROWS_PER_VERSION,
-    History,
-    Write,
+    WriteHistory,
+    WriteRun,
     opened_bodies,
 )
 
@@ -60,7 +60,7 @@ class Written(WriterCommitMessage):
 
     published: int = 0
     skipped: int = 0
-    write: Write | None = field(default=None, compare=False)
+    write: WriteRun | None = field(default=None, compare=False)
     matched: Runs = field(default_factory=list, compare=False)
     own: Runs = field(default_factory=list, compare=False)
 
@@ -130,13 +130,15 @@ def _raw_headers(headers: pa.Array) -> pa.Array:
 class _Attempt:
     """One attempt of one task."""
 
-    def __init__(self, client: PipelineClient, queue: QueueInfo, write: Write, task: int) -> None:
+    def __init__(
+        self, client: PipelineClient, queue: QueueInfo, write: WriteRun, task: int
+    ) -> None:
         self._client = client
         self._queue = queue
         self._base = write.version * ROWS_PER_VERSION
         self._keyless = task + write.version
         self._seal = client.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
-        self._history = History(client, queue, write, task)
+        self._history = WriteHistory(client, queue, write, task)
         self._writers: list[PartitionWriter] = []
         self._own = StoredRows()
         self._others: StoredRows | None = None
@@ -153,7 +155,7 @@ class _Attempt:
         )
         self._own = await self._history.own_rows(
             [
-                ProducerState(each.producer, each.first_sequence, each.previous_offset)
+                ProducerPosition(each.producer, each.first_sequence, each.previous_offset)
                 for each in self._writers
             ]
         )
@@ -197,7 +199,7 @@ class _Attempt:
 
 
 async def _publish_surplus(
-    client: PipelineClient, queue: QueueInfo, write: Write, matched: np.ndarray
+    client: PipelineClient, queue: QueueInfo, write: WriteRun, matched: np.ndarray
 ) -> Written:
     """Write one row for each match of a message beyond the first. The message has the row's content."""
     positions, counts = np.unique(matched, return_counts=True)
@@ -275,7 +277,7 @@ class _Sink:
         first = next(contents, None)
         if first is None:
             return Written()
-        write = Write(write_id, version, stream, self._ends)
+        write = WriteRun(write_id, version, stream, self._ends)
         with self._connection.on_thread() as (thread, client):
             attempt = _Attempt(client, self._queue, write, task)
             thread.run(attempt.open(self._is_idempotent))

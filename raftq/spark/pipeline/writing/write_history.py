@@ -26,7 +26,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.client import PipelineClient, ProducerState, producer_id
+from raftq.spark.pipeline.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
 
 ROWS_PER_VERSION: Final = 1 << 32
@@ -39,7 +39,7 @@ _SEARCH_MESSAGES: Final = 10_000
 _ADVICE: Final = "run once with the option idempotent set to false, which publishes them again"
 
 
-class Write(NamedTuple):
+class WriteRun(NamedTuple):
     """One run of one version of a write.
 
     Attributes:
@@ -54,10 +54,12 @@ class Write(NamedTuple):
     ends: tuple[int, ...] | None
 
 
-class History:
+class WriteHistory:
     """What was stored before one attempt of one task. Call `locate` first."""
 
-    def __init__(self, client: PipelineClient, queue: QueueInfo, write: Write, task: int) -> None:
+    def __init__(
+        self, client: PipelineClient, queue: QueueInfo, write: WriteRun, task: int
+    ) -> None:
         self._client = client
         self._queue = queue
         self._write = write
@@ -126,7 +128,7 @@ class History:
         )
         return max((each.next_sequence // ROWS_PER_VERSION for each in states if each), default=-1)
 
-    async def own_rows(self, opened: list[ProducerState]) -> StoredRows:
+    async def own_rows(self, opened: list[ProducerPosition]) -> StoredRows:
         """What this task's number has stored. `opened` is its producer in each partition.
 
         Raises: OffsetOutOfRange if retention has removed some of it.

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftq.client.partitions import gather
 from raftq.errors import Busy, QueueNotFound, RaftqError
-from raftq.federation.member import Member
+from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
 from raftq.wire import operations as ops
 
@@ -18,7 +18,7 @@ _SECONDS_MAX: Final = 5.0
 _RETRY_SECONDS: Final = 0.1
 
 
-async def release_moved(members: list[Member], *, goodbye: bool) -> None:
+async def requeue_moved(members: list[MemberClient], *, goodbye: bool) -> None:
     """Without `goodbye` the deliveries fail as they do after a crash."""
     await gather(
         _release(member, name, queue, goodbye=goodbye)
@@ -28,7 +28,7 @@ async def release_moved(members: list[Member], *, goodbye: bool) -> None:
     )
 
 
-async def _release(member: Member, name: str, queue: QueueId, *, goodbye: bool) -> None:
+async def _release(member: MemberClient, name: str, queue: QueueId, *, goodbye: bool) -> None:
     with suppress(RaftqError, TimeoutError):
         async with asyncio.timeout(min(member.timeout, member.allow(_SECONDS_MAX))):
             while True:
@@ -38,7 +38,7 @@ async def _release(member: Member, name: str, queue: QueueId, *, goodbye: bool) 
                 await asyncio.sleep(_RETRY_SECONDS)
 
 
-async def _attempt(member: Member, name: str, queue: QueueId, *, goodbye: bool) -> bool:
+async def _attempt(member: MemberClient, name: str, queue: QueueId, *, goodbye: bool) -> bool:
     """False while the queue is fenced: its deliveries belong to neither cluster's sessions then."""
     holder, number = member, queue
     while True:

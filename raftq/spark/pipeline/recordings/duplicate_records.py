@@ -24,7 +24,7 @@ Ranges = list[tuple[int, int]]
 """Ascending (start, stop) offsets that do not overlap."""
 
 
-class RepeatRecord(NamedTuple):
+class DuplicateRecord(NamedTuple):
     """Among the `known` offsets of a partition, exactly the `repeated` ones were duplicates."""
 
     known: Ranges
@@ -34,8 +34,8 @@ class RepeatRecord(NamedTuple):
         """None if that is not recorded."""
         return _contains(self.repeated, offset) if _contains(self.known, offset) else None
 
-    def merged(self, other: "RepeatRecord") -> "RepeatRecord":
-        return RepeatRecord(
+    def merged(self, other: "DuplicateRecord") -> "DuplicateRecord":
+        return DuplicateRecord(
             _union([*self.known, *other.known]), _union([*self.repeated, *other.repeated])
         )
 
@@ -63,16 +63,16 @@ def _next_start(pages: list[Any]) -> int | None:
     return last[-1][1] if last and last[-1][1] < pages[0]["end"] else None
 
 
-def _record_of(pages: Sequence[Mapping[str, Any]], released: int) -> RepeatRecord:
+def _record_of(pages: Sequence[Mapping[str, Any]], released: int) -> DuplicateRecord:
     """A partition forgets its records below `released`."""
     start = max(released, *(page["recorded_from"] for page in pages))
     repeated = (each for page in pages for each in page["repeated"])
-    return RepeatRecord(_union([(start, pages[0]["end"])]), _union(repeated))
+    return DuplicateRecord(_union([(start, pages[0]["end"])]), _union(repeated))
 
 
 async def read_cluster(
     client: PartitionClient, name: str, partitions: int
-) -> dict[int, RepeatRecord]:
+) -> dict[int, DuplicateRecord]:
     """By partition, where the cluster reports them. Nodes of release 0.2.0 do not."""
 
     async def pages_of(partition: int) -> list[ops.Unsettled]:
@@ -96,7 +96,7 @@ async def read_cluster(
     }
 
 
-def read_replica(one: Planned) -> dict[tuple[int, int], RepeatRecord]:
+def read_replica(one: Planned) -> dict[tuple[int, int], DuplicateRecord]:
     """By queue id and partition, from the replica's last snapshot and the entries after it."""
     try:
         starts = machine_replay.starts(one.directory, one.replica)
@@ -110,7 +110,7 @@ def read_replica(one: Planned) -> dict[tuple[int, int], RepeatRecord]:
     return {(queue, at): _read_machine(machine, queue, at) for queue, at, _ in machine.partitions()}
 
 
-def read_partition(partition: PartitionState) -> RepeatRecord:
+def read_partition(partition: PartitionState) -> DuplicateRecord:
     """From the state that a backup has saved."""
     shared = State().shared
     shared.level = CHUNKED_LEVEL
@@ -120,7 +120,7 @@ def read_partition(partition: PartitionState) -> RepeatRecord:
     return _record_of(pages, partition.released)
 
 
-def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> RepeatRecord:
+def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> DuplicateRecord:
     pages: list[Any] = []
     while (start := _next_start(pages)) is not None:
         pages.append(machine.unsettled(queue, partition, start))

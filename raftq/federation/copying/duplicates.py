@@ -12,7 +12,7 @@ from raftq.federation.copying.publish_options import OptionHistory
 from raftq.wire import operations as ops
 
 
-class Repeats:
+class DuplicateFinder:
     """For one partition, read in order. `holds` names subscriptions that settle nothing uncopied."""
 
     def __init__(self, source: PartitionClient, queue: QueueInfo, partition: int) -> None:
