@@ -28,6 +28,10 @@ class Backoff(Generic[Time]):
         growth: int = self.factor ** min(earlier, _EXPONENT_MAX)
         return min(self.first * growth, self.limit)
 
+    def after(self, pause: Time) -> Time:
+        """Return the pause that follows `pause`. After a pause of 0, that is `first`."""
+        return min(max(pause * self.factor, self.first), self.limit)
+
     def pauses(self) -> Iterator[Time]:
         """Return the endless series of pauses. Call it again to start over after a success."""
         return map(self.pause, count())

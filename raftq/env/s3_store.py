@@ -14,11 +14,14 @@ from functools import partial
 from importlib import import_module
 from typing import IO, Any, Final, Literal, TypeVar
 
+from raftq.backoff import Backoff
 from raftq.env.s3_errors import Failure, failure_of
 from raftq.env.s3_settings import S3Settings
 from raftq.errors import InvalidArgument, NotInstalled
 from raftq.limits import KIB, MIB
 
+_BACKOFF_TIMEOUTS: Final = Backoff(first=1 / 300, limit=1 / 10, factor=3)
+"""As fractions of the timeout."""
 _RETRIES: Final = 8
 _RETRY_SECONDS_MAX: Final = 180
 """obstore's retries reuse a signature, which some servers accept for only five minutes."""
@@ -158,7 +161,7 @@ class S3Store:
     def _back_off(self, failure: Failure, retries: int) -> None:
         if not failure.is_transient or failure.was_retried or retries == _RETRIES:
             raise failure.error
-        longest = self._settings.timeout_seconds * min(3**retries / 300, 1 / 10)
+        longest = self._settings.timeout_seconds * _BACKOFF_TIMEOUTS.pause(retries)
         time.sleep(secrets.SystemRandom().uniform(longest / 2, longest))
 
     def _is_merely_slow(self, name: str) -> bool:
@@ -240,7 +243,11 @@ def _new_client(settings: S3Settings, purpose: _Purpose, seconds: float) -> Any:
                 "max_retries": 0 if purpose == "bulk delete" else _RETRIES,
                 # Below the limit, so that a stall is left to `_request`.
                 "retry_timeout": min(silence * 0.9, timedelta(seconds=_RETRY_SECONDS_MAX)),
-                "backoff": {"init_backoff": timeout / 300, "max_backoff": timeout / 10, "base": 3},
+                "backoff": {
+                    "init_backoff": timeout * _BACKOFF_TIMEOUTS.first,
+                    "max_backoff": timeout * _BACKOFF_TIMEOUTS.limit,
+                    "base": _BACKOFF_TIMEOUTS.factor,
+                },
             },
         )
     except import_module("obstore.exceptions").BaseError as error:

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftq.backoff import Backoff
 from raftq.backup.cluster import Cluster
 from raftq.client.client import AsyncClient
 from raftq.errors import (
@@ -23,8 +24,7 @@ from raftq.standby.run import Run, Shared
 from raftq.standby.selection import Selection
 from raftq.wire import operations as ops
 
-_PAUSE_FIRST_SECONDS: Final = 0.05
-_PAUSE_MAX_SECONDS: Final = 1.0
+_BACKOFF_SECONDS: Final = Backoff(first=0.05, limit=1.0)
 _ATTEMPTS_MIN: Final = 3
 """Of a single run. On slow hardware, one attempt can outlast the timeout."""
 _ACTIVATION_ATTEMPTS: Final = 10
@@ -74,7 +74,7 @@ class StandbyMirror:
         shared, progress = self._shared, self.progress
         for cluster in (shared.source, shared.target):
             await _check_level(cluster.client)
-        run, pause = Run(shared), _PAUSE_FIRST_SECONDS
+        run, pauses = Run(shared), _BACKOFF_SECONDS.pauses()
         give_up_at, failures, is_repeated = None, 0, False
         while True:
             hold = shared.hold.needed_micros
@@ -95,10 +95,9 @@ class StandbyMirror:
                     await self._moves.cut_lost()
                 if run.has_ended or isinstance(error, ProducerFenced | Corrupted):
                     run = Run(shared)
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, _PAUSE_MAX_SECONDS)
+                await asyncio.sleep(next(pauses))
                 continue
-            progress.error, pause = None, _PAUSE_FIRST_SECONDS
+            progress.error, pauses = None, _BACKOFF_SECONDS.pauses()
             await self._moves.end()
             is_flawed = any(each.problem or each.warning for each in progress.queues.values())
             if once and is_flawed and not is_repeated:

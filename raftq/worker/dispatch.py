@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from raftq.backoff import Backoff
 from raftq.client import tracing
 from raftq.client.consuming.pace import pace_of
 from raftq.client.message import BaseMessage
@@ -21,7 +22,6 @@ from raftq.worker.shutdown import Deadline
 
 DEFAULT_BACKOFF: Final = 1.0
 
-_DOUBLINGS_MAX: Final = 40
 _FLUSH_SECONDS: Final = 5.0
 _OPTIONS_SECONDS: Final = 2.0
 """How often the queues' options are read again."""
@@ -283,5 +283,5 @@ class Dispatcher:
         first = self._policy.backoff
         if first is None:
             first = 0.0 if feed.has_backoff else DEFAULT_BACKOFF
-        doublings = min(message.delivery_count - 1, _DOUBLINGS_MAX)
-        return min(first * (1 << doublings), self._policy.max_backoff) * random.uniform(0.5, 1)
+        backoff = Backoff(first=first, limit=self._policy.max_backoff)
+        return backoff.pause(message.delivery_count - 1) * random.uniform(0.5, 1)

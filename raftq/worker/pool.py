@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+from raftq.backoff import Backoff
 from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
@@ -27,8 +28,7 @@ from raftq.worker.logs import escape, log
 from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import Watchdog
 
-_RESTART_SECONDS: Final = 0.1
-_RESTART_SECONDS_MAX: Final = 10.0
+_RESTART_SECONDS: Final = Backoff(first=0.1, limit=10.0)
 _CRASH_RESTART_SECONDS_MAX: Final = 1.0
 """A message is the likely cause of a crash, and its retry has a backoff of its own."""
 
@@ -327,7 +327,7 @@ class ProcessPool:
         delay, failed_starts = 0.0, 0
         while not self._is_stopping:
             await asyncio.sleep(delay)
-            longer = min(max(2 * delay, _RESTART_SECONDS), _RESTART_SECONDS_MAX)
+            longer = _RESTART_SECONDS.after(delay)
             try:
                 child = _Child(HandlerProcess(watchdog))
             except (OSError, RuntimeError) as error:  # Out of processes or threads.

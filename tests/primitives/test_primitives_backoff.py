@@ -27,5 +27,10 @@ def test_countless_failures_do_not_overflow(first, limit, expected):
     assert Backoff(first=first, limit=limit).pause(10**18) == expected
 
 
+def test_a_pause_follows_any_other():
+    backoff = Backoff(first=0.1, limit=10.0)
+    assert [backoff.after(each) for each in (0.0, 0.1, 1.0, 6.0)] == [0.1, 0.2, 2.0, 10.0]
+
+
 def test_the_limit_also_bounds_the_first_pause():
     assert Backoff(first=10.0, limit=1.0).pause(0) == 1.0

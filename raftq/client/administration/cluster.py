@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict
 
+from raftq.backoff import Backoff
 from raftq.client.administration import standbys
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
@@ -34,6 +35,7 @@ from raftq.wire.operations import (
 )
 
 POLL_SECONDS: Final = 0.2
+_MOVE_POLL_SECONDS: Final = Backoff(first=POLL_SECONDS / 8, limit=POLL_SECONDS)
 
 
 class Transferred(TypedDict):
@@ -154,10 +156,9 @@ class ClusterAdmin:
         self, move: MoveStatus, on_progress: Callable[[MoveStatus], None] | None
     ) -> MoveStatus:
         """Wait until the move has finished, or only a dead group has yet to follow it."""
-        pause, number = POLL_SECONDS / 8, move["move"]
+        pauses, number = _MOVE_POLL_SECONDS.pauses(), move["move"]
         while not (move["finished"] or "blocked" in move):
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, POLL_SECONDS)
+            await asyncio.sleep(next(pauses))
             found = [each for each in await self.partition_moves() if each["move"] == number]
             if not found:
                 raise Timeout(f"move {number} is no longer listed", outcome="unknown")

@@ -16,6 +16,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from raftq.backoff import Backoff
 from raftq.client.ports import SECOND_US, Outside
 from raftq.errors import (
     AccessDenied,
@@ -34,10 +35,8 @@ from raftq.errors import (
 )
 from raftq.wire.errors import Moved, NotLeader, WireError
 
-_PAUSE_FIRST_US: Final = 10_000
-_PAUSE_MAX_US: Final = 500_000
-_REDIRECT_PAUSE_MAX_US: Final = 80_000
-_DOUBLINGS_MAX: Final = 8
+_BACKOFF_US: Final = Backoff(first=10_000, limit=500_000)
+_REDIRECT_BACKOFF_US: Final = Backoff(first=10_000, limit=80_000)
 _SLOW_ADVICE: Final = "raise `timeout`, or check `raftq cluster status`"
 _REFUSALS: Final = (AccessDenied, AuthenticationFailed, ClusterMismatch, ProtocolError, TlsError)
 
@@ -145,8 +144,7 @@ def pause_before(outside: Outside, tries: int, error: WireError | None) -> int:
     """Microseconds to wait before try number `tries` + 1."""
     if isinstance(error, NotLeader) and error.leader is not None and tries < 2:
         return 0
-    limit = _REDIRECT_PAUSE_MAX_US if isinstance(error, NotLeader) else _PAUSE_MAX_US
-    longest = min(_PAUSE_FIRST_US << min(tries, _DOUBLINGS_MAX), limit)
+    longest = (_REDIRECT_BACKOFF_US if isinstance(error, NotLeader) else _BACKOFF_US).pause(tries)
     pause = longest // 2 + outside.entropy.below(longest // 2)
     asked = int(error.retry_after * SECOND_US) if isinstance(error, RaftqError) else 0
     return max(pause, asked)

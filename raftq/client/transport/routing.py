@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from raftq.backoff import Backoff
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
@@ -42,11 +43,9 @@ Result = TypeVar("Result")
 REFRESH_PAUSE_US: Final = 50_000
 REFRESH_SECONDS: Final = 1.0
 
-LEADER_LOOKUP_SECONDS: Final = 0.3
-"""How long after a forwarded request the leader is looked up again; most elections are over by then."""
-
-LEADER_LOOKUP_SECONDS_MAX: Final = 30.0
-"""The limit of that pause, which doubles while lookups find no other leader."""
+LEADER_LOOKUP_SECONDS: Final = Backoff(first=0.3, limit=30.0)
+"""How long after a forwarded request the leader is looked up again; most elections are over by then.
+The pause doubles while lookups find no other leader."""
 
 AVOID_SILENT_US: Final = 30_000_000
 """Each wait for a silent leader costs `SLOW_SECONDS`, so other nodes forward to it for this long."""
@@ -82,7 +81,7 @@ class Router(ConnectionPool):
         self._refreshing: asyncio.Task[None] | None = None
         self._refreshed_at: int | None = None
         self._forwarded: dict[GroupId, None] = {}
-        self._lookup_seconds = LEADER_LOOKUP_SECONDS
+        self._unchanged_lookups = 0
         self._lookup_timer: asyncio.TimerHandle | None = None
         self._discovery: asyncio.TimerHandle | None = None
         self._lookups: dict[asyncio.Task[None], None] = {}
@@ -147,8 +146,8 @@ class Router(ConnectionPool):
         """After a forwarded request: look up the group's leader soon, and connect to it directly."""
         self._forwarded[group] = None
         if self._lookup_timer is None:
-            loop = asyncio.get_running_loop()
-            self._lookup_timer = loop.call_later(self._lookup_seconds, self._find_leaders)
+            pause = LEADER_LOOKUP_SECONDS.pause(self._unchanged_lookups)
+            self._lookup_timer = asyncio.get_running_loop().call_later(pause, self._find_leaders)
 
     def _find_leaders(self) -> None:
         self._lookup_timer = None
@@ -160,8 +159,7 @@ class Router(ConnectionPool):
             for connection in dict.fromkeys(self.open_to(group) for group in forwarded):
                 await self._fetch_metadata(connection)
             has_changed = known != [self._leaders.of(group) for group in forwarded]
-            more = min(2 * self._lookup_seconds, LEADER_LOOKUP_SECONDS_MAX)
-            self._lookup_seconds = LEADER_LOOKUP_SECONDS if has_changed else more
+            self._unchanged_lookups = 0 if has_changed else self._unchanged_lookups + 1
             for group in forwarded:
                 address = self._addresses.get(self._leaders.of(group))
                 is_open = self.open_to(group) is not None or self.is_closed

@@ -23,6 +23,7 @@ Rules:
 from collections.abc import Callable
 from typing import Protocol
 
+from raftq.backoff import Backoff
 from raftq.env import Clock
 from raftq.errors import Corrupted
 from raftq.host.view import ReplicaView
@@ -52,6 +53,8 @@ from raftq.wire.repair_messages import (
 )
 
 _log = logger("raftq.host")
+
+_BACKOFF_MICROS = Backoff(first=REPAIR_PAUSE_MICROS_MIN, limit=REPAIR_PAUSE_MICROS_MAX)
 
 
 class RepairProgress(Protocol):
@@ -99,7 +102,7 @@ class RepairFetcher:
         """Peers that cannot supply the next chunk."""
         self._peer: ReplicaId | None = None
         """The peer that supplied the last chunk, and is asked first."""
-        self._pause = REPAIR_PAUSE_MICROS_MIN
+        self._pauses = _BACKOFF_MICROS.pauses()
         self._agreed: dict[bytes, set[ReplicaId]] = {}
         """Peers whose entries did not join, by the last chain value of those entries."""
         self._stuck: set[Index] = set()
@@ -196,7 +199,7 @@ class RepairFetcher:
         self._hole, self._awaited_peer = None, None
         self._agreed.clear()
         self._repaired_bytes = 0
-        self._pause = REPAIR_PAUSE_MICROS_MIN
+        self._pauses = _BACKOFF_MICROS.pauses()
         group = self._group
         _log.info(
             "damage repaired" if self._is_damaged else "history fetched",
@@ -279,8 +282,8 @@ class RepairFetcher:
     def _wait(self, now: Micros) -> None:
         """Back off. A peer may come back, or finish its own repair."""
         self._peer = None
-        self.deadline = Micros(now + self._pause + self._draw(self._pause))
-        self._pause = min(2 * self._pause, REPAIR_PAUSE_MICROS_MAX)
+        pause = next(self._pauses)
+        self.deadline = Micros(now + pause + self._draw(pause))
 
     # --- Responses ------------------------------------------------------------------------------
 
@@ -307,7 +310,7 @@ class RepairFetcher:
             return
         self._peer = message.sender
         self._lacking.clear()
-        self._pause = REPAIR_PAUSE_MICROS_MIN
+        self._pauses = _BACKOFF_MICROS.pauses()
         self._chunks.append(chunk)
         self._chunks_bytes += sum(entry.size for entry in chunk.entries)
         enough = min(max(self._repaired_bytes // PATCH_SHARE, PATCH_BYTES_MIN), PATCH_BYTES_MAX)

@@ -2,7 +2,10 @@
 
 import asyncio
 from asyncio import AbstractEventLoop
+from collections import defaultdict
+from collections.abc import Iterator
 
+from raftq.backoff import Backoff
 from raftq.env import Environment, Listener, ProtocolFactory
 from raftq.errors import RaftqError
 from raftq.host.identity import Identity, Member
@@ -16,8 +19,7 @@ from raftq.wire import handshake
 
 _log = logger("raftq.host")
 
-REDIAL_SECONDS_MIN = 0.02
-REDIAL_SECONDS_MAX = 1.0
+REDIAL_SECONDS = Backoff(first=0.02, limit=1.0)
 CONNECT_SECONDS = (1.0, 1.0, 3.0)
 """The limits of successive attempts, in a cycle. Dialling again is quicker than TCP's backoff after a
 lost SYN, but on a slow link only a longer attempt succeeds."""
@@ -44,7 +46,7 @@ class Links(Peers):
     ) -> None:
         super().__init__(environment, identity, events, loop, supported_level, tuning)
         self._network = environment.peer_network or environment.network
-        self._backoff: dict[str, float] = {}
+        self._pauses: dict[str, Iterator[float]] = defaultdict(REDIAL_SECONDS.pauses)
         self._timeouts: dict[str, int] = {}
         """How many attempts to connect to each node have timed out since it was last linked."""
         self._dials: dict[str, asyncio.Task[None]] = {}
@@ -141,7 +143,7 @@ class Links(Peers):
         self._dial_members()
 
     def established(self, hello: Handshake) -> None:
-        self._backoff.pop(hello.node, None)
+        self._pauses.pop(hello.node, None)
         self._timeouts.pop(hello.node, None)
         super().established(hello)
 
@@ -171,8 +173,7 @@ class Links(Peers):
         """Dial again after a pause that doubles while the node stays away."""
         if self.is_closed or node in self._timers or node < self.identity.name:
             return
-        pause = self._backoff.get(node, REDIAL_SECONDS_MIN)
-        self._backoff[node] = min(pause * 2, REDIAL_SECONDS_MAX)
+        pause = next(self._pauses[node])
         jitter = self._environment.entropy.below(1_000) / 4_000
         self._timers[node] = self.loop.call_later(pause * (1 + jitter), self._dial, node)
 
