@@ -29,12 +29,13 @@ from raftq.bench.brokers.kafka import Kafka
 from raftq.bench.recorded import local_cluster
 from raftq.bench.warm_up import warm_up
 from raftq.client.blocking.bridge import loop_thread
-from raftq.client.partitions import Columns, PartitionClient, gather
+from raftq.client.partitions import Columns, PartitionClient
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.session import session
 from raftq.spark.source import register
+from raftq.tasks import together
 
 PARTITIONS = 2
 LIST = 5_000
@@ -57,7 +58,7 @@ async def publish(name: str, lists: int, single: bool, client: PartitionClient) 
         await writer.flush()
 
     begun = time.perf_counter()
-    await gather(map(sender, range(8)))
+    await together(map(sender, range(8)))
     return time.perf_counter() - begun
 
 

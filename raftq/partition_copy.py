@@ -6,11 +6,12 @@ state: after any error, run it again, and it resumes from what the target has.
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Protocol
 
 from raftq.errors import QueueFull, RaftqError, StorageFull
 from raftq.limits import KIB
+from raftq.tasks import at_most
 from raftq.wire import operations as ops
 
 FRAGMENT_BYTES: Final = 1_000 * KIB
@@ -154,16 +155,16 @@ async def copy_partitions(
     copies: Sequence[PartitionCopy], before_fence: Callable[[], Awaitable[None]] | None = None
 ) -> None:
     """On return every source is fenced and every target verified. Raises: RaftqError."""
-    await _each([each.begin for each in copies], _FINISHES_AT_ONCE)
+    await at_most(_FINISHES_AT_ONCE, (each.begin() for each in copies))
     behind = [each for each in copies if not each.is_verified]
     for _ in range(_PASSES_MAX):
-        await _each([each.copy_batches for each in behind], _COPIES_AT_ONCE)
+        await at_most(_COPIES_AT_ONCE, (each.copy_batches() for each in behind))
         if all(each.last_pass_pieces <= 1 for each in behind):
             break
     if before_fence is not None:
         await before_fence()
-    await _each([each.fence for each in copies], _FINISHES_AT_ONCE)
-    await _each([each.finish for each in copies], _FINISHES_AT_ONCE)
+    await at_most(_FINISHES_AT_ONCE, (each.fence() for each in copies))
+    await at_most(_FINISHES_AT_ONCE, (each.finish() for each in copies))
 
 
 async def _until_at_most(most: int, tasks: deque[asyncio.Future[None]]) -> None:
@@ -176,19 +177,3 @@ def _started(work: Awaitable[None]) -> asyncio.Future[None]:
     task = asyncio.ensure_future(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
-
-
-async def _each(steps: Iterable[Callable[[], Coroutine[Any, Any, None]]], most: int) -> None:
-    """Run the steps, `most` at a time. The first error cancels the others."""
-    remaining = iter(steps)
-
-    async def work() -> None:
-        for step in remaining:
-            await step()
-
-    tasks = [asyncio.get_running_loop().create_task(work()) for _ in range(most)]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()

@@ -1,9 +1,9 @@
 """The requests that a backup and a restore send, and helpers that both use."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -32,7 +32,6 @@ _DOWNLOADS: Final = frozenset(
 _GROWTH: Final = 4
 _AT_LIMIT: Final = "a cluster has at most"
 
-Result = TypeVar("Result")
 
 Progress = Callable[[str, int, int], None]
 """Takes the phase, and how much of what total it has done."""
@@ -128,16 +127,6 @@ class Cluster:
                 return data, page["now"]
 
 
-async def together(work: Iterable[Awaitable[Result]]) -> list[Result]:
-    """As `asyncio.gather`, but the first error cancels the others."""
-    tasks: list[asyncio.Future[Result]] = [asyncio.ensure_future(each) for each in work]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-
-
 @contextmanager
 def renewing(renew: Callable[[], Coroutine[Any, Any, object]]) -> Iterator[None]:
     """Renews a lease in the background. A failure is noticed by whatever needs the lease.
@@ -165,14 +154,3 @@ def renewing(renew: Callable[[], Coroutine[Any, Any, object]]) -> Iterator[None]
         timer.cancel()
         for task in tasks:
             task.cancel()
-
-
-async def at_most(most: int, work: Iterable[Awaitable[object]]) -> None:
-    """As `together`, with `most` at a time. A generator creates each only when its turn has come."""
-    remaining = iter(work)
-
-    async def serve() -> None:
-        for each in remaining:
-            await each
-
-    await together(serve() for _ in range(most))

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
-from raftq.backup.cluster import RENEW_SECONDS, Cluster, Progress, at_most, no_progress, renewing
+from raftq.backup.cluster import RENEW_SECONDS, Cluster, Progress, no_progress, renewing
 from raftq.backup.credentials import Protector
 from raftq.backup.cut import Cut, HoldTime, Key, partitions_by_group
 from raftq.backup.locks import Lock
@@ -37,6 +37,7 @@ from raftq.errors import (
 )
 from raftq.ids import GroupId
 from raftq.limits import SECOND
+from raftq.tasks import at_most
 from raftq.wire import operations as ops
 
 _ATTEMPTS: Final = 10

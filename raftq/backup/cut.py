@@ -5,10 +5,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.backup.cluster import Cluster, together
+from raftq.backup.cluster import Cluster
 from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired
 from raftq.ids import GroupId
 from raftq.limits import SECOND
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 Key = tuple[int, int]

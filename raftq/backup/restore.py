@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from raftq.backup import users
-from raftq.backup.cluster import Cluster, Progress, no_progress, together
+from raftq.backup.cluster import Cluster, Progress, no_progress
 from raftq.backup.credentials import Passphrases, read_users
 from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.placement import Placement
@@ -32,6 +32,7 @@ from raftq.errors import (
 )
 from raftq.federation.copying.partition import options_of
 from raftq.partition_copy import PartitionCopy, copy_partitions
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 _QUEUES_AT_ONCE: Final = 500

@@ -19,6 +19,7 @@ from raftq.client.transport.session import Sessions
 from raftq.env.process import after_fork, never_finalize
 from raftq.errors import ConnectionFailed, NoQuorum, RaftqError
 from raftq.redaction import printable
+from raftq.tasks import finish_all
 
 _log = logging.getLogger("raftq.client")
 
@@ -136,13 +137,11 @@ async def _flush(producer: _Producer) -> None:
 
 
 async def _finish_all(works: Sequence[Awaitable[None]]) -> None:
-    """Run them concurrently, and raise the first error after all have ended."""
+    """As `finish_all`, without a task for a single one, so that an idle client closes at once."""
     if len(works) == 1:
         await works[0]
-    elif works:
-        for error in await asyncio.gather(*works, return_exceptions=True):
-            if error is not None:
-                raise error
+    else:
+        await finish_all(works)
 
 
 class Finalizer:

@@ -2,8 +2,8 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import AsyncGenerator, Callable
+from typing import Final, NamedTuple
 
 from raftq.batch import EncodedHeaders, encode, read_header
 from raftq.client.client import AsyncClient
@@ -21,6 +21,7 @@ from raftq.client.transport.url import Address
 from raftq.errors import RaftqError, SequenceGap
 from raftq.ids import Offset, Partition, QueueId
 from raftq.placement.partitioner import partition_for
+from raftq.tasks import cancel_all, together
 from raftq.wire import operations as ops
 from raftq.wire.reading import LATEST, Batches, StoredBatch
 from raftq.wire.requests import ACKS_QUORUM
@@ -34,20 +35,11 @@ __all__ = [
     "partition_for",
 ]
 
+gather: Final = together
+"""Released programs may import it from here."""
+
 WINDOW: Final = 8
 """Batches that one writer has in flight."""
-
-Result = TypeVar("Result")
-
-
-async def gather(work: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:
-    """Run coroutines concurrently. The first error cancels the others and is raised as it is."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(each) for each in work]
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
-    return [task.result() for task in tasks]
 
 
 class Columns(NamedTuple):
@@ -101,7 +93,7 @@ class PartitionClient(AsyncClient):
 
     async def bounds(self, queue: QueueInfo) -> list[range]:
         """The readable offsets of each partition."""
-        return await gather(self.held(queue, at) for at in range(len(queue.groups)))
+        return await together(self.held(queue, at) for at in range(len(queue.groups)))
 
     async def held(self, queue: QueueInfo, partition: int) -> range:
         """The readable offsets of one partition."""
@@ -136,8 +128,7 @@ class PartitionClient(AsyncClient):
                 if end >= offsets.stop:
                     return
         finally:
-            ahead.cancel()
-            await asyncio.gather(ahead, return_exceptions=True)
+            await cancel_all([ahead])
 
     async def _fetch(self, queue: QueueInfo, partition: int, offset: int) -> Batches:
         return await fetch(self._router, queue, Partition(partition), Offset(offset), self.timeout)

@@ -7,7 +7,6 @@ from typing import Self, cast
 
 import msgspec
 
-from raftq.client.partitions import gather
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
 from raftq.errors import (
@@ -32,6 +31,7 @@ from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
 from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 
@@ -210,7 +210,7 @@ class FederationAdministration:
         ]
         for at, part in enumerate(parts):
             members = registry.member(part), registry.member(to)
-            await gather(each.reach() for each in members)
+            await together(each.reach() for each in members)
             reason = await _why_not_exact(queue, *members)
             try:
                 if queue.layout.move is None:
@@ -252,8 +252,8 @@ class FederationAdministration:
     ) -> None:
         """Check all remaining parts, so that none moves if a later one cannot."""
         target, *sources = members = [self._registry.member(each) for each in (to, *parts)]
-        await gather(member.reach() for member in members)
-        await gather(ending.clean_source(queue, each) for each in sources)
+        await together(member.reach() for member in members)
+        await together(ending.clean_source(queue, each) for each in sources)
         await ending.remove_copy(queue, target)
         is_merge = to in queue.layout.parts
         await check_move(

@@ -9,7 +9,6 @@ from typing import Any, TypeVar, Unpack, cast, get_args
 
 from raftq.client.moved import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
-from raftq.client.partitions import gather
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
     DEFAULT_SUBSCRIPTION,
@@ -36,6 +35,7 @@ from raftq.federation.sending import moving_error
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 Result = TypeVar("Result")
@@ -111,7 +111,7 @@ async def extend_dead_letter_queue(
         model = await first.describe_queue(name)
         await extend_dead_letter_queue(registry, model.config, [member.name])
         part = await member.run(create_part(first, member, name, options_of(model.config)))
-        await gather(member.subscribe(name, each) for each in model.subscriptions)
+        await together(member.subscribe(name, each) for each in model.subscriptions)
         queue = await registry.update(queue, parts=queue.layout.parts | {member.name: part})
 
 
@@ -159,13 +159,13 @@ class QueueAdministration:
         if clusters is None and (neighbor := options.get("colocate_with")):
             clusters = (await registry.fetch(neighbor)).layout.writable
         clusters = sorted(clusters or [await least_utilized(registry)])
-        for record in await gather(map(registry.registered, clusters)):
+        for record in await together(map(registry.registered, clusters)):
             if record.draining:
                 raise InvalidArgument(f"cluster {record.name!r} is draining; choose another")
         members = await self._reach(clusters)
         await extend_dead_letter_queue(registry, options, clusters)
         adopted = await self._on_available(clusters, lambda member: member.get_queue(name))
-        made = await gather(each.create_queue(name, **options) for each in members)
+        made = await together(each.create_queue(name, **options) for each in members)
         parts = {cluster: part.id for cluster, part in zip(clusters, made, strict=True)}
         layout = Layout(parts, tuple(clusters), prefer)
         with suppress(Busy):
@@ -201,7 +201,7 @@ class QueueAdministration:
 
     async def _reach(self, clusters: Sequence[str]) -> list[MemberClient]:
         members = list(map(self._registry.member, clusters))
-        await gather(member.reach() for member in members)
+        await together(member.reach() for member in members)
         return members
 
     async def _parts(self, name: str, cluster: str | None = None) -> list[MemberClient]:
@@ -239,7 +239,7 @@ class QueueAdministration:
             with suppress(ConnectionFailed, QueueNotFound):
                 found[member.name] = await member.run(work(member))
 
-        await gather(ask(self._registry.member(name)) for name in clusters)
+        await together(ask(self._registry.member(name)) for name in clusters)
         return {name: found[name] for name in sorted(found)}
 
     async def get_queue(self, name: str) -> FederatedQueue:
@@ -288,7 +288,7 @@ class QueueAdministration:
         """Change options on every part."""
         members = await self._parts(name)
         await extend_dead_letter_queue(self._registry, options, [each.name for each in members])
-        parts = await gather(each.update_queue(name, **options) for each in members)
+        parts = await together(each.update_queue(name, **options) for each in members)
         return _summary(await self._registry.lookup(name), parts[0])
 
     async def pause_queue(self, name: str) -> FederatedQueue:
@@ -320,7 +320,7 @@ class QueueAdministration:
             return None
 
         clusters = queue.layout.involved
-        errors = await gather(change(self._registry.member(each)) for each in clusters)
+        errors = await together(change(self._registry.member(each)) for each in clusters)
         error = next(filter(None, errors), None)
         if error is None:
             return _summary(queue, done[clusters[0]])
@@ -342,7 +342,7 @@ class QueueAdministration:
         first, *others = await self._parts(name)
         if not await first.update_labels(name, changes, expected=expected):
             return False
-        return all(await gather(each.update_labels(name, changes) for each in others))
+        return all(await together(each.update_labels(name, changes) for each in others))
 
     async def delete_queue(self, name: str, *, force: bool = False) -> None:
         """Delete every part; a queue with messages only with `force`."""
@@ -375,22 +375,22 @@ class QueueAdministration:
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Remove a subscription from every part."""
-        await gather(part.unsubscribe(name, subscription) for part in await self._parts(name))
+        await together(part.unsubscribe(name, subscription) for part in await self._parts(name))
 
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard ready and delayed messages. Returns how many."""
         parts = await self._parts(name)
-        return sum(await gather(p.purge_queue(name, subscription=subscription) for p in parts))
+        return sum(await together(p.purge_queue(name, subscription=subscription) for p in parts))
 
     async def purge_dead(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard dead letters. Returns how many."""
         parts = await self._parts(name)
-        return sum(await gather(p.purge_dead(name, subscription=subscription) for p in parts))
+        return sum(await together(p.purge_dead(name, subscription=subscription) for p in parts))
 
     async def purge_leases(self, queue: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard leased messages. Returns how many."""
         parts = await self._parts(queue)
-        return sum(await gather(p.purge_leases(queue, subscription=subscription) for p in parts))
+        return sum(await together(p.purge_leases(queue, subscription=subscription) for p in parts))
 
     async def dead_letters(
         self,
@@ -411,7 +411,7 @@ class QueueAdministration:
         parts = await self._parts(name, cluster)
         if after_offset is not None:
             _only_part(name, parts, "after_offset")
-        found = await gather(
+        found = await together(
             part.dead_letters(
                 name,
                 subscription=subscription,

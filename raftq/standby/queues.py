@@ -3,12 +3,13 @@
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from raftq.backup.cluster import Cluster, at_most
+from raftq.backup.cluster import Cluster
 from raftq.backup.manifest import SavedQueue
 from raftq.backup.placement import Placement
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
 from raftq.ids import KEPT_RUN
 from raftq.standby.selection import Selection
+from raftq.tasks import at_most
 from raftq.wire import operations as ops
 
 _COLOCATION: Final = "colocate_with"

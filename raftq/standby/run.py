@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.backup.cluster import Cluster, at_most, renewing, together
+from raftq.backup.cluster import Cluster, renewing
 from raftq.backup.cut import Cut, HoldTime, Key, partitions_by_group
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound
 from raftq.ids import KEPT_RUN, GroupId
@@ -14,6 +14,7 @@ from raftq.standby.partition import Diverged, FollowedPartition
 from raftq.standby.progress import QueueProgress, StandbyProgress
 from raftq.standby.queues import WAITING, CannotFollow, StandbyQueues
 from raftq.standby.selection import Selection
+from raftq.tasks import at_most, together
 from raftq.wire import operations as ops
 
 PAUSE_MICROS: Final = SECOND // 4

@@ -15,6 +15,7 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import RaftqError
+from raftq.tasks import cancel_all
 from raftq.worker.logs import log
 from raftq.worker.polled import PolledConsumer
 from raftq.worker.scheduler import Feed, Scheduler
@@ -145,10 +146,7 @@ class Dispatcher:
         try:
             await self._finished.wait()
         finally:
-            tasks = [*background, *self._running]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all([*background, *self._running])
             seconds = self._deadline.closing_seconds()
             await asyncio.gather(self._runner.close(seconds), self._close_consumers(seconds))
         if self._error is not None:

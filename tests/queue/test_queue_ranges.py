@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from raftq.queue.state.dead_letters import DeadLetters, DeadSpan
 from raftq.queue.structures.chunks import run
 from raftq.queue.structures.message_bytes import STRETCH_BYTES, THINNED_MARKS, MessageBytes
-from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.ranges import RangeSet, union
 from raftq.queue.structures.spans import Span, cut, not_taken
 
 SMALL = settings(deadline=None, max_examples=150, derandomize=True)
@@ -164,3 +164,9 @@ def test_cutting_spans_takes_exactly_what_is_there(ranges, asked):
     assert kept == before - got
     assert spans == sorted(spans)
     assert members(not_taken(taken, *asked)) == wanted - {offset for offset, _ in got}
+
+
+def test_a_union_joins_ranges_that_overlap_or_touch_and_ignores_empty_ones():
+    ranges = [(20, 30), [5, 8], (12, 12), (0, 5), (22, 25), [28, 31], (15, 14)]
+    assert list(union(ranges)) == [(0, 8), (20, 31)]
+    assert not union([])

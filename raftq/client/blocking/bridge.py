@@ -24,6 +24,7 @@ from raftq.env.loop import private_loop
 from raftq.env.process import after_exit_handlers, after_fork, at_exit, never_finalize, process_id
 from raftq.env.threads import Promise, RealRLock, RealThread, refuse_eventlet
 from raftq.errors import ConnectionFailed, InvalidArgument
+from raftq.tasks import cancel_all
 
 Result = TypeVar("Result")
 Undo = Callable[[Result], Coroutine[Any, Any, None] | None]
@@ -206,10 +207,7 @@ async def _shut_down(unclosed: Resources | None) -> None:
         if unclosed is not None:
             await unclosed.close_unclosed()
     finally:
-        others = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in others:
-            task.cancel()
-        await asyncio.gather(*others, return_exceptions=True)
+        await cancel_all(asyncio.all_tasks() - {asyncio.current_task()})
         # One more iteration, in which tasks that have just ended wake their calling threads.
         loop = asyncio.get_running_loop()
         loop.call_soon(loop.stop)

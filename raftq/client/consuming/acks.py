@@ -22,6 +22,7 @@ from raftq.client.message import BaseMessage, DeliveryReceipt
 from raftq.client.ports import SECOND_US
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.ids import GroupId
+from raftq.tasks import cancel_all, finish_all
 from raftq.wire.requests import ACK
 
 PAUSE_SECONDS: Final = 0.005
@@ -67,12 +68,7 @@ class Acks:
 
         Raises: RaftqError, after every group has been tried.
         """
-        ends = await asyncio.gather(
-            *(acks.settle() for acks in self._by_group.values()), return_exceptions=True
-        )
-        for end in ends:
-            if end is not None:
-                raise end
+        await finish_all(acks.settle() for acks in self._by_group.values())
 
     async def settle_group(self, group: GroupId) -> None:
         """As `settle`, for one group."""
@@ -183,9 +179,7 @@ class GroupAcks:
 
     async def close(self) -> None:
         self._stop_timer()
-        for request in self._requests:
-            request.cancel()
-        await asyncio.gather(*self._requests, return_exceptions=True)
+        await cancel_all(self._requests)
         self._requests.clear()
         self._is_starting = False
 

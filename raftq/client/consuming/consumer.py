@@ -54,6 +54,7 @@ from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration, Size, parse_size
 from raftq.redaction import printable
+from raftq.tasks import cancel_all
 from raftq.wire.requests import NACK
 
 HANDLING_FRACTION: Final = 8
@@ -279,7 +280,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 flow.end()
                 await flow.wait_for_receives(min(self._seconds, REVOKE_SECONDS))
         finally:
-            await _cancel(self._tasks)
+            await cancel_all(self._tasks)
 
     # --- Iteration ---------------------------------------------------------------------------
 
@@ -799,9 +800,3 @@ def _handling_us(max_handling_time: Duration | None) -> int:
     if max_handling_time is None:
         return 0
     return duration_us(max_handling_time, "max_handling_time", high_us=VISIBILITY_MICROS_MAX)
-
-
-async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -19,6 +19,7 @@ from raftq.client.transport.session import ANY_SESSION, REQUEUE_SECONDS, Session
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.ids import QueueId
 from raftq.limits import MAX_ACK_RANGES
+from raftq.tasks import cancel_all
 from raftq.wire import operations as ops
 from raftq.wire.requests import NACK, Item
 
@@ -112,6 +113,4 @@ class FollowingSettling(Settling):
             task.add_done_callback(self._requeues.discard)
 
     async def close(self) -> None:
-        for task in self._requeues:
-            task.cancel()
-        await asyncio.gather(*self._requeues, return_exceptions=True)
+        await cancel_all(self._requeues)

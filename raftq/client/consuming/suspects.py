@@ -19,6 +19,7 @@ from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.errors import RaftqError
 from raftq.ids import GroupId
+from raftq.tasks import cancel_all
 from raftq.wire.requests import ISOLATE, START
 
 _REQUEST_SECONDS: Final = ATTEMPT_SECONDS
@@ -125,6 +126,5 @@ class SuspectGate(Generic[AnyMessage]):
     async def close(self) -> None:
         self._end_isolation()
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_all([self._task])
         self._task = self.started = None

@@ -14,6 +14,7 @@ from raftq.contrib.kombu.lengths import Lengths
 from raftq.contrib.kombu.queues import Queues, log
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.redaction import printable
+from raftq.tasks import finish_all
 
 EVENTS_MAX: Final = 10_000
 """The most events that wait to be sent. Older ones are dropped."""
@@ -52,12 +53,7 @@ class Publisher:
 
     async def send_to(self, queues: Iterable[str], body: bytes, message: Mapping[str, Any]) -> bool:
         """As `publish`, for an encoded message and its queues. One failure stops no other send."""
-        sends = (self._send(queue, body, message) for queue in queues)
-        results = await asyncio.gather(*sends, return_exceptions=True)
-        for result in results:
-            if isinstance(result, BaseException):
-                raise result
-        return any(results)
+        return any(await finish_all(self._send(queue, body, message) for queue in queues))
 
     async def _send(self, queue: str, body: bytes, message: Mapping[str, Any]) -> bool:
         while True:

@@ -7,10 +7,10 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from raftq.client.partitions import gather
 from raftq.errors import Busy, QueueNotFound, RaftqError
 from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 _SECONDS_MAX: Final = 5.0
@@ -20,7 +20,7 @@ _RETRY_SECONDS: Final = 0.1
 
 async def requeue_moved(members: list[MemberClient], *, goodbye: bool) -> None:
     """Without `goodbye` the deliveries fail as they do after a crash."""
-    await gather(
+    await together(
         _release(member, name, queue, goodbye=goodbye)
         for member in members
         if member.session_ids()
@@ -66,7 +66,7 @@ async def _attempt(member: MemberClient, name: str, queue: QueueId, *, goodbye: 
     ]  # fmt: skip
     if info.id != number:
         return await holder.moved_to(name, number) is None
-    replies = await gather(
+    replies = await together(
         holder.run(holder.call_group(each, holder.allow(_SECONDS_MAX))) for each in requests
     )
     return sum(each["partitions"] for each in replies) >= len(info.groups)

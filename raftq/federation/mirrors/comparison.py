@@ -10,13 +10,14 @@ from contextlib import aclosing
 from typing import Any, Final, NamedTuple
 
 from raftq.batch import Batch, read_header
-from raftq.client.partitions import PartitionClient, StoredBatch, gather
+from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.mirrors.holds import partition_state
 from raftq.limits import DELAY_MICROS_MAX, SECOND
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 _CLOCK_SKEW_MICROS: Final = 2 * SECOND
@@ -56,7 +57,7 @@ def _has_same_times(original: _Message, copy: _Message) -> bool:
 async def dropped_copies(target: PartitionClient, queue: QueueInfo) -> int:
     """How many messages overflow has discarded, also those that are no longer stored."""
     if "options" in await partition_state(target, queue.name, 0):
-        pages = await gather(
+        pages = await together(
             target.call(ops.UNDELIVERED(name=queue.name, partition=partition, start=0))
             for partition in range(len(queue.groups))
         )

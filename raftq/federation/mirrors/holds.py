@@ -14,9 +14,10 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_hexdigest
 
-from raftq.client.partitions import PartitionClient, gather
+from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.federation.member import log
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 HOLD_PREFIX: Final = "raftq-mirror-"
@@ -65,7 +66,7 @@ async def list_holds(source: PartitionClient, queue: str) -> list[HoldStatus]:
     """The mirrors for which `queue` keeps messages. Raises: QueueNotFound."""
     partitions = range((await source.get_queue(queue)).partitions)
     found: dict[str, HoldStatus] = {}
-    for page in await gather(partition_state(source, queue, each) for each in partitions):
+    for page in await together(partition_state(source, queue, each) for each in partitions):
         rows = {name: (offset, target) for name, offset, target in page.get("holds") or ()}
         for offset, name, _ in sorted(page["subscriptions"], reverse=True):
             if name.startswith(HOLD_PREFIX) and name.endswith(("-0", "-1")):

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from raftq.batch import read_header
-from raftq.client.partitions import PartitionClient, gather
+from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
     InvalidArgument,
@@ -36,6 +36,7 @@ from raftq.federation.mirrors.holds import (
 from raftq.federation.mirrors.lineage import MirrorLineage
 from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.redaction import printable
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.1
@@ -202,7 +203,7 @@ class Mirror:
                 return False
             if checks:
                 if await has_delayed(self._target, self._target_queue):
-                    await gather(copy.copy_cancellations() for copy in session.copies)
+                    await together(copy.copy_cancellations() for copy in session.copies)
                 await session.hold.advance(session.positions)
             if once:
                 return True
@@ -211,7 +212,7 @@ class Mirror:
     async def _copy(self, session: _Session, copies: list[RepublishingCopy]) -> bool:
         """Copy up to the present ends. Returns False if the session is out of date."""
         source, target, name = self._source, self._target, self._queue
-        pages = await gather(partition_state(source, name, copy.partition) for copy in copies)
+        pages = await together(partition_state(source, name, copy.partition) for copy in copies)
         # Both are read after the ends, so they cover every message that is about to be copied.
         queue, upstream = await source.current_queue(name), await session.lineage.upstream()
         if (queue.id, len(queue.groups)) != (session.queue.id, len(session.copies)):
@@ -236,7 +237,9 @@ class Mirror:
         except InvalidArgument:  # A queue that has grown cannot get its dedup_window back.
             relaxed["dedup_window_us"] = queue.config.get("dedup_window_us", 0)
             session.target_queue = await follow(target, session.target_queue, relaxed)
-        await gather(self._advance(copy, session.target_queue, page["end"]) for copy, page in work)
+        await together(
+            self._advance(copy, session.target_queue, page["end"]) for copy, page in work
+        )
         self._starting.difference_update(copy.partition for copy in copies)
         session.target_queue = await follow(target, session.target_queue, queue.config)
         return True
@@ -301,7 +304,7 @@ class Mirror:
                 self._starting.add(partition)
             return copy
 
-        copies = await gather(map(open_one, range(len(queue.groups))))
+        copies = await together(map(open_one, range(len(queue.groups))))
         if await self._closes_loop(lineage):
             raise self._loop()
         for copy, held in zip(copies, await source.bounds(queue), strict=True):

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.backoff import Backoff
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
     Busy,
@@ -47,8 +48,7 @@ _FENCED_SECONDS: Final = 10.0
 """While clients wait, a step that fails for this long cancels the move."""
 _ACTIVATION_ATTEMPTS: Final = 10
 _ACTIVATION_SECONDS: Final = 0.3
-_RESTART_SECONDS: Final = 0.05
-_RESTART_DOUBLINGS_MAX: Final = 10
+_RESTART_SECONDS: Final = Backoff(first=0.05, limit=51.2)
 
 
 async def obstacle(source: MemberClient, target: MemberClient) -> str | None:
@@ -272,7 +272,7 @@ class ExactMove:
     async def _yield_to_others(self, partition: int) -> None:
         """Two movers that send a partition's state at once make each other start again."""
         if restarts := self._state_streams[partition]:
-            longest = _RESTART_SECONDS * (1 << min(restarts, _RESTART_DOUBLINGS_MAX))
+            longest = _RESTART_SECONDS.pause(restarts)
             await asyncio.sleep(longest * self._registry.outside.entropy.below(1_000) / 1_000)
         self._state_streams[partition] += 1
 

@@ -16,7 +16,6 @@ from typing import Final
 
 import msgspec
 
-from raftq.client.partitions import gather
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.queue_info import QueueInfo
@@ -36,6 +35,7 @@ from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 Progress = Callable[[str, int, int | None], None]
@@ -164,7 +164,7 @@ class RepublishingMove:
                 guard = f"{_GUARD}-{self._registry.outside.entropy.bits(64):x}"
                 await source.subscribe(name, guard, start="latest")
                 await self._copy()
-                await gather(source.unsubscribe(name, each) for each in older)
+                await together(source.unsubscribe(name, each) for each in older)
                 if summary.config.get("protected"):
                     await source.update_queue(name, protected=False)
             with suppress(QueueNotEmpty, QueueNotFound):
@@ -185,14 +185,16 @@ class RepublishingMove:
             await target.current_queue(name),
             f"move/{await source.cluster_id()}/{old.id}",
         )
-        copies = await gather(
+        copies = await together(
             RepublishingCopy((source, old), (target, new), partition, producer, self._count).open()
             for partition in range(len(old.groups))
         )
         held = await source.bounds(old)
-        await gather(self._copy_partition(old, each, held[each.partition].start) for each in copies)
+        await together(
+            self._copy_partition(old, each, held[each.partition].start) for each in copies
+        )
         if await has_delayed(target, name):
-            await gather(each.copy_cancellations() for each in copies)
+            await together(each.copy_cancellations() for each in copies)
         if old.config.get("retain") == "log":
             ends = await target.bounds(new)
             for cursor, offsets in (await source.cursors(name)).items():

@@ -26,6 +26,7 @@ from raftq.gateway.sqs.signature import Signature
 from raftq.gateway.usage import UsageLog
 from raftq.limits import KIB, MIB
 from raftq.observability.logs import logger
+from raftq.tasks import cancel_all
 
 MAX_BUFFERED_BYTES: Final = 64 * MIB
 """Request bodies in one worker. Small requests are always admitted, so consumers keep working."""
@@ -158,9 +159,7 @@ class SqsEndpoint:
         task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
 
 def _refuse_other_sites(request: Request) -> None:

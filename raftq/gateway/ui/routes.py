@@ -48,6 +48,7 @@ from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, Sessions
 from raftq.gateway.ui.visit import Context, Params, Reveal, Visit, visit_of
+from raftq.tasks import cancel_all
 
 _Handler = Callable[[Request, Params], Awaitable[Response]]
 _Action = Callable[[Visit, Params], Awaitable[str | Reveal]]
@@ -114,9 +115,7 @@ class Dashboard:
             try:
                 yield
             finally:
-                for task in self._tasks:
-                    task.cancel()
-                await asyncio.gather(*self._tasks, return_exceptions=True)
+                await cancel_all(self._tasks)
 
     def routes(self) -> list[BaseRoute]:
         history = History(self._settings)

@@ -42,12 +42,13 @@ from raftq.queue.consuming.settle import RETENTION, dead_letter
 from raftq.queue.effects import Effect, Ended, Result
 from raftq.queue.replies import SweepStep, Swept
 from raftq.queue.state import sweeps
-from raftq.queue.state.dead_letters import QUEUE_DELETED, DeadSpan, union
+from raftq.queue.state.dead_letters import QUEUE_DELETED, DeadSpan
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import PURGED, Partition
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
 from raftq.queue.state.sweeps import DONE, MEASURING, RUNNING, UNDECIDED, Progress
 from raftq.queue.structures.deadlines import Deadline
+from raftq.queue.structures.ranges import union
 from raftq.queue.structures.spans import BOUNDS, Span
 
 RETRY_MICROS: Final = 30 * SECOND

@@ -7,10 +7,10 @@ from typing import Final
 from raftq.queue.config import DEAD_LETTER, REJECT
 from raftq.queue.consuming.settle import dead_letter
 from raftq.queue.effects import Effect
-from raftq.queue.state.dead_letters import OVERFLOW, union
+from raftq.queue.state.dead_letters import OVERFLOW
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.ranges import RangeSet, union
 
 _FEW_RETRIES: Final = 64
 """Passing more costs more than asking the ready queues where they start."""

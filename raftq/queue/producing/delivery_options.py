@@ -25,10 +25,11 @@ from raftq.machine import NO_LEAD, Lead
 from raftq.queue.config import BY_TIME, QueueConfig
 from raftq.queue.consuming.settle import dead_letter, expire
 from raftq.queue.effects import Effect
-from raftq.queue.state.dead_letters import LATE, union
+from raftq.queue.state.dead_letters import LATE
 from raftq.queue.state.group import State
 from raftq.queue.state.origins import REPEATED
 from raftq.queue.state.partition import Partition
+from raftq.queue.structures.ranges import union
 from raftq.queue.structures.spans import Span
 
 _OPTION_FLAGS = DUE | EXPIRE | PRIORITIES | DEDUP

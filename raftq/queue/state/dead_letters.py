@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from raftq.queue.commands.forward import Shipment
 from raftq.queue.structures.chunks import Chunks, Steps, batches
 from raftq.queue.structures.packed_rows import Row
-from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.ranges import RangeSet, union
 from raftq.queue.structures.span_rows import SpanRows, bounds, read_reason, read_row, span_row
 from raftq.queue.structures.spans import Attempt, read_history
 
@@ -178,12 +178,3 @@ def _letters(spans: Iterable[DeadSpan], after: int = -1) -> Iterator[DeadLetter]
     for start, stop, *rest in spans:
         for offset in range(max(start, after + 1), stop):
             yield DeadLetter(offset, *rest)  # type: ignore[arg-type]
-
-
-def union(ranges: Iterable[tuple[int, int]]) -> RangeSet:
-    """The union of client-supplied ranges, which may be unordered and overlap."""
-    found = RangeSet()
-    for start, stop in sorted(ranges):
-        for missing in list(found.missing(start, stop)):
-            found.add(*missing)
-    return found

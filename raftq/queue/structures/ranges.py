@@ -11,8 +11,9 @@ Rules:
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import Final
 
 from raftq.queue.structures import chunks
@@ -261,3 +262,12 @@ class RangeSet:
             start = high
         if start < stop:
             yield start, stop
+
+
+def union(ranges: Iterable[Sequence[int]]) -> RangeSet:
+    """The union of (start, stop) pairs, which may be unordered, overlap or be empty."""
+    found = RangeSet()
+    for start, stop in sorted(ranges, key=itemgetter(0)):
+        for missing in list(found.missing(start, stop)):
+            found.add(*missing)
+    return found

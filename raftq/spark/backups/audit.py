@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 from raftq.backup.manifest import Manifest, SavedPartition
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.coverage import Coverage
+from raftq.queue.structures.ranges import union
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.scan import (
@@ -150,7 +151,7 @@ class BackupAudit:
         is_anonymous = self._producers.get(place.queue) == {0}
         told = None
         if self._claims.is_complete and (named or is_anonymous):
-            told = shares.union(each[:2] for each in receipts)
+            told = union(each[:2] for each in receipts)
         producers = () if is_anonymous else named
         for share in shares.split(place, saved):
             bounds = (

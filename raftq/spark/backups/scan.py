@@ -9,6 +9,7 @@ from xxhash import xxh3_64
 from raftq import batch
 from raftq.backup.repository import Repository
 from raftq.errors import Corrupted, ProtocolError
+from raftq.queue.structures.ranges import union
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.shares import BackupShare, Place
@@ -77,7 +78,7 @@ class ScanPieces(NamedTuple):
         found = Scanned()
         digests, runs = _Digests(self.receipts, found), dict[tuple[int, int], list[SequenceRun]]()
         producers, offsets = self.expected or ((), [])
-        told = shares.union(offsets)
+        told = union(offsets)
         for piece in self.share.pieces:
             try:
                 batches = shares.read_piece(repository, self.share.place, piece)
@@ -94,7 +95,7 @@ class ScanPieces(NamedTuple):
                 if self.expected and (not producers or header.producer in producers):
                     found.phantoms += told.missing(offset, offset + header.count)
         found.runs = [run for each in runs.values() for run in each]
-        found.phantoms = list(shares.union(found.phantoms))
+        found.phantoms = list(union(found.phantoms))
         return found
 
 

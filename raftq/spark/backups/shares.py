@@ -11,7 +11,6 @@ from raftq.ids import Partition
 from raftq.limits import MIB
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.state.partition import Partition as PartitionState
-from raftq.queue.structures.ranges import RangeSet
 
 TASK_BYTES: Final = 64 * MIB
 _FILE_BYTES: Final = MIB // 8
@@ -94,14 +93,6 @@ def pack(weights: Iterable[int]) -> list[slice]:
             tasks.append(slice(at, at + 1))
             size = weight
     return tasks
-
-
-def union(ranges: Iterable[tuple[int, int]]) -> RangeSet:
-    found = RangeSet()
-    for start, stop in ranges:
-        for part in list(found.missing(start, stop)):
-            found.add(*part)
-    return found
 
 
 def read_piece(repository: Repository, place: Place, piece: Piece) -> Batches:

@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftq.backup.manifest import SavedPartition
+from raftq.queue.structures.ranges import union
 from raftq.spark.backups.scan import LedgerReceipt, Needs, Scanned, SequenceRun
-from raftq.spark.backups.shares import Place, union
+from raftq.spark.backups.shares import Place
 from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
 
 BACKUP_AUDITS: Final = {

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from raftq.client.blocking.bridge import Bridge
-from raftq.client.partitions import PartitionClient, gather
+from raftq.client.partitions import PartitionClient
 from raftq.client.transport.url import Address, parse_url
 from raftq.errors import (
     AccessDenied,
@@ -23,6 +23,7 @@ from raftq.errors import (
 from raftq.limits import SNAPSHOT_CHUNK_BYTES
 from raftq.past.inventory import NodeFiles, group_of, read_node
 from raftq.spark.pipeline.connection import Connection
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 5.0
@@ -102,7 +103,7 @@ class NodeDirectory:
             request["group"] = self.group
         with self.connected() as (thread, client):
             replies = thread.run(
-                gather(client.call_node(self.address, each, client.timeout) for each in requests)
+                together(client.call_node(self.address, each, client.timeout) for each in requests)
             )
         if any(reply["incarnation"] != self.incarnation for reply in replies):
             raise Busy(
@@ -160,7 +161,7 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
         addresses = list(
             dict.fromkeys((*advertised.values(), *parse_url(connection.url).addresses))
         )
-        probes = thread.run(gather(_probe(client, address) for address in addresses))
+        probes = thread.run(together(_probe(client, address) for address in addresses))
         replies = dict(zip(addresses, probes, strict=True))
         nodes: dict[str, NodeFiles] = {}
         for address, reply in replies.items():

@@ -31,13 +31,13 @@ from pyspark.sql.streaming.datasource import (
 )
 
 from raftq.client.blocking.bridge import Bridge
-from raftq.client.partitions import gather
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange
 from raftq.spark.options import EARLIEST, LATEST, LIVE, Options
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import Connection, iterate
+from raftq.tasks import together
 
 _COLUMNS: Final = {
     "queue_name": types.StringType(),
@@ -291,7 +291,7 @@ class LiveReader(_Source, DataSourceReader):
         """What the options mean now for these partitions."""
 
         async def look() -> dict[int, range]:
-            found = await gather(client.held(queue, partition) for partition in partitions)
+            found = await together(client.held(queue, partition) for partition in partitions)
             return dict(zip(partitions, found, strict=True))
 
         held = await look()

@@ -5,10 +5,10 @@ Applying `dedup_window` to the recorded times cannot tell, because the window ma
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from raftq.client.partitions import PartitionClient, gather
+from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
 from raftq.ids import Partition, QueueId
 from raftq.queue.administration.unsettled import unsettled
@@ -16,8 +16,10 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.snapshots.chunks import CHUNKED_LEVEL
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition as PartitionState
+from raftq.queue.structures.ranges import union
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.plan import Planned
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 Ranges = list[tuple[int, int]]
@@ -36,23 +38,13 @@ class DuplicateRecord(NamedTuple):
 
     def merged(self, other: "DuplicateRecord") -> "DuplicateRecord":
         return DuplicateRecord(
-            _union([*self.known, *other.known]), _union([*self.repeated, *other.repeated])
+            list(union([*self.known, *other.known])), list(union([*self.repeated, *other.repeated]))
         )
 
 
 def _contains(ranges: Ranges, offset: int) -> bool:
     at = bisect_right(ranges, offset, key=lambda each: each[1])
     return at < len(ranges) and ranges[at][0] <= offset
-
-
-def _union(ranges: Iterable[Sequence[int]]) -> Ranges:
-    found: Ranges = []
-    for start, stop in sorted(map(tuple, ranges)):
-        if found and start <= found[-1][1]:
-            found[-1] = found[-1][0], max(found[-1][1], stop)
-        elif start < stop:
-            found.append((start, stop))
-    return found
 
 
 def _next_start(pages: list[Any]) -> int | None:
@@ -67,7 +59,7 @@ def _record_of(pages: Sequence[Mapping[str, Any]], released: int) -> DuplicateRe
     """A partition forgets its records below `released`."""
     start = max(released, *(page["recorded_from"] for page in pages))
     repeated = (each for page in pages for each in page["repeated"])
-    return DuplicateRecord(_union([(start, pages[0]["end"])]), _union(repeated))
+    return DuplicateRecord(list(union([(start, pages[0]["end"])])), list(union(repeated)))
 
 
 async def read_cluster(
@@ -87,7 +79,7 @@ async def read_cluster(
             pages.append(page)
         return pages
 
-    found = dict(enumerate(await gather(map(pages_of, range(partitions)))))
+    found = dict(enumerate(await together(map(pages_of, range(partitions)))))
     described = await client.call(ops.DESCRIBE_QUEUE(name=name))
     return {
         each["partition"]: _record_of(pages, each["released"])

@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 from xxhash import xxh3_128
 
 from raftq.batch import read_header
-from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, StoredBatch, gather
+from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
 from raftq.limits import SECOND
@@ -40,6 +40,7 @@ from raftq.spark.pipeline.recordings.recording import (
 from raftq.spark.pipeline.replaying import deliverable
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
+from raftq.tasks import at_most, together
 
 _UNPACED_SHARDS: Final = 4
 """Played at a time by one task at full speed. A timed replay plays all of them together."""
@@ -226,13 +227,8 @@ class _Player:
 
     async def run(self) -> Played:
         shards = self._recording.shards
-        turns = asyncio.Semaphore(len(shards) if self._schedule else _UNPACED_SHARDS)
-
-        async def play_shard(shard: Shard) -> None:
-            async with turns:
-                await self._play_shard(shard)
-
-        await gather(map(play_shard, shards))
+        most = len(shards) if self._schedule else _UNPACED_SHARDS
+        await at_most(most, map(self._play_shard, shards))
         for ((name, _), partition), flow in self._flows.items():
             await flow.writer.flush()
             expected = self._played.expected.setdefault((name, partition), {})
@@ -252,11 +248,11 @@ class _Player:
                 begun |= {key: feeds[key] for key in window}
                 last = (found[-1]["log_time"] for found in window.values() if found)
                 log_time = max((int(blocks.micros(times)[-1]) for times in last), default=0)
-                await gather(
+                await together(
                     self._play(key, feed.rows(window.get(key, ()), log_time))
                     for key, feed in begun.items()
                 )
-        await gather(self._play(key, feed.rows((), None)) for key, feed in begun.items())
+        await together(self._play(key, feed.rows((), None)) for key, feed in begun.items())
         self._played.doubts += [key for key, feed in begun.items() if feed.repeats.is_doubtful]
 
     async def _play(self, source: QueuePartition, found: Iterable[pa.RecordBatch]) -> None:
@@ -268,7 +264,7 @@ class _Player:
                 await self._publish(source, partition, block)
             else:
                 routed = blocks.route(block, partitions, partition)
-                await gather(self._publish(source, *each) for each in routed)
+                await together(self._publish(source, *each) for each in routed)
 
     async def _publish(self, source: QueuePartition, partition: int, rows: pa.RecordBatch) -> None:
         if (source, partition) not in self._flows:

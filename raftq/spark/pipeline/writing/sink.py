@@ -28,7 +28,7 @@ from pyspark.sql.datasource import (
 )
 
 from raftq.batch import decode_headers, encode_headers
-from raftq.client.partitions import PartitionWriter, gather
+from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
 from raftq.spark.options import LIVE, Options
@@ -44,6 +44,7 @@ from raftq.spark.pipeline.writing.write_history import (
     WriteRun,
     opened_bodies,
 )
+from raftq.tasks import together
 
 _VERSIONS: Final = 1 << 30
 
@@ -149,7 +150,7 @@ class _Attempt:
         if is_idempotent:
             await self._history.locate()
             name, base = self._history.producer_name, self._base
-        self._writers = await gather(
+        self._writers = await together(
             self._client.writer(self._queue, partition, name, min_sequence=base)
             for partition in range(len(self._queue.groups))
         )
@@ -191,7 +192,7 @@ class _Attempt:
                 self._writers[partition].write(blocks.to_columns(piece))
 
     async def finish(self) -> Written:
-        await gather(writer.flush() for writer in self._writers)
+        await together(writer.flush() for writer in self._writers)
         matched = [each.matched() for each in (self._own, self._others) if each is not None]
         self._written.matched = stored_rows.to_runs(np.concatenate(matched))
         self._written.own = stored_rows.to_runs(self._own.positions())

@@ -21,13 +21,13 @@ import pyarrow as pa
 from xxhash import xxh3_128_hexdigest
 
 from raftq.batch import read_header
-from raftq.client.partitions import gather
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
+from raftq.tasks import together
 
 ROWS_PER_VERSION: Final = 1 << 32
 DRIVER: Final = -1
@@ -86,7 +86,7 @@ class WriteHistory:
         old_version = -1 if generation else await self._old_version()
         while True:
             self._prefix = f"{self._root}/{generation}"
-            marks = await gather(self._mark(partition, 0) for partition in range(len(ends)))
+            marks = await together(self._mark(partition, 0) for partition in range(len(ends)))
             self._is_superseded = max(old_version, max(marks) // ROWS_PER_VERSION) > version
             if stream is None or not self._is_superseded:
                 break
@@ -98,7 +98,7 @@ class WriteHistory:
             self._prefix = f"{self._root}/again/{version}"
             self._earlier_prefixes.append(self._prefix)
         else:
-            starts = await gather(map(self._start, range(len(ends)), marks, ends))
+            starts = await together(map(self._start, range(len(ends)), marks, ends))
         if old_version >= version:
             self._earlier_prefixes.append(self._old_prefix)
             starts = [0] * len(ends)
@@ -122,7 +122,7 @@ class WriteHistory:
 
     async def _old_version(self) -> int:
         """The last version that release 0.2.0 began, or -1. It opened every partition."""
-        states = await gather(
+        states = await together(
             self._client.producer_state(self._queue, 0, f"{self._old_prefix}/{task}")
             for task in {0, self._task}
         )
