@@ -6,11 +6,13 @@ from typing import Literal, NamedTuple
 
 from raftq.env import Environment
 from raftq.env.network import is_wildcard, own_host
-from raftq.host import Host, Member
+from raftq.host import Group, Host, Member
 from raftq.host.group import GroupHooks
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.ids import Micros
 from raftq.limits import FEATURE_LEVEL
+from raftq.queue.machine import QueueMachine
+from raftq.server.events import Events
 from raftq.server.metadata_view import MetadataView
 
 
@@ -70,6 +72,7 @@ class NodeContext:
     metadata: MetadataView
     client_address: Address
     """The configured address, and the bound one once the node listens."""
+    events: Events
     stopping: bool = False
     """A graceful shutdown has begun."""
     stopped: bool = False
@@ -95,3 +98,9 @@ class NodeContext:
     def now(self) -> Micros:
         """The monotonic clock."""
         return self.environment.clock.monotonic()
+
+
+def machine_of(group: Group) -> QueueMachine:
+    """The state machine of a queue group."""
+    assert isinstance(group.machine, QueueMachine)
+    return group.machine

@@ -167,6 +167,8 @@ class ClientListener:
         self.connections = self._registry.connections
         self.pending = self._registry.pending
         self.refused_requests = self._registry.refused_requests
+        context.events.link_lost.listen(self._link_lost)
+        context.events.closed.listen(self.close)
 
     @property
     def refused(self) -> int:
@@ -206,9 +208,10 @@ class ClientListener:
             connection.review()
         return bool(self.connections)
 
-    def alert(self) -> None:
-        """Ping the clients because a peer has gone silent, so that those waiting on it find out."""
-        self._alert(list(self.connections.values()))
+    def _link_lost(self, node: str) -> None:
+        """Ping the clients if the peer has gone silent, so that those waiting on it find out."""
+        if self._context.host.links.link(node).silent_since is not None:
+            self._alert(list(self.connections.values()))
 
     def _alert(self, connections: "list[ClientConnection]") -> None:
         if self._context.stopped:

@@ -25,13 +25,14 @@ from raftq.host.copies import rival
 from raftq.host.roster import removal_text
 from raftq.host.steady_clock import SteadyClock
 from raftq.host.transport.link import Link
-from raftq.ids import METADATA_GROUP, Micros
+from raftq.ids import METADATA_GROUP
 from raftq.metadata.replies import Changed
 from raftq.observability.logs import logger
 from raftq.queue.effects import Available, DeadLettered, Effect, Ended, Expired, Fenced, Opened
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.access.control import AccessControl
 from raftq.server.access.forwarding import ForwardingAccess
+from raftq.server.admin import keys, message_states
 from raftq.server.admin.abandon import AbandonOperation
 from raftq.server.admin.cluster import ClusterOperations
 from raftq.server.admin.fan_out import FanOut
@@ -39,9 +40,7 @@ from raftq.server.admin.federation import FederationOperations
 from raftq.server.admin.group_operations import GroupOperations
 from raftq.server.admin.growth import QueueGrowth
 from raftq.server.admin.join import JoinOperation
-from raftq.server.admin.keys import KeyOperations
 from raftq.server.admin.log_export import LogExport
-from raftq.server.admin.message_states import MessageStatesOperation
 from raftq.server.admin.messages import MessageOperations
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.offsets import OffsetOperations
@@ -70,6 +69,7 @@ from raftq.server.controller.reconcile import Reconciler
 from raftq.server.controller.restart import GroupRestarts
 from raftq.server.controller.survey import ReplicaSurvey
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
+from raftq.server.events import Events
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.disconnect import DisconnectHandler
 from raftq.server.handlers.leases import LeaseOperations
@@ -85,7 +85,7 @@ from raftq.server.metadata_view import MetadataView
 from raftq.server.replicas import recover
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
+from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.router import Router
 from raftq.server.shutdown import GracefulShutdown
 from raftq.server.standby.partitions import StandbyPartitions
@@ -93,7 +93,6 @@ from raftq.server.standby.queues import StandbyQueues
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 _log = logger("raftq.server")
 
@@ -131,6 +130,7 @@ class Node:
         except BaseException:
             environment.disk.unlock()
             raise
+        self.events = Events()
         self.host = Host(
             environment,
             identity=self.identity,
@@ -140,7 +140,7 @@ class Node:
             failed=self._fail,
             forwarded=self._forwarded,
             presence=self._status_received,
-            on_link_lost=self._link_lost,
+            on_link_lost=self.events.link_lost.emit,
             has_queues=self._has_queues,
             supported_level=config.max_feature_level,
             tuning=config.tuning,
@@ -155,7 +155,7 @@ class Node:
         """The last index of the metadata log when it was opened."""
         self.metadata = MetadataView()
         self.context = NodeContext(
-            config, environment, self.loop, self.host, self.metadata, config.listen
+            config, environment, self.loop, self.host, self.metadata, config.listen, self.events
         )
         self.peer_address: Address | None = None
         self._build_components(self.context)
@@ -164,8 +164,9 @@ class Node:
     def _build_components(self, context: NodeContext) -> None:
         """Lowest layer first. Handlers and operations register themselves."""
         router = self.router = Router(context)
-        operations = self.operations = Operations()
-        router.serve(FrameKind.CONTROL, operations.handle)
+        calls = self.calls = Calls(context, router)
+        dispatcher = self.dispatcher = OperationDispatcher(context, router, calls)
+        operations = self.operations = dispatcher.callbacks
         operations.register(ops.LEADERS, router.leaders.handle)
         self.replicas = ReplicaStore(context, observer=self)
         stats = self.stats = NodeStats(context, router.leaders.announced)
@@ -181,7 +182,7 @@ class Node:
         self.read_handler = ReadHandler(context, router)
         self.disconnect_handler = DisconnectHandler(context, router, operations, relay)
         LeaseOperations(context, router, operations, stats, relay)
-        self.access = AccessControl(context, router, operations)
+        self.access = AccessControl(context, router, operations, calls)
         forwarding = ForwardingAccess(self.access.services)
         self.dead_letter_forwarder = DeadLetterForwarder(context, router, health, forwarding)
 
@@ -190,19 +191,19 @@ class Node:
         self.membership = MembershipController(context, operations)
         self.controller = ClusterController(context, router, stats)
         survey = ReplicaSurvey(context, operations, self.replicas)
-        moves = MoveControl(context, router, operations, self.controller, stats, health, survey)
+        moves = MoveControl(
+            context, router, operations, calls, self.controller, stats, health, survey
+        )
         self.move_control = moves
         offers = RecoveryOffers(context, operations, self.replicas, survey)
         restarts = GroupRestarts(context, survey)
         self.reconciler = Reconciler(
             context, router, self.replicas, self.membership, self.controller, offers, restarts
         )
-        self.queue_history = QueueHistoryController(
-            context, router, operations, Calls(context, router)
-        )
+        self.queue_history = QueueHistoryController(context, router, operations, calls)
 
         fan_out = FanOut(router)
-        self.metadata_proposer = MetadataProposer(context, router, operations)
+        self.metadata_proposer = MetadataProposer(context, router, operations, dispatcher.changes)
         self.log_export = LogExport(context, router, operations)
         self.growth = QueueGrowth(context, router, operations, stats.old_clients)
         QueueOperations(context, router, operations, self.metadata_proposer, self.growth, health)
@@ -220,8 +221,8 @@ class Node:
         StatusOperations(context, router, operations, stats, self.replicas, health)
         SessionOperations(context, router, operations)
         MessageOperations(context, router, operations, fan_out, stats)
-        MessageStatesOperation(context, router, operations)
-        KeyOperations(context, router, operations)
+        dispatcher.add(message_states)
+        dispatcher.add(keys)
         OffsetOperations(context, operations, fan_out)
         QueueStatsOperation(context, router, operations, stats)
         WhyOperation(context, router, operations, stats, health)
@@ -243,7 +244,7 @@ class Node:
 
     def _build_moves(self, context: NodeContext) -> None:
         router, operations = self.router, self.operations
-        self.partition_mover = PartitionMover(context, router)
+        self.partition_mover = PartitionMover(context, router, self.calls)
         self.partition_export = PartitionExport(context, router, operations)
         self.partition_import = PartitionImport(context, router, operations, self.stats.rows)
         self.backup_cuts = BackupCuts(context, router, operations)
@@ -298,21 +299,7 @@ class Node:
         self.access.start(self.listener.review, [self.client_address, self.peer_address])
         self.clock.start()
         self.reconciler.start()
-        self.stats.start(self.listener, on_tick=self._tick)
-
-    def _tick(self, now: Micros) -> None:
-        self.router.leaders.announce()
-        self.health.tick(now)
-        self.controller.tick(now)
-        self.move_control.tick(now)
-        self.leader_balancer.tick(now)
-        self.disk_pressure.check(now)
-        self.growth.resume()
-        self.queue_history.tick(now)
-        self.partition_mover.forget_deleted()
-        self.partition_export.prune()
-        self.partition_import.prune()
-        self.standby_partitions.confirm_committed()
+        self.stats.start(self.listener)
 
     def _has_queues(self) -> bool:
         """Whether the cluster may have a user's queue; true while that is not known."""
@@ -354,12 +341,6 @@ class Node:
     def _status_received(self, name: str, body: memoryview) -> None:
         self.stats.receive(name, body)
 
-    def _link_lost(self, name: str) -> None:
-        self.router.link_lost(name)
-        if self.host.links.link(name).silent_since is not None:
-            self.listener.alert()
-        self.leader_balancer.reset_calm()
-
     async def stop(self) -> None:
         """Transfer leaderships, redirect clients and close every log cleanly."""
         if self.stopped:
@@ -373,65 +354,24 @@ class Node:
         if self.stopped:
             return
         self.context.stopped = True
-        self.access.stop()
-        self.reconciler.stop()
-        self.queue_history.stop()
-        self.partition_mover.stop()
-        self.move_control.stop()
-        self.stats.stop()
-        self.dead_letter_forwarder.stop()
+        self.events.closing.emit()
         self.host.stop()
-        self.listener.close()
-        self.router.awaiting_leader.stop()
-        self.router.awaiting_move.stop()
-        self.publish_handler.stop()
-        for waiting in (
-            self.relay,
-            self.receive_handler,
-            self.read_handler,
-            self.log_export,
-            self.partition_export,
-            self.backup_cuts,
-            self.backup_catalog,
-            self.join,
-            self.metadata_proposer,
-            self.disconnect_handler,
-        ):
-            waiting.stop()
+        self.events.closed.emit()
         self.environment.disk.unlock()
 
     # --- Group events (host.Observer) -----------------------------------------------------------
 
     def led(self, group: Group) -> None:
-        self.receive_handler.led(group)
-        self.disconnect_handler.led(group)
-        self.reconciler.activate_level(group)
-        self.router.leaders.announce()
-        self.shutdown.led(group)
-        self.leader_balancer.reset_calm()
-        self.reconciler.wake()
-        self.router.awaiting_leader.leader_found(group.group)
-        self.dead_letter_forwarder.scan()
-        self.partition_mover.advance()
+        self.events.led.emit(group)
 
     def follows(self, group: Group) -> None:
-        self.shutdown.leader_changed()
-        self.leader_balancer.reset_calm()
-        self.router.awaiting_leader.leader_found(group.group)
+        self.events.follows.emit(group)
 
     def deposed(self, group: Group) -> None:
-        self.receive_handler.deposed(group)
-        self.read_handler.deposed(group)
-        self.backup_cuts.deposed(group)
-        self.router.awaiting_move.review()
-        self.metadata_proposer.deposed(group)
-        self.dead_letter_forwarder.deposed(group)
-        self.shutdown.leader_changed()
-        self.leader_balancer.deposed()
-        self.partition_mover.advance()
+        self.events.deposed.emit(group)
 
     def disk_full(self, group: Group) -> None:
-        self.disk_pressure.disk_full(group)
+        self.events.disk_full.emit(group)
 
     def effects(self, group: Group, effects: Sequence[Effect | Changed]) -> None:
         seen: set[tuple[int, str]] = set()
@@ -455,17 +395,9 @@ class Node:
                 assert_never(effect)
 
     def applied(self, group: Group) -> None:
-        if group.group == METADATA_GROUP:
-            if self.metadata.refresh():
-                self.access.metadata_changed()
-                self.metadata_proposer.metadata_changed()
-                self.receive_handler.queues_changed()
-                self.reconciler.wake()
-                self.dead_letter_forwarder.scan()
-                self.partition_mover.advance()
-        else:
-            self.read_handler.applied(group)
-        self.router.awaiting_move.review()
+        if group.group == METADATA_GROUP and self.metadata.refresh():
+            self.events.metadata_changed.emit()
+        self.events.applied.emit(group)
 
     def lost_state(self, group: Group) -> None:
         self.replicas.mark_state_lost(group.group)

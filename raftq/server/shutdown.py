@@ -46,6 +46,9 @@ class GracefulShutdown:
         self._listener = listener
         self._transferring: list[Group] = []
         self._transferred = asyncio.Event()
+        context.events.led.listen(self.led)
+        context.events.follows.listen(self.leader_changed)
+        context.events.deposed.listen(self.leader_changed)
 
     async def run(self) -> None:
         """Return once nothing depends on this node, or the steps have timed out."""
@@ -97,7 +100,7 @@ class GracefulShutdown:
         if self._context.stopping:
             group.leadership_transfer.begin(reachable=self._context.host.links.up())
 
-    def leader_changed(self) -> None:
+    def leader_changed(self, _group: Group) -> None:
         """Called when a group's leader changes to another node, or to none."""
         is_done = not any(group.raft.role in _LEADING_ROLES for group in self._transferring)
         if self._context.stopping and is_done:

@@ -24,7 +24,7 @@ from raftq import AsyncClient, batch
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import TransactionAborted
-from raftq.server.routing.operations import Operations
+from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.request import Request
 from raftq.wire import cbor, transactions
 from raftq.wire import operations as ops
@@ -307,7 +307,7 @@ def use_cluster(world, wire):
 
 def test_every_operation_matches_its_declaration(monkeypatch):
     answered, found = set(), set()
-    handle = Operations.handle
+    handle = OperationDispatcher.handle
 
     def checking(self, request):
         fields, respond = cbor.decode(request.body), request._answer
@@ -324,7 +324,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         request._answer = answer
         handle(self, request)
 
-    monkeypatch.setattr(Operations, "handle", checking)
+    monkeypatch.setattr(OperationDispatcher, "handle", checking)
     with SecuredWorld(groups=2) as world:
         world.call(use_users)
         queue, wire = world.call(use_queues), world.login()

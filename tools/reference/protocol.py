@@ -125,6 +125,10 @@ class _Types:
 
 def _operation(operation: ops.AnyOperation, text: str, types: _Types) -> str:
     rules: list[str] = [operation.executor]
+    if operation.linearizable:
+        rules.append("linearizable")
+    if operation.needs:
+        rules.append(f"feature level {operation.needs.level}")
     if operation.permission != "node":
         rules += [f"permission: {operation.permission}", f"audit: {operation.audit_rule}"]
     if not operation.repeatable:

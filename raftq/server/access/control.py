@@ -31,9 +31,11 @@ _MASTER_KEYS_MICROS: Final = 5 * SECOND
 class AccessControl:
     """One node's access control. In an open cluster it runs no timer."""
 
-    def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
+    def __init__(
+        self, context: NodeContext, router: Router, operations: Operations, calls: Calls
+    ) -> None:
         self._context = context
-        calls = self._calls = Calls(context, router)
+        self._calls = calls
         policy = self._policy = Policy(context)
         lease, trail = MetadataLease(context, router, operations), AuditTrail(context, calls)
         self._securing = Securing(context, router, operations, calls, policy, lease, trail)
@@ -57,6 +59,8 @@ class AccessControl:
         self._addresses: list[Address] = []
         self._warning: str | None = None
         policy.on_marker = self.metadata_changed
+        context.events.metadata_changed.listen(self.metadata_changed)
+        context.events.closing.listen(self.stop)
 
     def start(self, review: Callable[[], bool], addresses: list[Address]) -> None:
         """`review` re-checks all client connections and returns whether there are any."""
@@ -137,7 +141,6 @@ class AccessControl:
         if self._timer is not None:
             self._timer.cancel()
         self.services.lease.stop()
-        self._calls.stop()
 
 
 def _is_exposed(bound: Address) -> bool:

@@ -39,9 +39,6 @@ class DamageCheck:
         self._asking: set[_Key] = set()
         self._refused_until: dict[_Key, Micros] = {}
 
-    def stop(self) -> None:
-        self._calls.stop()
-
     def error_for(self, group: Group, damage: UnrecordedDamageError) -> RaftqError:
         """Busy while the replicas are being asked; Corrupted if none has a good copy."""
         key, now = (group.group, damage.first, damage.last), self._context.now()

@@ -5,16 +5,17 @@ to the group's leader (possibly itself), and merges the replies. The first failu
 operation, which is safe to retry.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeVar, cast
 
-from raftq.errors import InvalidArgument, NoQuorum, RaftqError
+from raftq.errors import RaftqError
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import Queue
 from raftq.queue import commands
+from raftq.server.routing.calls import whole_error
 from raftq.server.routing.request import Reply, Request
 from raftq.server.routing.router import Router
 from raftq.wire import cbor, errors
@@ -51,17 +52,6 @@ def send_each(
         router.submit_internal(Request(FrameKind.CONTROL, body, partial(answered, position)))
 
 
-def whole_error(error: errors.WireError, *, may_have_effect: bool) -> errors.WireError:
-    """The error of an operation one of whose parts has failed. Its other parts may have an effect."""
-    if isinstance(error, RaftqError):
-        if may_have_effect:
-            error.outcome = "unknown"
-        return error
-    if may_have_effect:
-        return NoQuorum("a group of the queue has no leader; bring nodes back, then retry")
-    return errors.NotLeader(None)  # No hint: the leader of one group need not lead the others.
-
-
 def by_group(queue: Queue) -> list[ops.InGroup]:
     """The queue's partitions in each of its groups."""
     numbers: dict[GroupId, list[int]] = {}
@@ -70,12 +60,6 @@ def by_group(queue: Queue) -> list[ops.InGroup]:
     return [
         {"group": group, "queue": queue.queue, "partitions": numbers[group]} for group in numbers
     ]
-
-
-def check_partitions(queue: Queue, numbers: Iterable[int]) -> None:
-    """Raises: InvalidArgument."""
-    if any(number >= len(queue.groups) for number in numbers):
-        raise InvalidArgument(f"queue {queue.name!r} has {len(queue.groups)} partitions")
 
 
 class FanOut:

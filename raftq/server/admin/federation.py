@@ -13,11 +13,12 @@ from raftq.metadata import commands
 from raftq.queue.commands import encode_subscribe
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.machine import QueueMachine
-from raftq.server.admin.fan_out import SESSIONLESS, FanOut, check_partitions
+from raftq.server.admin.fan_out import SESSIONLESS, FanOut
 from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.tenants import creator_of
 from raftq.server.context import NodeContext
 from raftq.server.routing.answering import answer_map
+from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Reply, Request
 from raftq.server.routing.router import Router

@@ -20,12 +20,11 @@ from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.sweep import Sweep
-from raftq.queue.machine import QueueMachine
 from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven, Swept
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import subscription_statuses
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.server.dead_letters.read import dead_letter_reply
 from raftq.server.handlers.read import PartitionKey, offset_at
@@ -113,7 +112,7 @@ class GroupOperations:
         def applied(reply: object, position: LogPosition | None) -> None:
             is_refused = isinstance(reply, Busy) and reply.outcome == "not_applied"
             is_known = key is not None and self._context.metadata.group_of(*key) is not None
-            if is_refused and key and is_known and _machine(group).unavailable(*key):
+            if is_refused and key and is_known and machine_of(group).unavailable(*key):
                 self._router.handle(request)
             else:
                 done(reply, position)
@@ -136,12 +135,12 @@ class GroupOperations:
         done = self._unless_fenced(request, group, key, answer_map(request, counted))
 
         def confirmed(error: object, position: LogPosition | None) -> None:
-            if error is not None or is_repeat(_machine(group), header):
+            if error is not None or is_repeat(machine_of(group), header):
                 done(error, position)
             else:
                 group.propose(header, b"", done, reserve=True)
 
-        if is_repeat(_machine(group), header):
+        if is_repeat(machine_of(group), header):
             group.read(confirmed)
         else:
             group.propose(header, b"", done, reserve=True)
@@ -158,7 +157,7 @@ class GroupOperations:
                 raise ProtocolError("group_sweep needs a SWEEP command")
             return {"done": reply.is_done, "counts": reply.counts}
 
-        if not levels.SWEEPS.at(_machine(group).level):
+        if not levels.SWEEPS.at(machine_of(group).level):
             raise Busy("the feature level is being activated", retry_after=0.1)
         _check_partition_count(group, fields)
         done = self._unless_fenced(request, group, key, answer_map(request, progress))
@@ -170,9 +169,9 @@ class GroupOperations:
             return
 
         def count() -> ops.Count:
-            check_available(_machine(group), fields["queue"], fields["partitions"])
+            check_available(machine_of(group), fields["queue"], fields["partitions"])
             most = MAX_RECONFIGURED_MESSAGES + 1
-            return {"count": _machine(group).reconfigured_backlog(fields["queue"], most)}
+            return {"count": machine_of(group).reconfigured_backlog(fields["queue"], most)}
 
         self._read(request, group, count)
 
@@ -180,7 +179,7 @@ class GroupOperations:
         group = self._router.lead_or_forward(request, fields["group"])
         if group is None:
             return
-        machine = _machine(group)
+        machine = machine_of(group)
 
         def stats_of(number: int) -> PartitionStats:
             stats = machine.describe(fields["queue"], Partition(number))
@@ -260,7 +259,7 @@ class GroupOperations:
                 group, stats.queue, stats.partition
             ),
         }
-        transit = _machine(group).transit(stats.queue, stats.partition)
+        transit = machine_of(group).transit(stats.queue, stats.partition)
         if transit is not None and transit.standby is None:
             row["moving"] = True
         return row
@@ -270,7 +269,7 @@ class GroupOperations:
         group = self._lead(request, fields["group"], (queue, partition))
         if group is None:
             return
-        machine = _machine(group)
+        machine = machine_of(group)
 
         def read() -> ops.LetterPage:
             check_available(machine, queue, [partition])
@@ -304,7 +303,7 @@ class GroupOperations:
         if group is None:
             return
 
-        machine, queue = _machine(group), fields["queue"]
+        machine, queue = machine_of(group), fields["queue"]
 
         def read() -> ops.GroupOffsets:
             check_available(machine, queue, fields["partitions"])
@@ -322,7 +321,7 @@ class GroupOperations:
         group = self._router.lead_or_forward(request, fields["group"])
         if group is None:
             return
-        machine, queue = _machine(group), fields["queue"]
+        machine, queue = machine_of(group), fields["queue"]
 
         def read() -> ops.GroupCursors:
             check_available(machine, queue, fields["partitions"])
@@ -340,12 +339,7 @@ class GroupOperations:
 def _check_partition_count(group: Group, fields: ops.Propose) -> None:
     """Make the caller retry a queue-wide operation that would miss new partitions."""
     queue, count = fields.get("whole", (QueueId(0), 0))
-    if any(each.config.partitions > count for each in _machine(group).partitions_of(queue)):
+    if any(each.config.partitions > count for each in machine_of(group).partitions_of(queue)):
         raise Busy(
             f"partitions are being added to queue {queue}", outcome="unknown", retry_after=0.1
         )
-
-
-def _machine(group: Group) -> QueueMachine:
-    assert isinstance(group.machine, QueueMachine)
-    return group.machine

@@ -55,6 +55,7 @@ class QueueGrowth:
         self._running: set[QueueId] = set()
         operations.register(ops.GROUP_SUBSCRIPTIONS, self._group_subscriptions)
         operations.register(ops.OLD_CONSUMERS, self._old_consumers)
+        context.events.tick.listen(lambda _: self.resume())
 
     def plan(
         self,

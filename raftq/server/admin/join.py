@@ -54,6 +54,7 @@ class JoinOperation:
         self._joining: asyncio.Task[None] | None = None
         self._is_wiped = False
         operations.register(ops.JOIN_NODE, self._serve)
+        context.events.closed.listen(self.stop)
 
     def stop(self) -> None:
         if self._joining is not None:

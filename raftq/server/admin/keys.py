@@ -14,12 +14,9 @@ from raftq.limits import MAX_ADOPTED_MESSAGES, MIB
 from raftq.queue.administration.queries import largest_keys
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
-from raftq.server.admin.fan_out import FanOut, by_group
-from raftq.server.context import NodeContext
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.admin.fan_out import by_group
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import check_available, hosted
 from raftq.wire import operations as ops
 
@@ -27,69 +24,47 @@ _READ_BYTES_MAX: Final = 32 * MIB
 """A group reads no further batches for one request. The remaining keys have only their hashes."""
 
 
-class KeyOperations:
-    """They read the leaders' applied state, and change nothing."""
-
-    def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
-        self._context = context
-        self._router = router
-        operations.register(ops.LARGEST_KEYS, self._largest_keys)
-        operations.register(ops.GROUP_KEYS, self._group_keys)
-        operations.register(ops.GROUP_ADOPTED, self._group_adopted)
-
-    def _largest_keys(self, request: Request[ops.Keys], fields: ops.GetKeys) -> None:
-        queue = self._context.metadata.queue(fields["name"])
-        name, limit = fields["subscription"], fields["limit"]
-
-        def join(replies: list[ops.GroupKeys]) -> ops.Keys:
-            if not any(reply["is_subscribed"] for reply in replies):
-                raise InvalidArgument(f"queue {queue.name!r} has no subscription {name!r}")
-            return {"keys": _largest((row for reply in replies for row in reply["keys"]), limit)}
-
-        if not levels.FAIR_QUEUES.at(self._router.metadata().level):
-            request.answer_map({"keys": []})
-            return
-        parts = [ops.GROUP_KEYS(**part, subscription=name, limit=limit) for part in by_group(queue)]
-        FanOut(self._router).respond(request, parts, join)
-
-    def _group_keys(self, request: Request[ops.GroupKeys], fields: ops.KeysInGroup) -> None:
-        if group := self._router.lead_or_forward(request, fields["group"]):
-            group.read(answer_map(request, lambda _: _keys_in(group, fields)))
-
-    def _group_adopted(self, request: Request[ops.Count], fields: ops.InGroup) -> None:
-        if group := self._router.lead_or_forward(request, fields["group"]):
-            group.read(
-                answer_map(request, lambda _: {"count": _adopted(_partitions(group, fields))})
-            )
+@serves(ops.LARGEST_KEYS)
+async def _largest_keys(call: ServerCall, fields: ops.GetKeys) -> ops.Keys:
+    queue, name, limit = call.queue(fields["name"]), fields["subscription"], fields["limit"]
+    if not levels.FAIR_QUEUES.at(call.metadata.level):
+        return {"keys": []}
+    parts = [ops.GROUP_KEYS(**part, subscription=name, limit=limit) for part in by_group(queue)]
+    replies = await call.cluster.gather(parts)
+    if not any(reply["is_subscribed"] for reply in replies):
+        raise InvalidArgument(f"queue {queue.name!r} has no subscription {name!r}")
+    return {"keys": _largest((row for reply in replies for row in reply["keys"]), limit)}
 
 
-def _partitions(group: Group, fields: ops.InGroup) -> list[Partition]:
+def _partitions(machine: QueueMachine, fields: ops.InGroup) -> list[Partition]:
     """Raises: Busy, QueueNotFound."""
-    assert isinstance(group.machine, QueueMachine)
-    check_available(group.machine, fields["queue"], fields["partitions"])
-    return hosted(group.machine, fields["queue"], fields["partitions"])
+    check_available(machine, fields["queue"], fields["partitions"])
+    return hosted(machine, fields["queue"], fields["partitions"])
 
 
-def _adopted(partitions: list[Partition]) -> int:
+@serves(ops.GROUP_ADOPTED)
+async def _group_adopted(call: ServerCall, fields: ops.InGroup) -> ops.Count:
     """The messages that `fairness.make_fair` would visit, apart from a window of new ones."""
     count = 0
-    for partition in partitions:
+    for partition in _partitions(call.machine, fields):
         for each in () if partition.is_fair else partition.subscriptions.values():
             count += each.in_flight_messages + each.delayed.messages
             requeued = islice(each.ready_queue.tried(), max(MAX_ADOPTED_MESSAGES + 1 - count, 0))
             count += sum(span.stop - span.start for span in requeued)
-    return count
+    return {"count": count}
 
 
-def _keys_in(group: Group, fields: ops.KeysInGroup) -> ops.GroupKeys:
-    partitions, name, limit = _partitions(group, fields), fields["subscription"], fields["limit"]
+@serves(ops.GROUP_KEYS)
+async def _group_keys(call: ServerCall, fields: ops.KeysInGroup) -> ops.GroupKeys:
+    name, limit = fields["subscription"], fields["limit"]
+    partitions = _partitions(call.machine, fields)
     rows: list[ops.KeyCounts] = []
     samples: dict[int, tuple[Partition, int]] = {}
     for partition in partitions:
         for key_hash, ready, in_flight, offset in largest_keys(partition, name, limit):
             rows.append({"key": None, "hash": key_hash, "ready": ready, "in_flight": in_flight})
             samples[key_hash] = partition, offset
-    reader, rows = _KeyReader(group), _largest(rows, limit)
+    reader, rows = _KeyReader(call.group), _largest(rows, limit)
     for row in rows:
         row["key"] = reader.read(*samples[row["hash"]]) if row["hash"] else None
     return {"keys": rows, "is_subscribed": any(name in each.subscriptions for each in partitions)}

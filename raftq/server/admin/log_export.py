@@ -59,6 +59,7 @@ class LogExport:
         operations.register(ops.LOG_FIND, self._throttled(self._on_leader(self._find_entry)))
         operations.register(ops.LOG_FILES, self._throttled(self._list_files))
         operations.register(ops.LOG_READ, self._throttled(self._read_file))
+        context.events.closed.listen(self.stop)
 
     def _on_leader(
         self, serve: Callable[[Request[Reply], Group, _OfGroup], None]

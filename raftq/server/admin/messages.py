@@ -10,7 +10,7 @@ from raftq.ids import METADATA_GROUP, Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
 from raftq.queue.commands import sweep
-from raftq.server.admin.fan_out import SESSIONLESS, FanOut, by_group, check_partitions
+from raftq.server.admin.fan_out import SESSIONLESS, FanOut, by_group
 from raftq.server.admin.group_operations import DEAD_PAGE_BYTES
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import stored_config
@@ -18,6 +18,7 @@ from raftq.server.admin.subscription_status import joined_by_name
 from raftq.server.admin.sweep import Selection, SweepCall
 from raftq.server.context import NodeContext
 from raftq.server.metadata_view import is_arriving
+from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router

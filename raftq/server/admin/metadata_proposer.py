@@ -8,16 +8,15 @@ the leader of group 0 waits until the queue's state in the metadata shows that.
 """
 
 from collections.abc import Callable
-from functools import partial
 
 from raftq.errors import Busy, ProtocolError, RaftqError
 from raftq.host import Done, Group, LogPosition
 from raftq.host.delays.monitor import Timeout
 from raftq.ids import METADATA_GROUP
-from raftq.metadata import MetadataMachine, QueueReply
-from raftq.metadata.draft import Draft
+from raftq.metadata import QueueReply
 from raftq.server.context import NodeContext
 from raftq.server.routing.answering import answer_map, answer_with
+from raftq.server.routing.metadata_changes import ChangeFilter
 from raftq.server.routing.operations import Fields, OperationHandler, Operations
 from raftq.server.routing.request import Reply, Request
 from raftq.server.routing.router import Router
@@ -35,67 +34,18 @@ Waiter = Callable[[], bool]
 """Called on every metadata change; returns True once it has responded."""
 
 
-class ChangeFilter:
-    """Keeps commands that change nothing out of the log."""
-
-    def __init__(self) -> None:
-        self._draft: Draft | None = None
-        """The state after the proposals in flight, if any. Replies never come from it."""
-        self._deferred: list[Callable[[], None]] = []
-        """Run when the newest proposal has finished."""
-
-    def submit(self, leader: Group, header: bytes, done: Done) -> None:
-        """Like `Group.propose`."""
-        draft = self._draft or _draft_of(leader)
-        if draft.attempt(header).is_change:
-            self._append(leader, header, done, draft)
-        elif self._draft is not None:
-            self._deferred.append(partial(self._confirm, leader, header, done))
-        else:
-            self._confirm(leader, header, done)
-
-    def _append(self, leader: Group, header: bytes, done: Done, draft: Draft) -> None:
-        deferred: list[Callable[[], None]] = []
-        self._draft, self._deferred = draft, deferred
-
-        def finished(reply: object, position: LogPosition | None) -> None:
-            if self._deferred is deferred:
-                self._draft = None
-            for confirm in deferred:
-                confirm()
-            done(reply, position)
-
-        leader.propose(header, b"", finished, reserve=True)
-
-    def _confirm(self, leader: Group, header: bytes, done: Done) -> None:
-        """This node may be a stale leader, so decide again after a linearizable read."""
-
-        def confirmed(error: object, position: LogPosition | None) -> None:
-            if isinstance(error, RaftqError):
-                done(error, None)
-                return
-            draft = _draft_of(leader)
-            outcome = draft.attempt(header)
-            if outcome.is_change:
-                self._append(leader, header, done, draft)
-            else:
-                done(outcome.reply, position)
-
-        leader.read(confirmed)
-
-
-def _draft_of(leader: Group) -> Draft:
-    assert isinstance(leader.machine, MetadataMachine)
-    return leader.machine.draft()
-
-
 class MetadataProposer:
     """Holds the requests that wait for a metadata change."""
 
-    def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
+    def __init__(
+        self, context: NodeContext, router: Router, operations: Operations, changes: ChangeFilter
+    ) -> None:
         self._context = context
         self._router = router
-        self._filter = ChangeFilter()
+        self._filter = changes
+        context.events.metadata_changed.listen(self.metadata_changed)
+        context.events.deposed.listen(self.deposed)
+        context.events.closed.listen(self.stop)
         self._waiters: list[tuple[Request, Waiter, Timeout]] = []
         operations.register(ops.PROPOSE_METADATA, self._propose_metadata)
 

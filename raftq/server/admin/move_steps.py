@@ -6,7 +6,6 @@ from raftq.errors import Busy, InvalidArgument
 from raftq.host import Group
 from raftq.ids import Partition
 from raftq.queue.commands.move import BEGIN, Move
-from raftq.queue.machine import QueueMachine
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.wire import operations as ops
@@ -17,11 +16,6 @@ class Step(NamedTuple):
 
     group: Group
     command: Move
-
-
-def machine_of(group: Group) -> QueueMachine:
-    assert isinstance(group.machine, QueueMachine)
-    return group.machine
 
 
 def lead_step(

@@ -7,9 +7,10 @@ from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
-from raftq.server.admin.fan_out import SESSIONLESS, FanOut, by_group, check_partitions
+from raftq.server.admin.fan_out import SESSIONLESS, FanOut, by_group
 from raftq.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.server.context import NodeContext
+from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.wire import control

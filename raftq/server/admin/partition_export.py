@@ -18,8 +18,8 @@ from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import Export
 from raftq.server.admin.damage_check import DamageCheck, register_entry_checks
-from raftq.server.admin.move_steps import lead_step, machine_of
-from raftq.server.context import NodeContext
+from raftq.server.admin.move_steps import lead_step
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -83,13 +83,14 @@ class PartitionExport:
         operations.register(ops.EXPORT_BATCHES, self._batches)
         operations.register(ops.FENCE_PARTITION, self._fence)
         operations.register(ops.EXPORT_STATE, self._state)
+        context.events.tick.listen(lambda _: self.prune())
+        context.events.closed.listen(self.stop)
 
     def stop(self) -> None:
         """Drop the throttled requests without a response; their connections are closing."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        self._damage.stop()
 
     def prune(self) -> None:
         """Free the streams of partitions that are no longer fenced under this leader."""

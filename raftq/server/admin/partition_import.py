@@ -13,8 +13,8 @@ from raftq.queue.commands import move
 from raftq.queue.moving import pieces
 from raftq.queue.state.transit import COPYING, GONE, VERIFIED, Transit
 from raftq.raft import Command
-from raftq.server.admin.move_steps import Step, lead_step, machine_of
-from raftq.server.context import NodeContext
+from raftq.server.admin.move_steps import Step, lead_step
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -46,6 +46,7 @@ class PartitionImport:
         operations.register(ops.IMPORT_BATCHES, self._batches)
         operations.register(ops.IMPORT_STATE, self._state)
         operations.register(ops.VERIFY_IMPORT, self._verify)
+        context.events.tick.listen(lambda _: self.prune())
 
     def prune(self) -> None:
         """Free the incomplete pieces of imports that this node no longer leads."""

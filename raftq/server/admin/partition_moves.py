@@ -17,8 +17,7 @@ from raftq.server.admin import move_checks
 from raftq.server.admin.departures import DepartureOperations, destination_of
 from raftq.server.admin.fan_out import FanOut
 from raftq.server.admin.metadata_proposer import MetadataProposer
-from raftq.server.admin.move_steps import machine_of
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.controller.move_control import MoveControl
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.routing.answering import answer_map

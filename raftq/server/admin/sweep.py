@@ -24,8 +24,9 @@ from raftq.queue.commands.sweep import (
     Sweep,
     encode_sweep,
 )
-from raftq.server.admin.fan_out import send_each, whole_error
+from raftq.server.admin.fan_out import send_each
 from raftq.server.context import NodeContext
+from raftq.server.routing.calls import whole_error
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.wire import errors

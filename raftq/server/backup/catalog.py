@@ -61,9 +61,6 @@ class BackupCatalog:
         operations.register(ops.BACKUP_USERS, proposer.when_current(self._users))
         operations.register(ops.RESTORE_USER, proposer.when_current(self._restore_user))
 
-    def stop(self) -> None:
-        self._calls.stop()
-
     def _serve(self, request: Request[Reply], work: Callable[[], Awaitable[Reply]]) -> None:
         async def serve() -> None:
             try:

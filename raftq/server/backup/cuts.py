@@ -16,9 +16,8 @@ from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.revisions import Revisions
 from raftq.server.admin.damage_check import DamageCheck
-from raftq.server.admin.move_steps import machine_of
 from raftq.server.admin.partition_export import StateReader, read_piece
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters.forwarder import producer_of
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.calls import Calls
@@ -120,6 +119,8 @@ class BackupCuts:
         operations.register(ops.BACKUP_END, self._end)
         operations.register(ops.BACKUP_BATCHES, self._batches)
         operations.register(ops.BACKUP_STATE, self._state)
+        context.events.deposed.listen(self.deposed)
+        context.events.closed.listen(self.stop)
 
     def deposed(self, group: Group) -> None:
         self._revisions.pop(group.group, None)
@@ -150,8 +151,6 @@ class BackupCuts:
         group.read(answer_map(request, read))
 
     def stop(self) -> None:
-        self._calls.stop()
-        self._damage.stop()
         while self._cuts:
             self._cuts.popitem()[1].end()
 

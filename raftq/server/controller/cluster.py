@@ -56,6 +56,7 @@ class ClusterController:
         self._transfer_rounds = 0
         self._in_flight = 0
         self._planned: tuple[ClusterView, bool, list[Step]] | None = None
+        context.events.tick.listen(self.tick)
 
     def node_states(self, machine: MetadataMachine) -> tuple[NodeState, ...]:
         """The members, as the planner needs them."""

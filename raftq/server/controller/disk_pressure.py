@@ -44,6 +44,8 @@ class DiskPressure:
         self._next_slow_check = Micros(0)
         self._context = context
         operations.register(ops.HAS_ROOM, self._handle_has_room)
+        context.events.tick.listen(self.check)
+        context.events.disk_full.listen(self.disk_full)
 
     def release_ballast(self) -> None:
         """Delete the ballast file if the disk is exhausted."""

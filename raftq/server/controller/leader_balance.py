@@ -58,6 +58,11 @@ class LeaderBalancer:
         self._offer_at = Micros(0)
         self.reset_calm()
         operations.register(ops.TAKES_GROUP, self._handle_offer)
+        context.events.tick.listen(self.tick)
+        context.events.led.listen(lambda _: self.reset_calm())
+        context.events.follows.listen(lambda _: self.reset_calm())
+        context.events.link_lost.listen(lambda _: self.reset_calm())
+        context.events.deposed.listen(lambda _: self.deposed())
 
     def reset_calm(self) -> None:
         """Restart the calm period: a leader changed, or a link was lost."""

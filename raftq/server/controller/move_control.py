@@ -28,18 +28,20 @@ class MoveControl:
         context: NodeContext,
         router: Router,
         operations: Operations,
+        calls: Calls,
         controller: ClusterController,
         stats: NodeStats,
         health: GroupHealth,
         survey: ReplicaSurvey,
     ) -> None:
-        calls = self.calls = Calls(context, router)
+        self.calls = calls
         self.loads = PartitionLoads(context, operations, calls, stats.counts)
         self.watch = MoveWatch(context, router, calls, health)
         self._repair = PlacementRepair(context, router, operations, calls, survey)
         self.spreader = PartitionSpreader(
             context, router, calls, self.loads, self.watch, controller.are_replicas_placed
         )
+        context.events.tick.listen(self.tick)
 
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""
@@ -47,9 +49,6 @@ class MoveControl:
         self.watch.tick(now)
         self._repair.tick(now)
         self.spreader.tick(now)
-
-    def stop(self) -> None:
-        self.calls.stop()
 
     def serve(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, which responds to the request or raises the error to respond with."""

@@ -51,17 +51,18 @@ _Key = tuple[GroupId, int, int, str]
 class PartitionMover:
     """One node's tasks."""
 
-    def __init__(self, context: NodeContext, router: Router) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: Calls) -> None:
         self._context = context
         self._router = router
-        self._calls = Calls(context, router)
+        self._calls = calls
         self._tasks: dict[_Key, asyncio.Task[None]] = {}
         self.copies: dict[int, list[PartitionCopy]] = {}
         """By move, the copies that this node is running."""
         self.copied_bytes = 0
-
-    def stop(self) -> None:
-        self._calls.stop()
+        context.events.tick.listen(lambda _: self.forget_deleted())
+        context.events.led.listen(lambda _: self.advance())
+        context.events.deposed.listen(lambda _: self.advance())
+        context.events.metadata_changed.listen(self.advance)
 
     def advance(self) -> None:
         """Start and cancel tasks after a change of the metadata or of a leader."""

@@ -40,8 +40,6 @@ class Requests(Protocol):
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
-    def stop(self) -> None: ...
-
     async def propose(self, command: Command) -> None: ...
 
     async def peer(self, node: str, fields: ops.Call[ops.Reply]) -> ops.Reply: ...
@@ -68,6 +66,7 @@ class QueueHistoryController:
         self._checked: dict[GroupId, Index] | None = None
         """Where the logs began in the last round that left nothing to do."""
         operations.register(ops.LOG_RANGES, self._answer_ranges)
+        context.events.tick.listen(self.tick)
 
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""
@@ -78,9 +77,6 @@ class QueueHistoryController:
             pause = self._context.config.tuning.expire_micros
             self._next_round = Micros(now + (pause if machine.is_self_contained else SECOND))
             self._task = self._calls.spawn(self._round(machine, leader))
-
-    def stop(self) -> None:
-        self._calls.stop()
 
     async def _round(self, machine: MetadataMachine, leader: Group) -> None:
         try:

@@ -90,6 +90,10 @@ class Reconciler:
         self._timer: TimerHandle | None = None
         self._woken = False
         self._in_flight: set[object] = set()
+        context.events.led.listen(self.activate_level)
+        context.events.led.listen(lambda _: self.wake())
+        context.events.metadata_changed.listen(self.wake)
+        context.events.closing.listen(self.stop)
 
     def start(self) -> None:
         self._arm(_RETRY_SECONDS)

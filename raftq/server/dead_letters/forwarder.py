@@ -112,6 +112,10 @@ class DeadLetterForwarder:
         self._slots = asyncio.Semaphore(_BATCHES_MAX)
         self._reporting: set[tuple[GroupId, QueueId, Partition]] = set()
         self._rescan: asyncio.TimerHandle | None = None
+        context.events.led.listen(lambda _: self.scan())
+        context.events.metadata_changed.listen(self.scan)
+        context.events.deposed.listen(self.deposed)
+        context.events.closing.listen(self.stop)
 
     def scan(self) -> None:
         """Start any forwarding that is due, after an election or a change of the queues."""

@@ -45,6 +45,8 @@ class DisconnectHandler:
         self._led_since: dict[GroupId, int] = {}
         operations.register(ops.RELEASE, self.apply)
         operations.register(ops.CLOSE_SESSION, self._close_session)
+        context.events.led.listen(self.led)
+        context.events.closed.listen(self.stop)
 
     def led(self, group: Group) -> None:
         self._led_since[group.group] = self._context.now()

@@ -19,7 +19,7 @@ from raftq.queue.commands.leases import (
 from raftq.queue.consuming.leases import ACKED_LATE, OK, Leased, LeasesSettled
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, Range
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.delivered_batches import OpenBatches, stored
 from raftq.server.handlers.relay.leases import RelayedLeases
 from raftq.server.handlers.relay.sending import Relay
@@ -72,7 +72,7 @@ class LeaseOperations:
             work = partial(relayed, RelayedLeases(self._relay, group, request, here), fields)
             self._relay.serve(request, work)
             return
-        if not _machine(group).has_queue(queue):
+        if not machine_of(group).has_queue(queue):
             known = self._router.metadata().queue_by_id(queue)
             if known is not None and known.state == "creating":
                 raise Busy(f"queue {known.name!r} is being created")
@@ -81,7 +81,7 @@ class LeaseOperations:
 
     def _lease(self, group: Group, request: Request[ops.Leased], fields: ops.Lease) -> None:
         self._stats.lease_activity.note(fields["queue"], fields["subscription"])
-        machine, visibility = _machine(group), fields.get("visibility")
+        machine, visibility = machine_of(group), fields.get("visibility")
         key = b"" if machine.lease_key else self._context.environment.entropy.bits(128).to_bytes(16)
         user = request.user_id.to_bytes(4)  # Repeating another user's request id yields nothing.
         command = TakeLeases(
@@ -100,7 +100,7 @@ class LeaseOperations:
 
     def _leased(self, group: Group, command: TakeLeases, reply: object) -> ops.Leased:
         assert isinstance(reply, Leased)
-        queue, name, machine = command.queue, command.subscription, _machine(group)
+        queue, name, machine = command.queue, command.subscription, machine_of(group)
         rows, deliveries = [], []
         runs: dict[Partition, list[Range]] = {}
         for partition, delivery, offset, count, deadline, first in reply.leases:
@@ -140,7 +140,7 @@ class LeaseOperations:
     def _settle(
         self, group: Group, request: Request[ops.Settled], fields: ops.SettleLeases
     ) -> None:
-        queue, name, machine = fields["queue"], fields["subscription"], _machine(group)
+        queue, name, machine = fields["queue"], fields["subscription"], machine_of(group)
         rows = list(leases.ROW.iter_unpack(fields["leases"]))
         results = [leases.INVALID] * len(rows)
         changes = {
@@ -172,7 +172,7 @@ class LeaseOperations:
             assert isinstance(reply, LeasesSettled)
             return {"purged": reply.results.count(OK), "found": len(reply.results)}
 
-        command = _machine(group).lease_purge(fields["queue"], fields["subscription"])
+        command = machine_of(group).lease_purge(fields["queue"], fields["subscription"])
         group.propose(encode_settle(command), b"", answer_map(request, purged), reserve=True)
 
 
@@ -184,8 +184,3 @@ def _verified(
         return handle
     keys = machine.lease_keys(queue, Partition(leases.read(data).partition))
     return next(filter(None, (leases.verify(data, queue, name, key) for key in keys)), None)
-
-
-def _machine(group: Group) -> QueueMachine:
-    assert isinstance(group.machine, QueueMachine)
-    return group.machine

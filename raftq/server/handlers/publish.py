@@ -54,6 +54,7 @@ class PublishHandler:
         self._neighbours = NeighbourWatch(partial(_usage, context))
         self._pacer = PublishPacer(context.loop, context.now, self._neighbours.of)
         router.serve(FrameKind.PUBLISH, self.handle)
+        context.events.closed.listen(self._pacer.stop)
 
     def handle(self, request: Request) -> None:
         publish = requests.decode_publish(request.body)
@@ -111,9 +112,6 @@ class PublishHandler:
         micros = min(micros, SPACING_MICROS_MAX)
         # Jitter, because a client's batches reach all leaders at the same time.
         return micros * 3 // 4 + self._context.environment.entropy.below(micros // 2 + 1)
-
-    def stop(self) -> None:
-        self._pacer.stop()
 
 
 def _usage(context: NodeContext) -> Iterator[Usage]:

@@ -30,6 +30,9 @@ class ReadHandler:
         self._waiting: dict[GroupId, dict[PartitionKey, Readers]] = {}
         """By group and partition. All readers of a partition wait at the same offset, its end."""
         router.serve(FrameKind.READ, self.handle)
+        context.events.applied.listen(self.applied)
+        context.events.deposed.listen(self.deposed)
+        context.events.closed.listen(self.stop)
 
     def handle(self, request: Request) -> None:
         read = reading.decode_read(request.body)
@@ -65,8 +68,9 @@ class ReadHandler:
 
     def applied(self, group: Group) -> None:
         """Respond to the waiting readers whose partition has grown or was deleted."""
+        if not (partitions := self._waiting.get(group.group)):
+            return
         assert isinstance(group.machine, QueueMachine)
-        partitions = self._waiting.get(group.group, {})
         for key, readers in list(partitions.items()):
             read, _ = next(iter(readers.values()))
             if group.machine.next_offset(*key) == read.offset:

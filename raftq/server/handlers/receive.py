@@ -21,7 +21,7 @@ from raftq.observability.histogram import Histogram
 from raftq.queue import commands
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_published, stored
 from raftq.server.handlers.dispatch import NOTHING, Dispatcher
 from raftq.server.handlers.relay.receives import RelayedReceives
@@ -57,6 +57,10 @@ class ReceiveHandler:
         """Recently deleted subscriptions, which their former consumers must not create again."""
         self.delivery_ages = Histogram()
         router.serve(FrameKind.RECEIVE, self.handle)
+        context.events.led.listen(self.led)
+        context.events.deposed.listen(self.deposed)
+        context.events.metadata_changed.listen(self.queues_changed)
+        context.events.closed.listen(self.dispatcher.stop)
 
     def handle(self, request: Request) -> None:
         receive = requests.decode_receive(request.body)
@@ -75,14 +79,14 @@ class ReceiveHandler:
         if receive.queue in self._context.metadata.restoring:
             raise Busy(f"queue {receive.queue} is moving into its group; retry", retry_after=0.1)
         request.receives = receive
-        if _machine(group).has_moves or receive.queue in self._context.metadata.homes:
+        if machine_of(group).has_moves or receive.queue in self._context.metadata.homes:
             self._relayed.handle(group, request, receive)
         else:
             self._serve(group, request, receive)
 
     def _serve(self, group: Group, request: Request, receive: requests.Receive) -> None:
         """Handle a request with the partitions that are in service in its group."""
-        machine, key = _machine(group), (receive.group, receive.queue, receive.subscription)
+        machine, key = machine_of(group), (receive.group, receive.queue, receive.subscription)
         missing = machine.not_subscribed(receive.queue, receive.subscription)
         if not (machine.has_queue(receive.queue) or self._relay.is_moving(group, receive.queue)):
             self._refuse(request, receive)
@@ -162,7 +166,7 @@ class ReceiveHandler:
         self._router.submit_internal(Request(FrameKind.CONTROL, body, answered))
 
     def _receive(self, group: Group, request: Request, receive: requests.Receive) -> None:
-        machine = _machine(group)
+        machine = machine_of(group)
         if not machine.session_exists(receive.session):
             raise SessionExpired("the group no longer has this session; open a new one")
         if machine.knows_number(receive.session, receive.number):
@@ -266,9 +270,6 @@ class ReceiveHandler:
         self._ended = {key: None for key in self._ended if key[0] != group.group}
         self.dispatcher.deposed(group)
 
-    def stop(self) -> None:
-        self.dispatcher.stop()
-
 
 def _is_blocked(machine: QueueMachine, receive: requests.Receive) -> bool:
     """With nothing deliverable: whether messages wait for earlier ones of their keys."""
@@ -284,11 +285,6 @@ def _ended_error(key: Key) -> InvalidArgument:
     return InvalidArgument(
         f"the subscription {subscription!r} of queue {queue} has ended; subscribe again to continue"
     )
-
-
-def _machine(group: Group) -> QueueMachine:
-    assert isinstance(group.machine, QueueMachine)
-    return group.machine
 
 
 def _check(receive: requests.Receive) -> None:

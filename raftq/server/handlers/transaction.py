@@ -11,10 +11,10 @@ from raftq.host import Group, LogPosition
 from raftq.ids import GroupId
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.replies import Committed
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.publish import command_of, group_of
 from raftq.server.handlers.relay.commits import RelayedCommit, separated, was_aborted
-from raftq.server.handlers.relay.sending import Relay, attached, machine_of
+from raftq.server.handlers.relay.sending import Relay, attached
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.handlers.transaction_use import TransactionUseReporter
 from raftq.server.routing.answering import answer_with

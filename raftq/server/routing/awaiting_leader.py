@@ -15,6 +15,7 @@ from asyncio import TimerHandle
 from collections.abc import Callable
 from typing import Final
 
+from raftq.host import Group
 from raftq.ids import GroupId
 from raftq.limits import MIB
 from raftq.server.context import NodeContext
@@ -41,6 +42,9 @@ class AwaitingLeader:
         self._resume = resume
         self._waiting: dict[GroupId, dict[Request, TimerHandle]] = {}
         self._bytes = 0
+        context.events.led.listen(self.leader_found)
+        context.events.follows.listen(self.leader_found)
+        context.events.closed.listen(self.stop)
 
     def has(self, group: GroupId) -> bool:
         return group in self._waiting
@@ -64,8 +68,9 @@ class AwaitingLeader:
         seen = {each: links.link(name).is_responsive for each, name in replica.nodes.items()}
         return replica.raft.membership.has_quorum({**seen, replica.replica: True})
 
-    def leader_found(self, group: GroupId) -> None:
+    def leader_found(self, replica: Group) -> None:
         """Resume the group's held requests in order, if its leader is reachable."""
+        group = replica.group
         if group not in self._waiting or not self._is_reachable(group):
             return
         for request in self._take(group):

@@ -20,9 +20,8 @@ from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.ids import Partition, QueueId
 from raftq.limits import MIB
-from raftq.queue.machine import QueueMachine
 from raftq.queue.state.transit import FENCED
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.request import Request
 
 WAIT_SECONDS: Final = 1.0
@@ -50,6 +49,9 @@ class AwaitingMove:
         self._resume = resume
         self._held: dict[_Key, _Held] = {}
         self._bytes = 0
+        context.events.applied.listen(self._review)
+        context.events.deposed.listen(self._review)
+        context.events.closed.listen(self.stop)
 
     def has(self, queue: QueueId, partition: Partition) -> bool:
         return (queue, partition) in self._held
@@ -61,7 +63,7 @@ class AwaitingMove:
         """
         held = self._held.get(key)
         if held is None or (held.is_overdue and held.group is not group):
-            error = None if group is None else _machine(group).unavailable(*key)
+            error = None if group is None else machine_of(group).unavailable(*key)
             if group is None or error is None:
                 return False
             if not error.retriable:
@@ -85,8 +87,8 @@ class AwaitingMove:
         request.on_cancel = cancel
         return True
 
-    def review(self) -> None:
-        """Resume the requests that need not wait any longer. Call it when a group's state changes."""
+    def _review(self, _changed: Group) -> None:
+        """Resume the requests that need not wait any longer."""
         for key in list(self._held) if self._held else ():
             held = self._held.get(key)
             if held is not None and not self._is_moving(held.group, key):
@@ -94,7 +96,7 @@ class AwaitingMove:
                     self._resume(request)
 
     def _is_moving(self, group: Group, key: _Key) -> bool:
-        transit = _machine(group).transit(*key) if group.leading else None
+        transit = machine_of(group).transit(*key) if group.leading else None
         if transit is None or transit.destination:
             return False
         known = self._context.metadata.group_of(*key)
@@ -123,8 +125,3 @@ class AwaitingMove:
         """Drop the held requests without a response; their connections are closing."""
         while self._held:
             self._take(self._held.popitem()[1])
-
-
-def _machine(group: Group) -> QueueMachine:
-    assert isinstance(group.machine, QueueMachine)
-    return group.machine

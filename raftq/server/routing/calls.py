@@ -1,70 +1,44 @@
-"""Lets a node send its own requests from coroutines."""
+"""Builds every request that a node sends for itself: to a group's leader, or to a named peer.
+
+A coroutine that awaits a response resumes in a later loop iteration, outside any group's Ready loop.
+
+A single `call` or `peer` gives up after some seconds. Requests to several groups or nodes have no time
+limit, because their caller has its own, and a link that falls silent is closed, which fails them.
+"""
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any, Final, cast
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar, cast
 
-from raftq.errors import Busy, RaftqError
-from raftq.host.delays.monitor import DelayMonitor
+from raftq.errors import Busy, NoQuorum, RaftqError
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import Command, encode
 from raftq.server.context import NodeContext
+from raftq.server.routing.eager import Signal
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
-from raftq.wire import cbor, errors
+from raftq.wire import cbor
 from raftq.wire import operations as ops
+from raftq.wire.errors import NotLeader, WireError, decode_error
 from raftq.wire.frames import FrameKind
+from raftq.wire.operations import Reply
 
 _TIMEOUT_SECONDS: Final = 3.0
 
-
-class _Response:
-    def __init__(self, delays: DelayMonitor) -> None:
-        self._delays = delays
-        self._began = delays.clock.monotonic()
-        self._is_abandoned = False
-        self._arrived = asyncio.Event()
-        self._body: bytes | errors.WireError = Busy(
-            "another node did not respond in time", outcome="unknown"
-        )
-
-    def set(self, kind: int, body: Buffer | RaftqError) -> None:
-        if isinstance(body, RaftqError):
-            self._body = body
-        else:
-            self._body = (
-                errors.decode_error(bytes(body)) if kind == FrameKind.ERROR else bytes(body)
-            )
-        if self._is_abandoned and isinstance(self._body, bytes):
-            # The limit was too short, so let the next attempt wait longer.
-            self._delays.record(self._delays.commits, self._delays.clock.monotonic() - self._began)
-        self._arrived.set()
-
-    def _give_up(self) -> None:
-        self._is_abandoned = True
-        self._arrived.set()
-
-    async def get(self) -> bytes:
-        timer = self._delays.call_after(_TIMEOUT_SECONDS, self._give_up)
-        try:
-            await self._arrived.wait()
-        finally:
-            timer.cancel()
-        if isinstance(self._body, bytes):
-            return self._body
-        if isinstance(self._body, RaftqError):
-            raise self._body
-        raise Busy("no leader can be reached; see `raftq cluster status`")
+_Result = TypeVar("_Result")
+_Callback = Callable[[_Result | WireError], object]
 
 
 class Calls:
-    """Sends requests, and owns the tasks that wait for them. Requests raise RaftqError."""
+    """Sends one node's requests, and owns its background tasks."""
 
     def __init__(self, context: NodeContext, router: Router) -> None:
         self._context = context
         self._router = router
         self._tasks: dict[asyncio.Task[None], None] = {}
+        context.events.closing.listen(self._cancel_tasks)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` until it ends or the node stops."""
@@ -75,30 +49,155 @@ class Calls:
             task.cancel()
         return task
 
-    def stop(self) -> None:
+    def _cancel_tasks(self) -> None:
         for task in self._tasks:
             task.cancel()
 
-    async def request(self, kind: int, *parts: Buffer) -> bytes:
-        """Send a request to whichever node leads its group."""
-        response, body = _Response(self._context.host.delays), memoryview(b"".join(parts))
-        self._router.submit_internal(
-            Request(kind, body, lambda kind, parts: response.set(kind, b"".join(parts)))
-        )
-        return await response.get()
+    # --- With a callback, which gets the reply or the error, perhaps before these return ---------
 
-    async def call(self, fields: ops.Call[ops.Reply]) -> ops.Reply:
+    def send_frame(
+        self, kind: int, body: Buffer, done: _Callback[bytes], *, node: str | None = None
+    ) -> None:
+        """Send a request to the peer `node`, or else to whichever node executes it."""
+
+        def answered(kind: int, reply: Buffer | RaftqError) -> None:
+            if isinstance(reply, RaftqError):
+                done(reply)
+            else:
+                done(decode_error(bytes(reply)) if kind == FrameKind.ERROR else bytes(reply))
+
+        if node is None:
+            self._router.submit_internal(
+                Request(kind, memoryview(body), lambda kind, parts: answered(kind, b"".join(parts)))
+            )
+        else:
+            self._context.host.links.link(node).request(kind, 1, body, answered)
+
+    def send(
+        self,
+        fields: ops.Call[Reply],
+        done: _Callback[Reply] = lambda _: None,
+        *,
+        node: str | None = None,
+    ) -> None:
+        """`send_frame` for a CONTROL operation."""
+
+        def decode(body: bytes | WireError) -> Reply | WireError:
+            if not isinstance(body, bytes):
+                return body
+            try:
+                return cast("Reply", cbor.decode(body, max_bytes=MAX_ANSWER_BYTES))
+            except RaftqError as error:
+                return error
+
+        body = cbor.encode(fields)
+        self.send_frame(FrameKind.CONTROL, body, lambda body: done(decode(body)), node=node)
+
+    # --- One request. These raise RaftqError. ---------------------------------------------------
+
+    async def request(self, kind: int, *parts: Buffer) -> bytes:
+        """Send a request of the data path to the leader of its group."""
+        return await self._in_time(partial(self.send_frame, kind, b"".join(parts)))
+
+    async def call(self, fields: ops.Call[Reply]) -> Reply:
         """Run a CONTROL operation on whichever node executes it."""
-        body = await self.request(FrameKind.CONTROL, cbor.encode(fields))
-        return cast("ops.Reply", cbor.decode(body, max_bytes=MAX_ANSWER_BYTES))
+        return await self._in_time(partial(self.send, fields))
+
+    async def peer(self, node: str, fields: ops.Call[Reply]) -> Reply:
+        """Run a CONTROL operation on one peer."""
+        return await self._in_time(partial(self.send, fields, node=node))
 
     async def propose(self, command: Command) -> None:
-        fields = ops.PROPOSE_METADATA(command=encode(command))
-        await self.request(FrameKind.CONTROL, cbor.encode(fields))
+        await self.call(ops.PROPOSE_METADATA(command=encode(command)))
 
-    async def peer(self, node: str, fields: ops.Call[ops.Reply]) -> ops.Reply:
-        """Call a node-only operation on one peer."""
-        host = self._context.host
-        response, link = _Response(host.delays), host.links.link(node)
-        link.request(FrameKind.CONTROL, 1, cbor.encode(fields), response.set)
-        return cast("ops.Reply", cbor.decode(await response.get()))
+    async def _in_time(self, send: Callable[[_Callback[_Result]], None]) -> _Result:
+        loop, delays = self._context.loop, self._context.host.delays
+        outcome, began = Signal[_Result | WireError](loop=loop), self._context.now()
+
+        def arrived(reply: _Result | WireError) -> None:
+            if outcome.done() and not outcome.cancelled() and not isinstance(reply, WireError):
+                # The limit was too short, so let the next attempt wait longer.
+                delays.record(delays.commits, self._context.now() - began)
+            loop.call_soon(outcome.set, reply)
+
+        late = Busy("another node did not respond in time", outcome="unknown")
+        timer = delays.call_after(_TIMEOUT_SECONDS, partial(outcome.set, late))
+        try:
+            send(arrived)
+            reply = await outcome
+        finally:
+            timer.cancel()
+        if isinstance(reply, RaftqError):
+            raise reply
+        if isinstance(reply, WireError):
+            raise Busy("no leader can be reached; see `raftq cluster status`")
+        return reply
+
+    # --- Several requests at once ---------------------------------------------------------------
+
+    async def each(self, parts: Sequence[ops.Call[Reply]]) -> list[Reply | WireError]:
+        """Send each part to its executor, and return the replies and errors in the same order."""
+        results = await self._collect([(part, None) for part in parts])
+        return [results[at] for at in range(len(parts))]
+
+    async def gather(
+        self, parts: Sequence[ops.Call[Reply]], *, writes: bool = False
+    ) -> list[Reply]:
+        """Like `each`, but the first failure is raised at once, as a WireError of the whole.
+
+        With `writes`, its outcome is unknown if another part may succeed.
+        """
+        results = await self._collect([(part, None) for part in parts], until_error=True)
+        replies = {at: each for at, each in results.items() if not isinstance(each, WireError)}
+        for error in results.values():
+            if isinstance(error, WireError):
+                is_local = not isinstance(error, RaftqError) or error.retriable
+                is_partial = len(parts) > 1 and (is_local or any(replies.values()))
+                raise whole_error(error, may_have_effect=writes and is_partial)
+        return [replies[at] for at in range(len(parts))]
+
+    async def responding(self, nodes: Iterable[str], fields: ops.Call[Reply]) -> dict[str, Reply]:
+        """Run an operation on each of the nodes, perhaps this one too; leave out those that fail."""
+        names, own = list(nodes), self._context.config.name
+        results = await self._collect([(fields, None if name == own else name) for name in names])
+        return {names[at]: each for at, each in results.items() if not isinstance(each, WireError)}
+
+    async def all_peers(self, fields: ops.Call[Reply]) -> list[Reply]:
+        """Run an operation on every linked peer. Raises: Busy if one fails."""
+        peers = self._context.host.links.up()
+        if len(replies := await self.responding(peers, fields)) < len(peers):
+            raise Busy("a node did not respond; retry", retry_after=0.1)
+        return list(replies.values())
+
+    async def _collect(
+        self, requests: list[tuple[ops.Call[Reply], str | None]], *, until_error: bool = False
+    ) -> dict[int, Reply | WireError]:
+        """The results by position, up to the first error if `until_error`."""
+        loop = self._context.loop
+        results: dict[int, Reply | WireError] = {}
+        ended, is_complete = Signal[None](loop=loop), not requests
+
+        def arrived(at: int, result: Reply | WireError) -> None:
+            nonlocal is_complete
+            if not is_complete:
+                results[at] = result
+                if len(results) == len(requests) or (until_error and isinstance(result, WireError)):
+                    is_complete = True
+                    loop.call_soon(ended.set, None)
+
+        for at, (fields, node) in enumerate(requests):
+            self.send(fields, partial(arrived, at), node=node)
+        if requests:
+            await ended
+        return results
+
+
+def whole_error(error: WireError, *, may_have_effect: bool) -> WireError:
+    """The error of an operation one of whose parts has failed. Its other parts may have an effect."""
+    if isinstance(error, RaftqError):
+        if may_have_effect:
+            error.outcome = "unknown"
+        return error
+    if may_have_effect:
+        return NoQuorum("a group of the queue has no leader; bring nodes back, then retry")
+    return NotLeader(None)  # No hint: the leader of one group need not lead the others.

@@ -35,6 +35,9 @@ class LeaderDirectory:
         self._claims: dict[str, list[ops.LedGroup]] = {}
         """Each node's last announcement. All are kept, because none is repeated."""
         self._sent: dict[str, list[ops.LedGroup]] = {}
+        context.events.tick.listen(lambda _: self.announce())
+        context.events.led.listen(lambda _: self.announce())
+        context.events.link_lost.listen(self.link_lost)
 
     def announced(self, group: GroupId) -> Leadership | None:
         return self._announced.get(group)

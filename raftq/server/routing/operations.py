@@ -3,9 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from raftq.security.permissions import NODE_USER
 from raftq.server.routing.request import Reply, Request
-from raftq.wire import cbor
 from raftq.wire import operations as ops
 
 Fields = TypeVar("Fields", bound=Mapping[str, object])
@@ -26,12 +24,3 @@ class Operations:
     ) -> None:
         assert operation.name not in self.handlers, f"{operation.name!r} is registered twice"
         self.handlers[operation.name] = handler
-
-    def handle(self, request: Request) -> None:
-        """Run the handler of a CONTROL request. A client operation is validated first."""
-        fields = cbor.decode(request.body)
-        name = fields.get("do")
-        is_node = request.is_internal and request.user_id in {0, NODE_USER}
-        if not (is_node and isinstance(name, str) and name in ops.NODE_OPERATIONS):
-            ops.check_request(fields)
-        self.handlers[fields.pop("do")](request, fields)

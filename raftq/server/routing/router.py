@@ -43,6 +43,7 @@ class Router:
         """Called before every attempt to serve a request of a user; raises to refuse it."""
         self.awaiting_leader = AwaitingLeader(context, self.is_reachable, self.handle)
         self.awaiting_move = AwaitingMove(context, self.handle)
+        context.events.link_lost.listen(self._link_lost)
 
     def serve(self, kind: int, handler: Handler) -> None:
         self._handlers[kind] = handler
@@ -57,20 +58,22 @@ class Router:
             if request.user_id:
                 self.check_owner(request)
             handler(request)
-        except QueueNotFound as error:
-            # This node's copy of the metadata may lag: the leader of group 0 knows.
-            if self.leading(METADATA_GROUP) is None and request.hops < forwarding.HOPS_MAX:
-                self.forward(request, METADATA_GROUP)
-            elif not request.is_answered:
-                is_certain = self.leading(METADATA_GROUP) is not None
-                request.fail(error if is_certain else Busy(f"{error}, as far as this node knows"))
         except RaftqError as error:
             if not request.is_answered:
-                request.fail(error)
+                self.refuse(request, error)
         except Exception as error:
             _log.exception("request failed", kind=request.kind)
             if not request.is_answered:
                 request.fail(error)
+
+    def refuse(self, request: Request, error: Exception) -> None:
+        """Fail a request. If its queue is missing, ask the leader of group 0: this node may lag."""
+        if not isinstance(error, QueueNotFound) or self.leading(METADATA_GROUP) is not None:
+            request.fail(error)
+        elif request.hops < forwarding.HOPS_MAX:
+            self.forward(request, METADATA_GROUP)
+        else:
+            request.fail(Busy(f"{error}, as far as this node knows"))
 
     def submit_internal(self, request: Request) -> None:
         """Handle a request of this node itself, as if another node had sent it."""
@@ -222,9 +225,8 @@ class Router:
         """Whether a request that a peer forwarded is in progress, not counting long polls."""
         return any(each.kind not in CANCELLABLE for each in self._forwarded.values())
 
-    def link_lost(self, node: str) -> None:
-        """Forget the node's announcements, and cancel the requests that it forwarded."""
-        self.leaders.link_lost(node)
+    def _link_lost(self, node: str) -> None:
+        """Cancel the requests that the node forwarded."""
         for key in [key for key in self._forwarded if key[0] == node]:
             request = self._forwarded.pop(key, None)
             if request is not None:

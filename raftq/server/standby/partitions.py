@@ -11,9 +11,9 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.standby import run_has_ended
 from raftq.queue.state.standby import Standby
 from raftq.queue.state.transit import Transit
-from raftq.server.admin.move_steps import Step, machine_of
+from raftq.server.admin.move_steps import Step
 from raftq.server.admin.partition_import import PartitionImport
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
@@ -40,6 +40,7 @@ class StandbyPartitions:
         operations.register(ops.STANDBY_BATCHES, self._batches)
         operations.register(ops.STAGE_STATE, self._stage)
         operations.register(ops.SAVE_STATE, self._save)
+        context.events.tick.listen(lambda _: self.confirm_committed())
 
     def _lead(self, request: Request, fields: ops.InMove) -> Step | None:
         """None if the request was forwarded or answered. The group knows which runs have ended.

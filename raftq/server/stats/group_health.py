@@ -47,6 +47,7 @@ class GroupHealth:
         self._is_surveying = False
         self._survey_at = Micros(0)
         self._surveyed: tuple[list[GroupId], list[str]] = ([], [])
+        context.events.tick.listen(self.tick)
 
     def dead(self, group: GroupId) -> Quorum | None:
         """The voters of the group, if it is dead."""

@@ -80,12 +80,11 @@ class NodeStats:
         self._leaderless: dict[GroupId, Micros] = {}
         self._restarts = Repeats()
         self._clients: ClientStats | None = None
-        self._on_tick: Callable[[Micros], None] = lambda _now: None
+        context.events.closing.listen(self.stop)
 
-    def start(self, clients: ClientStats, on_tick: Callable[[Micros], None]) -> None:
-        """Begin reporting; `on_tick` gets the monotonic time after each tick of an active node."""
+    def start(self, clients: ClientStats) -> None:
+        """Begin reporting, and emitting the node's `tick` event."""
         self._clients = clients
-        self._on_tick = on_tick
         self._due = self._context.now()
         self._tick()
 
@@ -132,7 +131,7 @@ class NodeStats:
             self._sample_at = Micros(now + SECOND)
             self._sample(now, self._replica)
         self._replica.tick(self._context.host.links.up())
-        self._on_tick(now)
+        self._context.events.tick.emit(now)
 
     def _begin(self) -> StatusReplica:
         environment, links = self._context.environment, self._context.host.links

@@ -21,6 +21,7 @@ from typing import (
 
 from raftq.errors import InvalidArgument
 from raftq.ids import GroupId, QueueId
+from raftq.levels import Rule
 from raftq.limits import MAX_ANSWER_BYTES, MAX_PARTITIONS, TIMESTAMP_MICROS_MAX
 from raftq.wire import cbor, control
 
@@ -40,8 +41,12 @@ _AUDIT: Final[dict[Permission, Audit]] = {
     "audit": "first read",
 }
 
-Executor = Literal["any node", "metadata leader", "group leader", "all group leaders"]
-"""Where an operation runs. Any node accepts the request and forwards it there."""
+Executor = Literal[
+    "any node", "metadata leader", "group leader", "partition leader", "all group leaders"
+]
+"""Where an operation runs. Any node accepts the request, and forwards it to the leader of the metadata,
+of the request's `group`, or of its `partition`. For "all group leaders" the accepting node asks those
+of a queue and joins their replies."""
 
 
 class Field(NamedTuple):
@@ -92,6 +97,10 @@ class Operation(Generic[_Arguments, _Request, Reply]):
     permission: Permission
     executor: Executor = "any node"
     _: KW_ONLY
+    needs: Rule | None = None
+    """Below this rule's feature level the operation is refused with UnsupportedVersion."""
+    linearizable: bool = False
+    """The leader first confirms with a quorum that it has every acknowledged change."""
     repeatable: bool = True
     """Whether a caller may send the request again after an unknown outcome."""
     audit: Audit | None = None

@@ -39,7 +39,9 @@ InGroup = TypedDict("InGroup", {"group": GroupId, "queue": QueueId, "partitions"
 GROUP_BACKLOG = Operation("group_backlog", InGroup, Count, "node", "group leader")
 """The messages that a change of `semantics`, or of a FIFO queue's `delay`, would visit. Counting may stop
 above the limit. Needs feature level 3."""
-GROUP_ADOPTED = Operation("group_adopted", InGroup, Count, "node", "group leader")
+GROUP_ADOPTED = Operation(
+    "group_adopted", InGroup, Count, "node", "group leader", linearizable=True
+)
 """Like `group_backlog`, for switching a queue that is ordered by key to `fair` or a limit per key."""
 
 
@@ -49,7 +51,9 @@ class KeysInGroup(InGroup):
 
 
 GroupKeys = TypedDict("GroupKeys", {"keys": list[KeyCounts], "is_subscribed": bool})
-GROUP_KEYS = Operation("group_keys", KeysInGroup, GroupKeys, "node", "group leader")
+GROUP_KEYS = Operation(
+    "group_keys", KeysInGroup, GroupKeys, "node", "group leader", linearizable=True
+)
 """One group's part of `largest_keys`. Needs feature level 3."""
 
 

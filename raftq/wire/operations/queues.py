@@ -310,7 +310,12 @@ class GetMessageStates(OfSubscription):
 StateRange = Annotated[tuple[int, int, str, int, int], "start, stop, state, delivery_count, until"]
 MessageStates = TypedDict("MessageStates", {"ranges": list[StateRange], "stop": int, "more": bool})
 MESSAGE_STATES = Operation(
-    "message_states", GetMessageStates, MessageStates, "receive", "group leader"
+    "message_states",
+    GetMessageStates,
+    MessageStates,
+    "receive",
+    "partition leader",
+    linearizable=True,
 )
 """The messages in [`start`, `stop`) that are "ready", "delayed", "in_flight" or "dead". `until` is
 when a delay or a delivery ends, or 0. With `more`, pass `stop` as `start` for the next page."""

@@ -17,7 +17,8 @@ from raftq.ids import GroupId, SessionId
 from raftq.queue.commands import layout
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import guest_id
-from raftq.server.handlers.relay.sending import Caller, Key, Relay, deleted, machine_of, results
+from raftq.server.context import machine_of
+from raftq.server.handlers.relay.sending import Caller, Key, Relay, deleted, results
 from raftq.server.routing.request import Request
 from raftq.wire import operations as ops
 from raftq.wire import transactions

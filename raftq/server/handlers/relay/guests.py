@@ -9,9 +9,10 @@ from raftq.ids import Partition
 from raftq.queue import commands
 from raftq.queue.commands.move import OpenGuest, encode_open_guest
 from raftq.queue.replies import SessionOpened
+from raftq.server.context import machine_of
 from raftq.server.handlers.delivered_batches import OpenBatches, stored
 from raftq.server.handlers.relay.imported import release_imported
-from raftq.server.handlers.relay.sending import Relay, machine_of
+from raftq.server.handlers.relay.sending import Relay
 from raftq.server.routing.answering import answer_map, answer_with
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request

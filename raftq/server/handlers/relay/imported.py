@@ -6,7 +6,8 @@ from raftq.ids import ClusterId, GroupId, SessionId
 from raftq.queue import commands
 from raftq.queue.moving.guests import origin_of
 from raftq.queue.state.sessions import Session
-from raftq.server.handlers.relay.sending import Relay, machine_of
+from raftq.server.context import machine_of
+from raftq.server.handlers.relay.sending import Relay
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
 from raftq.wire import operations as ops

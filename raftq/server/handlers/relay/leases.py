@@ -13,8 +13,9 @@ from raftq.host import Group
 from raftq.ids import GroupId, Partition
 from raftq.limits import MAX_LEASES
 from raftq.metadata import Queue
+from raftq.server.context import machine_of
 from raftq.server.handlers.dispatch import NOTHING
-from raftq.server.handlers.relay.sending import Relay, Sent, decode_reply, machine_of
+from raftq.server.handlers.relay.sending import Relay, Sent, decode_reply
 from raftq.server.routing.request import Request
 from raftq.wire import leases
 from raftq.wire import operations as ops

@@ -25,6 +25,7 @@ from raftq.ids import GroupId, Partition, QueueId, SessionId
 from raftq.limits import MAX_PARTITIONS, SECOND
 from raftq.machine import Buffer
 from raftq.metadata import Queue
+from raftq.server.context import machine_of
 from raftq.server.handlers.dispatch import NOTHING
 from raftq.server.handlers.relay.sending import (
     FAILURES,
@@ -33,7 +34,6 @@ from raftq.server.handlers.relay.sending import (
     Relay,
     Sent,
     attached,
-    machine_of,
     results,
 )
 from raftq.server.routing.request import Request

@@ -6,7 +6,8 @@ from raftq.errors import Busy, QueueNotFound
 from raftq.host import Group
 from raftq.ids import GroupId, Partition
 from raftq.queue.consuming.session_commands import CLOSED
-from raftq.server.handlers.relay.sending import Key, Relay, machine_of, results
+from raftq.server.context import machine_of
+from raftq.server.handlers.relay.sending import Key, Relay, results
 from raftq.server.routing.request import Request
 from raftq.wire import operations as ops
 

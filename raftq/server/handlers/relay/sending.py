@@ -14,11 +14,10 @@ from raftq.metadata import Queue
 from raftq.observability.logs import logger
 from raftq.queue import commands
 from raftq.queue.consuming.session_commands import CLOSED
-from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import guest_id, origin_of
 from raftq.queue.state.sessions import Session, taken_over, unknown_session
 from raftq.queue.state.transit import VERIFIED
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.wire import cbor, errors
@@ -89,6 +88,7 @@ class Relay:
         self.context = context
         self.router = router
         self._tasks: dict[asyncio.Task[None], None] = {}
+        context.events.closed.listen(self.stop)
 
     def serve(self, request: Request, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run `work`, which responds to the request or raises its error."""
@@ -306,11 +306,6 @@ def attached(group: Group, session: SessionId, attachment: int) -> Session:
 
 def decode_reply(body: memoryview) -> dict[str, Any]:
     return cbor.decode(body, max_bytes=MAX_ANSWER_BYTES)
-
-
-def machine_of(group: Group) -> QueueMachine:
-    assert isinstance(group.machine, QueueMachine)
-    return group.machine
 
 
 def deleted(queue: QueueId) -> QueueNotFound:

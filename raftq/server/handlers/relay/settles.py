@@ -6,7 +6,8 @@ from raftq.errors import QueueNotFound
 from raftq.host import Group
 from raftq.ids import Partition, SessionId
 from raftq.queue.replies import PartlySettled, Settled
-from raftq.server.handlers.relay.sending import Relay, deleted, machine_of, results
+from raftq.server.context import machine_of
+from raftq.server.handlers.relay.sending import Relay, deleted, results
 from raftq.server.routing.request import Request
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind

@@ -1,0 +1,128 @@
+"""Serves every CONTROL operation in the same way, by its declaration in `raftq.wire.operations`.
+
+A handler is a coroutine that returns its reply or raises its error:
+
+    @serves(ops.GROUP_ADOPTED)
+    async def group_adopted(call: ServerCall, fields: ops.InGroup) -> ops.Count:
+        return {"count": adopted(call.machine, fields["queue"])}
+
+The dispatcher validates the request, checks the level that the operation `needs`, forwards to its
+`executor`, and confirms the leadership there if the operation is `linearizable`. It then runs the
+handler, and responds exactly once, also when the handler has a bug or the node stops.
+`raftq.server.access` has checked a client's permission before.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from types import ModuleType
+from typing import Any, Generic, TypeVar, overload
+
+from raftq.errors import Busy, RaftqError
+from raftq.observability.logs import logger
+from raftq.security.permissions import NODE_USER
+from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.eager import EagerTasks
+from raftq.server.routing.executors import route
+from raftq.server.routing.metadata_changes import ChangeFilter, MetadataWaiters
+from raftq.server.routing.operations import Operations
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import HandedOver, ServerCall, Shared
+from raftq.wire import cbor, errors
+from raftq.wire import operations as ops
+from raftq.wire.frames import FrameKind
+
+_log = logger("raftq.server")
+
+_Fields = TypeVar("_Fields", bound=Mapping[str, object])
+_Reply = TypeVar("_Reply", bound=Mapping[str, object])
+_Owner = TypeVar("_Owner")
+_Component = TypeVar("_Component")
+
+Handler = Callable[[ServerCall, _Fields], Awaitable[_Reply]]
+_Method = Callable[[_Owner, ServerCall, _Fields], Awaitable[_Reply]]
+
+
+class serves(Generic[_Fields, _Reply]):  # noqa: N801
+    """Marks a function or method as the handler of an operation, for `OperationDispatcher.add`."""
+
+    def __init__(self, operation: ops.Operation[..., _Fields, _Reply]) -> None:
+        self._operation = operation
+
+    @overload
+    def __call__(self, handler: Handler[_Fields, _Reply]) -> Handler[_Fields, _Reply]: ...
+    @overload
+    def __call__(
+        self, handler: _Method[_Owner, _Fields, _Reply]
+    ) -> _Method[_Owner, _Fields, _Reply]: ...
+    def __call__(self, handler: Any) -> Any:
+        handler.operation = self._operation
+        return handler
+
+
+class OperationDispatcher:
+    """One node's handlers, and the requests that they are serving."""
+
+    def __init__(self, context: NodeContext, router: Router, cluster: Calls) -> None:
+        self.handlers: dict[str, tuple[ops.AnyOperation, Handler[Any, Any]]] = {}
+        self.changes = ChangeFilter()
+        self._shared = Shared(context, router, cluster, self.changes, MetadataWaiters(context))
+        self._tasks = EagerTasks(context.loop)
+        self.callbacks = Operations()
+        router.serve(FrameKind.CONTROL, self.handle)
+        context.events.closed.listen(self._tasks.cancel)
+
+    def add(self, owner: _Component) -> _Component:
+        """Register the handlers that a module or an object defines, and return it."""
+        for name, member in vars(owner if isinstance(owner, ModuleType) else type(owner)).items():
+            if isinstance(operation := getattr(member, "operation", None), ops.Operation):
+                assert operation.name not in self.handlers, f"{operation.name!r} has two handlers"
+                self.handlers[operation.name] = operation, getattr(owner, name)
+        return owner
+
+    def handle(self, request: Request) -> None:
+        """Raises: InvalidArgument or ProtocolError if the request is not valid."""
+        fields = cbor.decode(request.body)
+        name = fields.get("do")
+        is_node = request.is_internal and request.user_id in {0, NODE_USER}
+        if not (is_node and isinstance(name, str) and name in ops.NODE_OPERATIONS):
+            ops.check_request(fields)
+        if name in self.callbacks.handlers:
+            self.callbacks.handlers[fields.pop("do")](request, fields)
+            return
+        operation, handler = self.handlers[fields.pop("do")]
+        call = ServerCall(self._shared, request)
+        self._tasks.run(self._serve(call, operation, handler, fields))
+        call.has_waited = True
+
+    async def _serve(
+        self,
+        call: ServerCall,
+        operation: ops.AnyOperation,
+        handler: Handler[Any, Any],
+        fields: dict[str, Any],
+    ) -> None:
+        request = call.request
+        try:
+            route(call, operation, fields)
+            if operation.linearizable:
+                await call.read()
+            reply = await handler(call, fields)
+        except HandedOver:
+            pass
+        except asyncio.CancelledError:
+            request.fail(Busy("the node is stopping; retry on another", outcome="unknown"))
+        except (RaftqError, errors.NotLeader, errors.Moved) as error:
+            if call.has_waited:
+                request.fail(error)
+            else:
+                call.router.refuse(request, error)
+        except Exception as error:
+            _log.exception("request failed", operation=operation.name)
+            request.fail(error)
+            if not isinstance(error, OSError):  # A bug, which must end a run of the simulator.
+                report = {"message": f"{operation.name} failed", "exception": error}
+                call.context.loop.call_exception_handler(report)
+        else:
+            request.answer_map(reply)

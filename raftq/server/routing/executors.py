@@ -1,0 +1,97 @@
+"""Obeys an operation's declaration: its feature level, and the node that executes it."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from raftq import levels
+from raftq.errors import Busy, InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.ids import METADATA_GROUP, Partition, QueueId
+from raftq.metadata import Queue
+from raftq.queue.commands import Purge, PurgeDead, Redrive, Subscribe, Unsubscribe
+from raftq.queue.commands.holds import SetHold
+from raftq.queue.commands.offsets import Cancel, SetCursor
+from raftq.queue.commands.reader import decode
+from raftq.queue.commands.sweep import Sweep
+from raftq.server.context import NodeContext
+from raftq.server.routing.server_call import ServerCall
+from raftq.wire import operations as ops
+
+_OF_PARTITION: Final = (
+    Cancel | Purge | PurgeDead | Redrive | SetCursor | SetHold | Subscribe | Sweep | Unsubscribe
+)
+
+
+def route(call: ServerCall, operation: ops.AnyOperation, fields: Mapping[str, Any]) -> None:
+    """Return only on the operation's executor, and only if the feature level allows it."""
+    rule, executor = operation.needs, operation.executor
+    if rule is not None:
+        # The executor may be too old to know the operation, so this cannot be left to it.
+        _check_members(call.context, rule, unknown_level=rule.level)
+    if executor == "metadata leader":
+        call.lead(METADATA_GROUP)
+    elif executor == "group leader":
+        call.lead(call.router.queue_group(fields["group"]))
+    elif executor == "partition leader":
+        _lead_partition(call, fields)
+    if rule is not None:
+        is_in_group = executor in {"group leader", "partition leader"}
+        require(call.context, rule, (call.machine if is_in_group else call.metadata).level)
+
+
+def require(context: NodeContext, rule: levels.Rule, level: int) -> None:
+    """Refuse what a state machine at `level` cannot do.
+
+    Raises: UnsupportedVersion, or Busy if the cluster has agreed on the level and is activating it.
+    """
+    if not rule.at(level):
+        _check_members(context, rule, unknown_level=1)
+        raise Busy("the feature level is being activated", retry_after=0.1)
+
+
+def _check_members(context: NodeContext, rule: levels.Rule, *, unknown_level: int) -> None:
+    """`unknown_level` is assumed for a member that is not connected."""
+    if rule.at(context.host.identity.level):
+        return
+    supported = context.host.levels.supported()
+    if behind := [name for name, level in supported.items() if not rule.at(level or unknown_level)]:
+        raise UnsupportedVersion(
+            f"{rule.requirement}, which waits for {', '.join(behind)}; upgrade every node, "
+            "remove --max-feature-level, and replace nodes that are lost"
+        )
+
+
+def check_partitions(queue: Queue, numbers: Iterable[int]) -> None:
+    """Raises: InvalidArgument."""
+    if any(number >= len(queue.groups) for number in numbers):
+        raise InvalidArgument(f"queue {queue.name!r} has {len(queue.groups)} partitions")
+
+
+def _lead_partition(call: ServerCall, fields: Mapping[str, Any]) -> None:
+    """The request follows its partition, because its sender's metadata may be older than a move.
+
+    A partition that this node does not know is in the `group` of the request, if it has one.
+    """
+    key, call.partition = _partition_of(call, fields), None
+    if key is not None and (known := call.context.metadata.group_of(*key)) is not None:
+        call.lead_partition(known, *key)
+    elif key is None or "group" in fields:
+        call.lead(call.router.queue_group(fields["group"]))
+    else:
+        raise Busy(f"partition {key[1]} of queue {key[0]} is not known", retry_after=0.1)
+
+
+def _partition_of(call: ServerCall, fields: Mapping[str, Any]) -> tuple[QueueId, Partition] | None:
+    """A request gives its partition with a queue's `name` or id, or in a command's `header`."""
+    if "name" in fields:
+        queue = call.queue(fields["name"])
+        check_partitions(queue, [fields["partition"]])
+        return queue.queue, Partition(fields["partition"])
+    if "header" not in fields:
+        return fields["queue"], Partition(fields["partition"])
+    if type(fields["header"]) is not bytes:
+        raise ProtocolError("the header of a command must be bytes")
+    metadata = call.context.metadata.machine
+    if metadata is None or not levels.PARTITION_MOVES.at(metadata.level):
+        return None
+    command = decode(fields["header"])
+    return (command.queue, command.partition) if isinstance(command, _OF_PARTITION) else None

@@ -1,0 +1,135 @@
+"""What the handler of a CONTROL operation can do while it serves one request."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+from raftq.errors import RaftqError
+from raftq.host import Group
+from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
+from raftq.machine import Buffer
+from raftq.metadata import Command, MetadataMachine, Queue, encode
+from raftq.queue.machine import QueueMachine
+from raftq.server.context import NodeContext, machine_of
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.eager import Signal
+from raftq.server.routing.metadata_changes import LEADERLESS, ChangeFilter, MetadataWaiters
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+
+_Reply = TypeVar("_Reply")
+
+
+class HandedOver(BaseException):
+    """Ends a handler whose request was forwarded, held or refused by the router.
+
+    Like CancelledError it is no Exception, so that a handler cannot catch it by accident.
+    """
+
+
+class Shared(NamedTuple):
+    """What all calls of a node use."""
+
+    context: NodeContext
+    router: Router
+    cluster: Calls
+    changes: ChangeFilter
+    waiters: MetadataWaiters
+
+
+class ServerCall:
+    """One request that is being served.
+
+    `read`, `propose` and `change` resume inside the group's Ready loop, and `until` right after it.
+    Up to its next `await`, the handler sees the state exactly as its entry left it. Any other `await`
+    resumes in a later loop iteration, when the state may have changed and the leadership be lost.
+    Nothing runs between a check and a proposal that have no `await` between them.
+    """
+
+    group: Group
+    """The group that this node leads, as the operation's executor or after `lead`."""
+    partition: tuple[QueueId, Partition] | None
+    """Of an operation for a partition's leader; None if only the request's `group` was known."""
+
+    def __init__(self, shared: Shared, request: Request) -> None:
+        self._shared = shared
+        self.context, self.router, self.cluster = shared[:3]
+        self.request = request
+        self.has_waited = False
+        """From then on a QueueNotFound is certain: it is not due to this node's old metadata."""
+
+    @property
+    def machine(self) -> QueueMachine:
+        """The state machine of `group`."""
+        return machine_of(self.group)
+
+    @property
+    def metadata(self) -> MetadataMachine:
+        """This node's copy. Raises: Busy while there is none."""
+        return self.router.metadata()
+
+    def queue(self, name: str) -> Queue:
+        """Raises: QueueNotFound."""
+        return self.context.metadata.queue(name)
+
+    # --- Routing. The dispatcher has done this for an operation that always runs on a leader. ---
+
+    def lead(self, number: GroupId) -> Group:
+        """Go on if this node leads the group; otherwise forward the request and end the handler."""
+        if (group := self.router.leading(number)) is None:
+            self.router.forward(self.request, number)
+            raise HandedOver
+        self.group = group
+        return group
+
+    def lead_partition(self, number: GroupId, queue: QueueId, partition: Partition) -> Group:
+        """Like `lead`. While the partition is moving, the request waits and then starts over."""
+        if (group := self.router.lead_partition(self.request, number, queue, partition)) is None:
+            raise HandedOver
+        self.group, self.partition = group, (queue, partition)
+        return group
+
+    def restart(self) -> NoReturn:
+        """End the handler, and route the request again."""
+        self.router.handle(self.request)
+        raise HandedOver
+
+    def fail(self, error: RaftqError) -> NoReturn:
+        """Respond at once with a QueueNotFound that is certain; see `Router.refuse` for the others."""
+        self.request.fail(error)
+        raise HandedOver
+
+    # --- The group. These raise the error that it replies with. ---
+
+    async def read(self) -> None:
+        """Wait until the group's state has every acknowledged change: a linearizable read."""
+        outcome = Signal[object](loop=self.context.loop)
+        self.group.read(lambda error, _: outcome.set(error))
+        _checked(await outcome, object)
+
+    def submit(self, header: bytes, body: Buffer = b"", *, reserve: bool = True) -> Signal[object]:
+        """Propose without waiting. The value is the reply or the error."""
+        outcome = Signal[object](loop=self.context.loop)
+        self.group.propose(header, body, lambda reply, _: outcome.set(reply), reserve=reserve)
+        return outcome
+
+    async def propose(self, header: bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
+        """Apply a command, even if the disk is full, and return its reply, which is a `kind`."""
+        return _checked(await self.submit(header), kind)
+
+    async def change(self, command: Command | bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
+        """Like `propose`, for the metadata. Only a command that changes it enters the log."""
+        header = command if isinstance(command, bytes) else encode(command)
+        leader, outcome = self.lead(METADATA_GROUP), Signal[object](loop=self.context.loop)
+        self._shared.changes.submit(leader, header, lambda reply, _: outcome.set(reply))
+        return _checked(await outcome, kind)
+
+    async def until(self, condition: Callable[[], object], late: str = LEADERLESS) -> None:
+        """Wait until a `change` has taken effect. After some seconds it fails with Busy and `late`."""
+        await self._shared.waiters.until(self.request, condition, late)
+
+
+def _checked(reply: Any, kind: type[_Reply]) -> _Reply:
+    if isinstance(reply, RaftqError):
+        raise reply.with_traceback(None)  # Several proposals may share one error.
+    assert isinstance(reply, kind)
+    return reply
