@@ -170,7 +170,7 @@ class Node:
         operations.register(ops.LEADERS, router.leaders.handle)
         self.replicas = ReplicaStore(context, observer=self)
         stats = self.stats = NodeStats(context, router.leaders.announced)
-        health = self.health = GroupHealth(context, router)
+        health = self.health = GroupHealth(context, router, calls)
 
         self.coalescer = PublishCoalescer(context, router, stats)
         self.publish_handler = PublishHandler(context, router, stats, self.coalescer)
@@ -190,13 +190,13 @@ class Node:
         self.leader_balancer = LeaderBalancer(context, operations, stats, self.disk_pressure)
         self.membership = MembershipController(context, operations)
         self.controller = ClusterController(context, router, stats)
-        survey = ReplicaSurvey(context, operations, self.replicas)
+        survey = dispatcher.add(ReplicaSurvey(context, calls, self.replicas))
         moves = MoveControl(
             context, router, operations, calls, self.controller, stats, health, survey
         )
         self.move_control = moves
-        offers = RecoveryOffers(context, operations, self.replicas, survey)
-        restarts = GroupRestarts(context, survey)
+        offers = RecoveryOffers(context, operations, calls, self.replicas, survey)
+        restarts = GroupRestarts(context, calls, survey)
         self.reconciler = Reconciler(
             context, router, self.replicas, self.membership, self.controller, offers, restarts
         )

@@ -15,6 +15,7 @@ from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.planning import ClusterView
 from raftq.server.controller.survey import Copy, Findings, ReplicaSurvey
 from raftq.server.routing.answering import answer_map, answer_with
+from raftq.server.routing.eager import EagerTasks
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -57,7 +58,8 @@ class AbandonOperation:
             led = [group for group, leader in leaders.items() if leader.node not in lost]
             records = [g for g in machine.groups() if g.group and g.group not in led]
 
-        def surveyed(findings: Findings) -> None:
+        async def serve() -> None:
+            findings = await self._survey.run([record.group for record in records], closed=True)
             try:
                 view = self._controller.view(machine)
                 chosen, kept = _choose(machine, records, findings, lost, is_named=bool(named))
@@ -67,7 +69,7 @@ class AbandonOperation:
             except RaftqError as error:
                 request.fail(error)
 
-        self._survey.run([record.group for record in records], surveyed, closed=True)
+        EagerTasks(self._context.loop).run(serve())
 
     def _check_level(self, machine: MetadataMachine) -> None:
         if levels.ABANDONED_GROUPS.at(machine.level):

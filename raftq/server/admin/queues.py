@@ -31,11 +31,11 @@ from raftq.server.admin.metadata_proposer import LEADERLESS, MetadataProposer
 from raftq.server.admin.paging import PAGE_BYTES, take_page
 from raftq.server.admin.tenants import creator_of
 from raftq.server.context import NodeContext
+from raftq.server.routing.eager import EagerTasks
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.group_health import GroupHealth
-from raftq.server.stats.quorums import Quorum
 from raftq.wire import cbor, control
 from raftq.wire import operations as ops
 
@@ -125,7 +125,8 @@ class QueueOperations:
             propose(UNSET)
             return
 
-        def found(dead: list[Quorum]) -> None:
+        async def place() -> None:
+            dead = await self._health.unusable()
             up = {host.identity.name, *host.links.up()}
             down = tuple(each.name for each in host.identity.members if each.name not in up)
             try:
@@ -133,7 +134,7 @@ class QueueOperations:
             except RaftqError as error:
                 request.fail(error)
 
-        self._health.unusable(found)
+        EagerTasks(self._context.loop).run(place())
 
     def _update_queue(self, request: Request[ops.Configured], fields: ops.ConfigureQueue) -> None:
         name = control.check_queue_name(fields["name"])

@@ -19,6 +19,7 @@ from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.move_control import MoveControl
 from raftq.server.controller.planning import ClusterView, impact, obstacle, plan
 from raftq.server.routing.answering import answer_map
+from raftq.server.routing.eager import EagerTasks
 from raftq.server.routing.leaders import voter_nodes
 from raftq.server.routing.operations import Fields, OperationHandler, Operations
 from raftq.server.routing.request import Reply, Request
@@ -156,7 +157,8 @@ class ScalingOperations:
     def _what_if(self, request: Request[ops.Impact], fields: ops.WhatIf) -> None:
         """Queries the nodes directly, because a replica may have just lost its vote."""
 
-        def surveyed(survey: Survey) -> None:
+        async def serve() -> None:
+            survey = await self._health.survey()
             try:
                 self._serve(partial(_what_if, survey), request, fields)
             except RaftqError as error:
@@ -166,7 +168,7 @@ class ScalingOperations:
         if self._router.leading(METADATA_GROUP) is None:
             self._router.forward(request, METADATA_GROUP)
         else:
-            self._health.survey(surveyed)
+            EagerTasks(self._context.loop).run(serve())
 
     def _progress(
         self, machine: MetadataMachine, view: ClusterView, _fields: ops.Empty

@@ -25,6 +25,7 @@ from raftq.server.controller.members import Report
 from raftq.server.controller.survey import Copy, Findings, ReplicaSurvey
 from raftq.server.replicas.manifest import ManifestEntry
 from raftq.server.replicas.store import ReplicaStore
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.wire import cbor, errors
@@ -43,10 +44,12 @@ class RecoveryOffers:
         self,
         context: NodeContext,
         operations: Operations,
+        calls: Calls,
         store: ReplicaStore,
         survey: ReplicaSurvey,
     ) -> None:
         self._context = context
+        self._calls = calls
         self._store = store
         self._survey = survey
         self._survey_at: int | None = 0
@@ -90,17 +93,16 @@ class RecoveryOffers:
         nothing = Findings([], [], {})
         if not levels.REPLICA_SURVEYS.at(self._context.host.identity.level):
             return groups, nothing
-
-        def done(findings: Findings) -> None:
-            self._findings = groups, findings
-            self._survey_at = self._context.now() + SURVEY_PAUSE_MICROS
-
         is_due = self._survey_at is not None and self._survey_at <= self._context.now()
         if is_due and self._findings is None:
             self._survey_at = None
-            self._survey.run(groups, done)
+            self._calls.spawn(self._run_survey(groups))
         found, self._findings = self._findings, None
         return found or ([], nothing)
+
+    async def _run_survey(self, groups: list[GroupId]) -> None:
+        self._findings = groups, await self._survey.run(groups)
+        self._survey_at = self._context.now() + SURVEY_PAUSE_MICROS
 
     def _offer_metadata(
         self, machine: MetadataMachine, offers: dict[GroupId, ManifestEntry], report: Report

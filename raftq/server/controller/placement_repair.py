@@ -29,7 +29,7 @@ from raftq.queue.state.transit import COPYING, FENCED, GONE, OPEN, VERIFIED
 from raftq.server.context import NodeContext
 from raftq.server.controller.partition_moves import promoted_by
 from raftq.server.controller.restart import restart_command
-from raftq.server.controller.survey import Findings, ReplicaSurvey
+from raftq.server.controller.survey import ReplicaSurvey
 from raftq.server.routing.answering import answer_map
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.operations import Operations
@@ -235,14 +235,8 @@ class PlacementRepair:
         metadata = self._router.metadata()
         if (queue := metadata.queue_by_id(part[0])) is None:
             return
-        surveyed: asyncio.Future[Findings] = self._context.loop.create_future()
-
-        def done(findings: Findings) -> None:
-            if not surveyed.done():
-                surveyed.set_result(findings)
-
-        self._survey.run(sorted(set(queue.groups)), done, queues=[queue.queue])
-        subscriptions = (await surveyed).subscriptions.get(queue.queue)
+        found = await self._survey.run(sorted(set(queue.groups)), queues=[queue.queue])
+        subscriptions = found.subscriptions.get(queue.queue)
         generation = _highest_generation(metadata) + 1
         _log.error("partition lost in a recovery restarts empty", partition=part, group=host)
         await self._calls.propose(RepairPartition(repair.number, *part, host, generation))

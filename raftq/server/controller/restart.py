@@ -15,6 +15,7 @@ from raftq.queue.commands.restart import encode_restart_partition
 from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.server.context import NodeContext
 from raftq.server.controller.survey import Findings, ReplicaSurvey
+from raftq.server.routing.calls import Calls
 
 ELECTION_MICROS: Final = 3 * SECOND
 """How long to wait for a leader of the other groups that know the subscriptions."""
@@ -23,8 +24,9 @@ ELECTION_MICROS: Final = 3 * SECOND
 class GroupRestarts:
     """Part of the reconciler."""
 
-    def __init__(self, context: NodeContext, survey: ReplicaSurvey) -> None:
+    def __init__(self, context: NodeContext, calls: Calls, survey: ReplicaSurvey) -> None:
         self._context = context
+        self._calls = calls
         self._survey = survey
         self._since: dict[int, int] = {}
         self._findings: dict[int, Findings | None] = {}
@@ -40,11 +42,7 @@ class GroupRestarts:
         others = _other_groups(machine, queues)
         if work.replica not in self._findings:
             self._findings[work.replica] = None
-            self._survey.run(
-                others,
-                lambda found: self._findings.update({work.replica: found}),
-                queues=[queue.queue for queue in queues],
-            )
+            self._calls.spawn(self._ask(work.replica, others, queues))
         if (found := self._findings[work.replica]) is None:
             return None
         del self._findings[work.replica]
@@ -62,6 +60,10 @@ class GroupRestarts:
                 if group == work.group
             ]
         return headers
+
+    async def _ask(self, replica: int, groups: list[GroupId], queues: list[Queue]) -> None:
+        ids = [queue.queue for queue in queues]
+        self._findings[replica] = await self._survey.run(groups, queues=ids)
 
 
 def _other_groups(machine: MetadataMachine, queues: list[Queue]) -> list[GroupId]:

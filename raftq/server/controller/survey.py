@@ -1,22 +1,18 @@
 """Collects from every connected node its copies of some groups. Needs feature level 3."""
 
-from collections.abc import Callable, Collection, Iterator
-from functools import partial
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.ids import NOBODY, GroupId, QueueId, ReplicaId
-from raftq.machine import Buffer
 from raftq.queue.machine import QueueMachine
 from raftq.server.context import NodeContext
 from raftq.server.replicas.inspection import stored_copies
 from raftq.server.replicas.store import ReplicaStore
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.wire import cbor
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 
 class Copy(NamedTuple):
@@ -70,46 +66,29 @@ class Findings(NamedTuple):
 class ReplicaSurvey:
     """Both ends of the internal operation `survey_replicas`."""
 
-    def __init__(self, context: NodeContext, operations: Operations, store: ReplicaStore) -> None:
+    def __init__(self, context: NodeContext, calls: Calls, store: ReplicaStore) -> None:
         self._context = context
+        self._calls = calls
         self._store = store
-        operations.register(ops.SURVEY_REPLICAS, self._serve)
 
-    def run(
-        self,
-        groups: Collection[GroupId],
-        done: Callable[[Findings], None],
-        *,
-        queues: Collection[QueueId] = (),
-        closed: bool = False,
-    ) -> None:
-        """Call `done` once. With `closed`, nodes also read directories that no replica runs from."""
-        links = self._context.host.links
+    async def run(
+        self, groups: Collection[GroupId], *, queues: Collection[QueueId] = (), closed: bool = False
+    ) -> Findings:
+        """With `closed`, nodes also read directories that no replica runs from."""
         fields: ops.Survey = {"groups": list(groups), "queues": list(queues), "closed": closed}
-        waiting, found = set(links.up()), Findings([], [], {})
-
-        def add(node: str, reply: ops.Surveyed) -> None:
-            found.nodes.append(node)
+        replies = {self._context.config.name: self._response(fields)}
+        peers = sorted(self._context.host.links.up())
+        replies |= await self._calls.responding(peers, ops.SURVEY_REPLICAS(**fields))
+        found = Findings(list(replies), [], {})
+        for node, reply in replies.items():
             found.copies.extend(Copy(node, *row) for row in reply["copies"])
             for queue, name, expires_us in reply["subscriptions"]:
                 found.subscriptions.setdefault(queue, {})[name] = expires_us
+        return found
 
-        def answered(node: str, kind: int, body: Buffer | RaftqError) -> None:
-            if kind == FrameKind.CONTROLLED and not isinstance(body, RaftqError):
-                add(node, ops.SURVEY_REPLICAS.decode_reply(body))
-            waiting.remove(node)
-            if not waiting:
-                done(found)
-
-        add(self._context.config.name, self._response(fields))
-        if not waiting:
-            done(found)
-        body = cbor.encode(ops.SURVEY_REPLICAS(**fields))
-        for node in sorted(waiting):
-            links.link(node).request(FrameKind.CONTROL, 1, body, partial(answered, node))
-
-    def _serve(self, request: Request[ops.Surveyed], fields: ops.Survey) -> None:
-        request.answer_map(self._response(fields))
+    @serves(ops.SURVEY_REPLICAS)
+    async def _survey_replicas(self, _call: ServerCall, fields: ops.Survey) -> ops.Surveyed:
+        return self._response(fields)
 
     def _response(self, fields: ops.Survey) -> ops.Surveyed:
         copies = [

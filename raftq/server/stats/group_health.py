@@ -7,24 +7,18 @@ if no node has known a leader for a long time. A healthy cluster is never survey
 The result is advisory. It steers new work and readiness, and no guarantee depends on it.
 """
 
-from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from raftq import levels
-from raftq.errors import RaftqError
 from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import SECOND
-from raftq.machine import Buffer
 from raftq.metadata import Group
 from raftq.observability.logs import logger
 from raftq.server.context import NodeContext
-from raftq.server.routing.request import Request
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router
 from raftq.server.stats.quorums import Quorum, Survey
-from raftq.wire import cbor
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 _log = logger("raftq.server")
 
@@ -38,9 +32,10 @@ STALLED_ELECTIONS: Final = 10
 class GroupHealth:
     """One node's view of which groups are dead."""
 
-    def __init__(self, context: NodeContext, router: Router) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: Calls) -> None:
         self._context = context
         self._router = router
+        self._calls = calls
         self._leaderless: dict[GroupId, Micros] = {}
         self._dead: dict[GroupId, Quorum] = {}
         self._responding: frozenset[str] = frozenset()
@@ -78,7 +73,7 @@ class GroupHealth:
         if not self._is_surveying and (now >= self._survey_at or situation != self._surveyed):
             self._is_surveying = True
             self._survey_at, self._surveyed = Micros(now + SURVEY_MICROS), situation
-            self.survey(partial(self._conclude, overdue))
+            self._calls.spawn(self._find_dead(overdue))
 
     def _queue_groups(self) -> list[Group]:
         machine = self._context.metadata.machine
@@ -98,7 +93,8 @@ class GroupHealth:
             )
         ]
 
-    def _conclude(self, overdue: list[GroupId], survey: Survey) -> None:
+    async def _find_dead(self, overdue: list[GroupId]) -> None:
+        survey = await self.survey()
         self._is_surveying = False
         now, timing = self._context.now(), self._context.config.tuning.timing
         delays, dead = self._context.host.delays, {}
@@ -116,42 +112,20 @@ class GroupHealth:
                     _log.warning("group is dead", group=group.group, reason=found.explain())
         self._dead, self._responding = dead, survey.nodes
 
-    def unusable(self, done: Callable[[list[Quorum]], None]) -> None:
-        """Report the groups that could not open a partition now, even if they have only just failed."""
+    async def unusable(self) -> list[Quorum]:
+        """The groups that could not open a partition now, even if they have only just failed.
+
+        In a healthy cluster it returns without waiting.
+        """
         host = self._context.host
         is_all_linked = len(host.links.up()) + 1 >= len(host.identity.members)
         if is_all_linked and not self._without_leader():
-            done([])
-            return
+            return []
+        quorums = map((await self.survey()).quorum, self._queue_groups())
+        return [each for each in quorums if each.is_lost or self.dead(each.group)]
 
-        def surveyed(survey: Survey) -> None:
-            quorums = map(survey.quorum, self._queue_groups())
-            done([each for each in quorums if each.is_lost or self.dead(each.group)])
-
-        self.survey(surveyed)
-
-    def survey(self, done: Callable[[Survey], None]) -> None:
+    async def survey(self) -> Survey:
         """Get the status of this node and all linked ones. A link that falls silent is closed."""
         host = self._context.host
-        peers = host.links.up()
-        waiting = {host.identity.name, *peers}
-        statuses: dict[str, ops.Status] = {}
-
-        def received(node: str, kind: int, body: Buffer | RaftqError) -> None:
-            if kind == FrameKind.CONTROLLED and not isinstance(body, RaftqError):
-                statuses[node] = ops.STATUS.decode_reply(body)
-            waiting.discard(node)
-            if not waiting and not self._context.stopped:
-                done(Survey(statuses))
-
-        def received_here(kind: int, parts: tuple[Buffer, ...]) -> None:
-            received(host.identity.name, kind, b"".join(parts))
-
-        status_request = cbor.encode(ops.STATUS())
-        for peer in peers:
-            host.links.link(peer).request(
-                FrameKind.CONTROL, 1, status_request, partial(received, peer)
-            )
-        self._router.submit_internal(
-            Request(FrameKind.CONTROL, memoryview(status_request), received_here)
-        )
+        nodes = [*host.links.up(), host.identity.name]
+        return Survey(await self._calls.responding(nodes, ops.STATUS()))
