@@ -25,7 +25,7 @@ _COPIES_AT_ONCE: Final = 2
 _FINISHES_AT_ONCE: Final = 8
 
 
-class Caller(Protocol):
+class OperationCaller(Protocol):
     """Sends an operation to the leader of the group that it names. Raises: RaftqError."""
 
     def __call__(self, request: ops.Call[ops.Reply], /) -> Awaitable[ops.Reply]: ...
@@ -41,8 +41,8 @@ class PartitionCopy:
 
     def __init__(
         self,
-        source: tuple[Caller, ops.InMove],
-        target: tuple[Caller, ops.InMove],
+        source: tuple[OperationCaller, ops.InMove],
+        target: tuple[OperationCaller, ops.InMove],
         on_progress: Callable[[int], None] = lambda _: None,
     ) -> None:
         self._source, self._from = source

@@ -41,7 +41,7 @@ def no_progress(_phase: str, _done: int, _total: int) -> None:
     """Shows nothing."""
 
 
-class Cluster:
+class ClusterRequests:
     """Requests are retried for the client's timeout, and raise RaftqError.
 
     Transfers share a link, so a request also gets the time that those in flight need on a slow one.

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
-from raftq.backup.cluster import RENEW_SECONDS, Cluster, Progress, no_progress, renewing
+from raftq.backup.cluster import RENEW_SECONDS, ClusterRequests, Progress, no_progress, renewing
 from raftq.backup.credentials import Protector
 from raftq.backup.cut import Cut, HoldTime, Key, partitions_by_group
 from raftq.backup.locks import Lock
@@ -61,7 +61,10 @@ async def create(
 
     A `passphrase` encrypts the users. A backup with less than it `needs` is not listed. Raises: RaftqError, OSError.
     """
-    cluster, protector = Cluster(client), Protector(repository.store, passphrase, with_users)
+    cluster, protector = (
+        ClusterRequests(client),
+        Protector(repository.store, passphrase, with_users),
+    )
     catalog, _ = await cluster.catalog()
     protector.choose(has_users=catalog["is_secured"])
     lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
@@ -132,7 +135,7 @@ async def _keep_locked(lock: Lock) -> None:
 class _Run:
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ClusterRequests,
         uploads: Uploads,
         protector: Protector,
         earlier: dict[Key, list[Piece]],

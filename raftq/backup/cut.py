@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired
 from raftq.ids import GroupId
 from raftq.limits import SECOND
@@ -60,7 +60,7 @@ class HoldTime:
 class Cut:
     """`take` and `renew` raise SessionExpired if another cut is needed."""
 
-    def __init__(self, cluster: Cluster, known: Mapping[Key, int] | None = None) -> None:
+    def __init__(self, cluster: ClusterRequests, known: Mapping[Key, int] | None = None) -> None:
         """Partitions that still have their `known` revision are not captured."""
         self._cluster = cluster
         self._known = None if known is None else dict(known)

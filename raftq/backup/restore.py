@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from raftq.backup import users
-from raftq.backup.cluster import Cluster, Progress, no_progress
+from raftq.backup.cluster import ClusterRequests, Progress, no_progress
 from raftq.backup.credentials import Passphrases, read_users
 from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.placement import Placement
@@ -89,7 +89,7 @@ async def restore(
 
     Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists or a wrong passphrase.
     """
-    cluster, is_whole = Cluster(client), names is None
+    cluster, is_whole = ClusterRequests(client), names is None
     if names is None:
         partial_copies = [each for each in manifest.queues if _lacks_only_letters(manifest, each)]
         names = {each.name: each.name for each in manifest.complete + partial_copies}
@@ -146,7 +146,7 @@ def _check_saved(manifest: Manifest, names: Iterable[str]) -> None:
 class _Run:
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ClusterRequests,
         repository: Repository,
         manifest: Manifest,
         names: Mapping[str, str],

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import CutPartition, Key
 from raftq.backup.manifest import Piece, SavedPartition
 from raftq.backup.transfers import Uploads
@@ -20,7 +20,9 @@ _END: Final = 1 << 63
 class PartitionSaver:
     """`pieces` begin as those of the previous backup, and are not trusted until they were compared."""
 
-    def __init__(self, cluster: Cluster, uploads: Uploads, key: Key, earlier: list[Piece]) -> None:
+    def __init__(
+        self, cluster: ClusterRequests, uploads: Uploads, key: Key, earlier: list[Piece]
+    ) -> None:
         self._cluster = cluster
         self._uploads = uploads
         self._queue, self._number = QueueId(key[0]), Partition(key[1])

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.manifest import Manifest
 from raftq.backup.repository import Repository
 from raftq.client.client import AsyncClient
@@ -10,7 +10,7 @@ from raftq.env.offload import offload
 from raftq.wire import operations as ops
 
 
-async def restore_notes(cluster: Cluster, catalog: ops.Catalog) -> dict[str, str]:
+async def restore_notes(cluster: ClusterRequests, catalog: ops.Catalog) -> dict[str, str]:
     """The `restore_note` of each queue that was being restored at the time of the catalog."""
     incomplete = set(catalog["incomplete"])
     if not incomplete:
@@ -40,7 +40,7 @@ async def interrupted_backup(
 
     `names` are as for `restore`. Raises: RaftqError, OSError.
     """
-    cluster = Cluster(client)
+    cluster = ClusterRequests(client)
     notes = await restore_notes(cluster, (await cluster.catalog())[0])
     if names is not None:
         notes = {name: note for name, note in notes.items() if name in names.values()}

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.credentials import SavedUsers
 from raftq.backup.manifest import Manifest
 from raftq.wire import operations as ops
@@ -12,7 +12,7 @@ _SETTINGS: Final = ("down_timeout_us", "max_moves", "auto_rebalance")
 """The replication factor and the number of groups depend on a cluster's size."""
 
 
-async def restore_users(cluster: Cluster, saved: SavedUsers) -> list[str]:
+async def restore_users(cluster: ClusterRequests, saved: SavedUsers) -> list[str]:
     """Returns the names of those that were created."""
     present = {each.name for each in await cluster.client.list_users()}
     users = saved.users
@@ -22,14 +22,18 @@ async def restore_users(cluster: Cluster, saved: SavedUsers) -> list[str]:
     return missing
 
 
-async def restore_quotas(cluster: Cluster, saved: SavedUsers, names: Mapping[str, str]) -> None:
+async def restore_quotas(
+    cluster: ClusterRequests, saved: SavedUsers, names: Mapping[str, str]
+) -> None:
     """Those of the restored queues."""
     for name, limits in saved.queue_quotas.items():
         if name in names:
             await cluster.call(ops.SET_QUOTA(queue=names[name], **limits))
 
 
-async def restore_settings(cluster: Cluster, manifest: Manifest, catalog: ops.Catalog) -> list[str]:
+async def restore_settings(
+    cluster: ClusterRequests, manifest: Manifest, catalog: ops.Catalog
+) -> list[str]:
     """Change those that still have their default here, and return their names."""
     changes = {
         name: manifest.settings[name]

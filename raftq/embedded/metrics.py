@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 from raftq.embedded.readiness import not_ready
 from raftq.ids import METADATA_GROUP
 from raftq.limits import SECOND
-from raftq.observability.admin_port import METRICS_TYPE, Answer, Page
+from raftq.observability.admin_port import METRICS_TYPE, HttpResponse, Page
 from raftq.observability.histogram import BOUNDS_MICROS, Histogram
 from raftq.server import Node
 from raftq.server.replicas.manifest import moved_aside
@@ -274,12 +274,12 @@ def metrics_page(node: Node, *others: Collector) -> Page:
     for collector in others:
         registry.register(collector)
     queues = QueueMetrics(node.context, node.stats)
-    scrape: asyncio.Task[Answer] | None = None
+    scrape: asyncio.Task[HttpResponse] | None = None
 
-    async def render() -> Answer:
-        return Answer(200, METRICS_TYPE, generate_latest(registry) + await queues.render())
+    async def render() -> HttpResponse:
+        return HttpResponse(200, METRICS_TYPE, generate_latest(registry) + await queues.render())
 
-    def page() -> asyncio.Task[Answer]:
+    def page() -> asyncio.Task[HttpResponse]:
         nonlocal scrape
         if scrape is None or scrape.done():
             scrape = node.loop.create_task(render())

@@ -1,6 +1,6 @@
 """`raftq cluster recover` on a local data directory: inspect it, then decide and finish a recovery.
 
-The directory is locked while a `Recovery` is open, so no node runs on it. Inspecting changes
+The directory is locked while a `QuorumRecovery` is open, so no node runs on it. Inspecting changes
 nothing.
 """
 
@@ -23,7 +23,7 @@ from raftq.server.replicas.survivors import Survivor, share_of, survivor
 __all__ = [
     "METADATA_GROUP",
     "Decision",
-    "Recovery",
+    "QuorumRecovery",
     "ReplicaReport",
     "Survivor",
     "share_of",
@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 
-class Recovery:
+class QuorumRecovery:
     """A locked data directory. Use it as a context manager.
 
     Raises: InvalidArgument if the path is not a directory, or another process holds its lock.

@@ -10,7 +10,7 @@ current configuration, so a new leader resumes where the previous one stopped:
 Rules:
 
 1. A leaving voter stays until its replacement is a voter.
-2. `Progress.left` names only replicas whose replacement is a voter in a committed configuration. Ids
+2. `ChangeResult.left` names only replicas whose replacement is a voter in a committed configuration. Ids
    ascend, so from then on no leader with stale metadata can add them again.
 """
 
@@ -27,7 +27,7 @@ _log = logger("raftq.host")
 ReplicaNodes = Mapping[ReplicaId, str]
 
 
-class Progress(NamedTuple):
+class ChangeResult(NamedTuple):
     """The result of a change. Both fields are empty while it is in progress."""
 
     left: tuple[ReplicaId, ...]
@@ -69,7 +69,7 @@ def propose(group: Group, following: Membership) -> None:
         group.wake_for_maintenance()
 
 
-def advance(group: Group, *, joining: ReplicaNodes, leaving: ReplicaNodes) -> Progress:
+def advance(group: Group, *, joining: ReplicaNodes, leaving: ReplicaNodes) -> ChangeResult:
     """Propose the next step if this replica leads, and return the progress so far."""
     raft = group.raft
     status = raft.status()
@@ -79,7 +79,7 @@ def advance(group: Group, *, joining: ReplicaNodes, leaving: ReplicaNodes) -> Pr
     if following is not None:
         propose(group, following)
     is_committed = status.commit_index >= status.membership_index and not present.outgoing
-    return Progress(
+    return ChangeResult(
         replaced_replicas(present, joining, leaving) if is_committed else (),
         unusable(present, joining),
     )

@@ -32,7 +32,7 @@ from raftq.raft import Message
 from raftq.storage.group_log import GroupLog
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
-from raftq.wire.handshake import Lineage
+from raftq.wire.handshake import DirectoryLineage
 from raftq.wire.repair_messages import RepairMessage, encode_repair
 
 Forwarded = Callable[[Link, int, memoryview], None]
@@ -369,7 +369,7 @@ class Host:
         if is_removal(self.identity.name, reason):
             self.on_removed()
 
-    def lineage(self, node: str, *, is_probe: bool = False) -> Lineage | None:
+    def lineage(self, node: str, *, is_probe: bool = False) -> DirectoryLineage | None:
         return self.guard.lineage(node, is_probe=is_probe)
 
     def check_self(self, peer: Handshake) -> None:

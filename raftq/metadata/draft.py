@@ -10,7 +10,7 @@ from raftq.errors import RaftqError
 from raftq.metadata.tables import Tables
 
 
-class Outcome(NamedTuple):
+class DraftResult(NamedTuple):
     """What applying a command would do. The reply of a refused command is its error."""
 
     reply: object
@@ -24,18 +24,18 @@ class Draft:
         self._tables = tables
         self._execute = execute
 
-    def attempt(self, header: bytes) -> Outcome:
+    def attempt(self, header: bytes) -> DraftResult:
         """Apply a command to the draft."""
         before, after = self._tables, _copied(self._tables)
         try:
             reply = self._execute(after, header)
         except RaftqError as error:
-            return Outcome(error.with_traceback(None), is_change=False)
+            return DraftResult(error.with_traceback(None), is_change=False)
         # Some commands raise the version even when they store what is already there.
         if after.version == before.version or _contents(after) == _contents(before):
-            return Outcome(reply, is_change=False)
+            return DraftResult(reply, is_change=False)
         self._tables = after
-        return Outcome(reply, is_change=True)
+        return DraftResult(reply, is_change=True)
 
 
 def _copied(tables: Tables) -> Tables:

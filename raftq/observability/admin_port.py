@@ -32,7 +32,7 @@ _JSON: Final = "application/json"
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """An HTTP response."""
 
     status: int
@@ -40,10 +40,10 @@ class Answer(NamedTuple):
     body: bytes
 
 
-Page = Callable[[], Answer | asyncio.Future[Answer]]
+Page = Callable[[], HttpResponse | asyncio.Future[HttpResponse]]
 
 
-class Request(NamedTuple):
+class HttpRequest(NamedTuple):
     """A request's method, and its path without the query."""
 
     method: str
@@ -58,7 +58,7 @@ class BadRequest(Exception):
         self.status = status
 
 
-def parse_head(received: bytes) -> Request | None:
+def parse_head(received: bytes) -> HttpRequest | None:
     """Parse the bytes received so far; None until the headers are complete.
 
     Raises: BadRequest.
@@ -82,7 +82,7 @@ def parse_head(received: bytes) -> Request | None:
     method = event.method.decode("ascii")
     if method not in _METHODS:
         raise BadRequest(405, f"{method} is not allowed; use {', '.join(_METHODS)}")
-    return Request(method, _path_of(event.target.decode("ascii")))
+    return HttpRequest(method, _path_of(event.target.decode("ascii")))
 
 
 def _with_host(received: bytes) -> bytes:
@@ -104,7 +104,7 @@ def _path_of(target: str) -> str:
         raise BadRequest(400, "the request target is not a valid URL") from error
 
 
-def encode_answer(answer: Answer, *, head_only: bool = False) -> bytes:
+def encode_answer(answer: HttpResponse, *, head_only: bool = False) -> bytes:
     response = h11.Response(
         status_code=answer.status,
         reason=HTTPStatus(answer.status).phrase,
@@ -120,14 +120,14 @@ def encode_answer(answer: Answer, *, head_only: bool = False) -> bytes:
     return head if head_only else head + answer.body
 
 
-def json_answer(status: int, value: object) -> Answer:
-    return Answer(status, _JSON, json.dumps(value).encode() + b"\n")
+def json_answer(status: int, value: object) -> HttpResponse:
+    return HttpResponse(status, _JSON, json.dumps(value).encode() + b"\n")
 
 
 def health_pages(reasons: Callable[[], Sequence[str]]) -> dict[str, Page]:
     """The liveness and readiness pages. The node is ready while `reasons` returns none."""
 
-    def ready() -> Answer:
+    def ready() -> HttpResponse:
         found = list(reasons())
         return json_answer(503 if found else 200, {"ready": not found, "reasons": found})
 
@@ -154,7 +154,7 @@ class AdminPort:
         for connection in list(self.connections.values()):
             connection.abort()
 
-    def answer(self, request: Request) -> Answer | asyncio.Future[Answer]:
+    def answer(self, request: HttpRequest) -> HttpResponse | asyncio.Future[HttpResponse]:
         is_default_check = request.method == "OPTIONS" and request.path in {"/", "*"}
         page = self.pages.get(_READY_PATH if is_default_check else request.path)
         if page is None:
@@ -211,12 +211,12 @@ class AdminConnection(asyncio.BufferedProtocol):
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(RESPONSE_SECONDS, self.abort)
         answer, head_only = self._port.answer(request), request.method == "HEAD"
-        if isinstance(answer, Answer):
+        if isinstance(answer, HttpResponse):
             self._send(answer, head_only=head_only)
         else:
             answer.add_done_callback(lambda done: self._send_result(done, head_only=head_only))
 
-    def _send_result(self, page: asyncio.Future[Answer], *, head_only: bool) -> None:
+    def _send_result(self, page: asyncio.Future[HttpResponse], *, head_only: bool) -> None:
         answer = json_answer(500, {"error": "the page failed; see the node's log"})
         try:
             if not page.cancelled():
@@ -229,7 +229,7 @@ class AdminConnection(asyncio.BufferedProtocol):
             self._port.pending.refused["timeout" if status == 408 else "invalid"] += 1
         self._send(json_answer(status, {"error": message}), head_only=False)
 
-    def _send(self, answer: Answer, *, head_only: bool) -> None:
+    def _send(self, answer: HttpResponse, *, head_only: bool) -> None:
         if self._answered or self._transport is None:
             return
         self._answered = True

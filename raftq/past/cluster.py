@@ -19,7 +19,7 @@ from raftq.errors import Corrupted, ProtocolError, UnsupportedVersion
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.metadata.records import PastMove
 from raftq.past.location import MemoryFile
-from raftq.past.record import Extent, Record, Start
+from raftq.past.record import RecordedLog, ReplayableRange, Start
 from raftq.raft.entry import Entry, parse, verify
 from raftq.storage.snapshots import body_slices
 from raftq.wire import operations as ops
@@ -75,7 +75,7 @@ class Cluster:
             return ()
         return [PastMove(*row[:5], note=row[5]) for row in reply["moves"]]
 
-    def record(self, group: GroupId) -> Record:
+    def record(self, group: GroupId) -> RecordedLog:
         """Internal: the log of a group."""
         return _GroupRecord(self._router, self._seconds, group)
 
@@ -91,10 +91,10 @@ class _GroupRecord:
     async def _request(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request, self._seconds, group=self._group)
 
-    async def extent(self) -> Extent:
+    async def extent(self) -> ReplayableRange:
         reply = await self._request(ops.LOG_EXTENT(group=self._group))
         starts = tuple(Start(*row) for row in reply["starts"])
-        return Extent(self._group, starts, reply["since"], reply["last"], reply["until"])
+        return ReplayableRange(self._group, starts, reply["since"], reply["last"], reply["until"])
 
     async def snapshot(self, start: Start) -> Iterator[bytes]:
         body = bytearray()

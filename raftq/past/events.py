@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from raftq.batch import PUBLISH, read_stamp
 from raftq.ids import Offset
 from raftq.past.moves import EVERYTHING, Guests, Transitions, standings
-from raftq.past.replay import Replay, Step
+from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing
 from raftq.queue.commands import layout
 from raftq.queue.commands.commit import Commit
@@ -92,7 +92,9 @@ def events(replay: Replay[QueueMachine], entries: Iterable[Entry]) -> Iterator[E
     return events_of_steps(replay, (step for entry in entries for step in replay.steps(entry)))
 
 
-def events_of_steps(replay: Replay[QueueMachine], steps: Iterable[Step]) -> Iterator[Event]:
+def events_of_steps(
+    replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
+) -> Iterator[Event]:
     """Like `events`. Each step must be applied to `replay` when it is taken."""
     machine, guests = replay.machine, Guests()
     for event in _events(replay, steps):
@@ -100,7 +102,7 @@ def events_of_steps(replay: Replay[QueueMachine], steps: Iterable[Step]) -> Iter
         yield event if shown == event.session else event._replace(session=shown)
 
 
-def _events(replay: Replay[QueueMachine], steps: Iterable[Step]) -> Iterator[Event]:
+def _events(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> Iterator[Event]:
     machine = replay.machine
     for queue, partition, _ in machine.partitions():
         start = Event("delivered", queue, partition, 0, 0, replay.index, 0)
@@ -143,7 +145,7 @@ def _events(replay: Replay[QueueMachine], steps: Iterable[Step]) -> Iterator[Eve
             yield from times.attach(event) if event.event in KINDS else (event,)
 
 
-def _arrived(partition: PartitionState, step: Step) -> Iterator[Event]:
+def _arrived(partition: PartitionState, step: AppliedCommand) -> Iterator[Event]:
     """The state with which a move puts a partition into service."""
     where = partition.queue, partition.number
     event = Event(ARRIVED, *where, 0, partition.next_offset, step.meta.index, step.meta.log_time)
@@ -158,7 +160,7 @@ def _arrived(partition: PartitionState, step: Step) -> Iterator[Event]:
                 )
 
 
-def _published(step: Step) -> list[Change]:
+def _published(step: AppliedCommand) -> list[Change]:
     stamp = stamped(step.header) if isinstance(step.applied.reply, Published) else None
     return (
         [] if stamp is None else [Change("published", stamp[0], stamp[1], "", stamp[2], stamp[3])]

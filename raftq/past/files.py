@@ -18,7 +18,7 @@ from raftq.parsing import parse_path
 from raftq.past import directory as directories
 from raftq.past.catalog import read_metadata
 from raftq.past.inventory import scan_directory
-from raftq.past.record import Extent, Start
+from raftq.past.record import ReplayableRange, Start
 from raftq.raft.entry import Entry, commands, replaced
 from raftq.storage.batch_index import stamped
 from raftq.storage.offline import GROUP_PREFIX, find_replicas, open_directory
@@ -90,13 +90,13 @@ class Files:
 
 
 class _Replica(NamedTuple):
-    """A replica's directory as a `Record`."""
+    """A replica's directory as a `RecordedLog`."""
 
     group: GroupId
     directory: Path
     replica: Replica
 
-    async def extent(self) -> Extent:
+    async def extent(self) -> ReplayableRange:
         """Extends to the present, even if the log ended long ago; results name their last entry."""
         starts = directories.starts(self.directory, self.replica)
         if not starts:
@@ -108,7 +108,7 @@ class _Replica(NamedTuple):
         since = starts[0].log_time or self._log_time(Index(1))
         # The nodes' clocks may have been ahead of the local one.
         until = max(RealClock().wall(), self._log_time(last))
-        return Extent(self.group, tuple(starts), since, last, until)
+        return ReplayableRange(self.group, tuple(starts), since, last, until)
 
     def _log_time(self, index: Index) -> Micros:
         entry = directories.entry_at(self.directory, self.replica, index)

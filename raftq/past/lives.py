@@ -15,13 +15,22 @@ from raftq.past.difference import (
     IMPORTED,
     MOVED,
     PUBLISHED,
-    Event,
+    MessageEvent,
     changes,
     remembered,
 )
 from raftq.past.moves import Guests, Stay, Transition, Transitions, standings, state_of, stays
-from raftq.past.record import Extent, Source, Start, Told, begin, read_entries, replay_to, utc
-from raftq.past.replay import Replay, Step
+from raftq.past.record import (
+    ReplayableRange,
+    Source,
+    Start,
+    Told,
+    begin,
+    read_entries,
+    replay_to,
+    utc,
+)
+from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.administration.queries import READY, RELEASED, Standing
 from raftq.queue.commands import layout
 from raftq.queue.commands.core import Ack, Extend, Nack
@@ -56,7 +65,7 @@ async def history(
     *,
     partition: int | None = None,
     told: Told | None = None,
-) -> list[Event]:
+) -> list[MessageEvent]:
     """Return the events of one message, in log order.
 
     The history continues across moves of the partition within the cluster.
@@ -99,7 +108,7 @@ async def history(
 
 async def _across_moves(
     source: Source, route: list[Stay], tracker: "_Tracker", told: Told | None
-) -> list[Event]:
+) -> list[MessageEvent]:
     """Follow the message through each group, until it is settled."""
     for stay in route:
         try:
@@ -157,7 +166,7 @@ class _Tracker:
         self._partition = (info.id, partition)
         self._offset = offset
         self._stored = stored
-        self._events: list[Event] = []
+        self._events: list[MessageEvent] = []
         self._states: dict[str, Standing] = {}
         self._is_published = False
         self._guests = Guests()
@@ -215,11 +224,11 @@ class _Tracker:
 
     def _event(
         self, what: str, log_time: Micros, index: Index | None = None, term: Term | None = None
-    ) -> Event:
+    ) -> MessageEvent:
         group = self._stay.group if self._stay.arrived or self._stay.left else None
-        return Event(what, log_time, index, term, group=group)
+        return MessageEvent(what, log_time, index, term, group=group)
 
-    def _arrival(self, meta: Meta | None) -> list[Event]:
+    def _arrival(self, meta: Meta | None) -> list[MessageEvent]:
         """The move that began the stay. Without `meta`, its entry is no longer replayed."""
         if (move := self._stay.arrived) is None:
             return []
@@ -227,7 +236,7 @@ class _Tracker:
         event = self._event(MOVED if move.source else IMPORTED, *when)
         return [event._replace(source=move.source or None)]
 
-    def _resume(self, now: Event, meta: Meta | None) -> None:
+    def _resume(self, now: MessageEvent, meta: Meta | None) -> None:
         """Reconstruct the events that no replay has shown. `meta` is set if the partition just arrived."""
         found = state_of(self._machine, *self._partition)
         self.end = max(self.end, found.next_offset if found else 0)
@@ -259,7 +268,7 @@ class _Tracker:
                 stamp = read_stamp(header)
                 event = self._event(PUBLISHED, entry.log_time, entry.index, entry.term)
                 if stamp.is_imported:
-                    event = Event(PUBLISHED, Micros(stamp.appended_at))
+                    event = MessageEvent(PUBLISHED, Micros(stamp.appended_at))
                 self._publish(event, header, body)
                 arrived = self._stay.arrived
                 return stamp.is_imported and bool(
@@ -275,14 +284,14 @@ class _Tracker:
             and stamp[2] <= self._offset < stamp[3]
         )
 
-    def _publish(self, event: Event, header: bytes, body: Buffer) -> None:
+    def _publish(self, event: MessageEvent, header: bytes, body: Buffer) -> None:
         batch = read_header(body)
         if batch.producer:
             sequence = batch.sequence + self._offset - read_stamp(header).base_offset
             event = event._replace(producer=batch.producer, epoch=batch.epoch, sequence=sequence)
         self._events.append(event)
 
-    def follow(self, step: Step) -> None:
+    def follow(self, step: AppliedCommand) -> None:
         """Record the events that an applied command caused."""
         if self.has_left:
             return
@@ -306,7 +315,7 @@ class _Tracker:
         elif (stamp := stamped(step.header)) and stamp[:2] == self._partition:
             self.end = max(self.end, self._machine.next_offset(*self._partition) or 0)
 
-    def _follow_move(self, transition: Transition, step: Step) -> None:
+    def _follow_move(self, transition: Transition, step: AppliedCommand) -> None:
         command, (_, arrived, left), meta = transition.command, self._stay, step.meta
         if command.action == FENCE:
             self.has_left = left is not None and command.move == left.move
@@ -320,7 +329,7 @@ class _Tracker:
         elif self._is_here and self._is_published:
             self._update(step)
 
-    def _update(self, step: Step) -> None:
+    def _update(self, step: AppliedCommand) -> None:
         transit = self._machine.transit(*self._partition)
         # The metadata that was read may be older than this log.
         if transit is not None and transit.export is None:
@@ -342,7 +351,7 @@ class _Tracker:
         """The state of a message that was just published without delivery options."""
         return Standing(self._offset, self._offset + 1, READY)
 
-    def _record_changes(self, before: dict[str, Standing], step: Step) -> None:
+    def _record_changes(self, before: dict[str, Standing], step: AppliedCommand) -> None:
         meta = step.meta
         # These reasons are values in JSON output, so they keep their wording.
         why = None if step.header else "a new leader began"
@@ -355,7 +364,7 @@ class _Tracker:
             now = now._replace(subscription=name, reason=why)
             self._events += changes(before.get(name), self._states.get(name), now)
 
-    def _may_concern(self, step: Step) -> bool:
+    def _may_concern(self, step: AppliedCommand) -> bool:
         """Whether the command may affect the message. Most name only other messages."""
         kind = step.header[0] if step.header else 0
         if kind in _UNRELATED_COMMANDS:
@@ -388,7 +397,7 @@ class _Tracker:
         """Whether a publish may evict existing messages."""
         return self._machine.makes_room(*self._partition)
 
-    def events(self, extent: Extent) -> list[Event]:
+    def events(self, extent: ReplayableRange) -> list[MessageEvent]:
         """The collected events. Raises: OffsetOutOfRange if no history is retained."""
         if all(event.state in {SETTLED, RELEASED} for event in self._events):
             raise OffsetOutOfRange(

@@ -5,7 +5,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.metadata.records import PastMove
-from raftq.past.replay import Step
+from raftq.past.replay import AppliedCommand
 from raftq.queue.administration import queries
 from raftq.queue.administration.queries import PartitionStats, Standing
 from raftq.queue.commands import layout, move
@@ -96,7 +96,7 @@ class Transitions:
         self._machine = machine
         self._known = {key: (each.move, each.shift) for key, each in machine.transits.items()}
 
-    def after(self, step: Step) -> Transition | None:
+    def after(self, step: AppliedCommand) -> Transition | None:
         """Call it for every step."""
         if not step.header or step.header[0] != layout.MOVE:
             return None

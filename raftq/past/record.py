@@ -35,7 +35,7 @@ class Start(NamedTuple):
 BEGINNING: Final = Start(Index(0), Micros(0), bytes(16))
 
 
-class Extent(NamedTuple):
+class ReplayableRange(NamedTuple):
     """The replayable range of a group's log: from the first start to the last committed entry."""
 
     group: GroupId
@@ -80,10 +80,10 @@ class Extent(NamedTuple):
         )
 
 
-class Record(Protocol):
+class RecordedLog(Protocol):
     """One group's log, as far as a source has it."""
 
-    async def extent(self) -> Extent: ...
+    async def extent(self) -> ReplayableRange: ...
 
     async def snapshot(self, start: Start) -> Iterator[bytes]:
         """The slices of the snapshot at `start`, which must not be `BEGINNING`."""
@@ -115,10 +115,10 @@ class Source(Protocol):
         """The moves of the queue's partitions, in order. Cancelled ones may be left out."""
         ...
 
-    def record(self, group: GroupId) -> Record: ...
+    def record(self, group: GroupId) -> RecordedLog: ...
 
 
-async def begin(record: Record, machine: AnyMachine, start: Start) -> Replay[AnyMachine]:
+async def begin(record: RecordedLog, machine: AnyMachine, start: Start) -> Replay[AnyMachine]:
     """A replay positioned at `start`. `machine` must be new."""
     if start.index:
         machine.restore(await record.snapshot(start))
@@ -126,7 +126,7 @@ async def begin(record: Record, machine: AnyMachine, start: Start) -> Replay[Any
 
 
 async def read_entries(
-    record: Record, start: Start, stop: Index, told: Told | None
+    record: RecordedLog, start: Start, stop: Index, told: Told | None
 ) -> AsyncGenerator[Entry, None]:
     """The entries after `start` up to `stop`, with periodic calls to the progress callback."""
     async with aclosing(record.entries(start, stop)) as entries:
@@ -137,7 +137,7 @@ async def read_entries(
 
 
 async def replay_to(
-    record: Record,
+    record: RecordedLog,
     machine: AnyMachine,
     *,
     index: Index | None = None,

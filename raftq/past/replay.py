@@ -14,7 +14,7 @@ from raftq.raft.entry import COMMANDS, NOOP, Entry, commands, is_whole
 AnyMachine = TypeVar("AnyMachine", bound=Machine[object])
 
 
-class Step(NamedTuple):
+class AppliedCommand(NamedTuple):
     """One applied command, or a new leader's no-op, which has an empty header."""
 
     meta: Meta
@@ -37,7 +37,7 @@ class Replay(Generic[AnyMachine]):
         for _ in self.steps(entry):
             pass
 
-    def steps(self, entry: Entry) -> Iterator[Step]:
+    def steps(self, entry: Entry) -> Iterator[AppliedCommand]:
         """Like `apply`, but yields after each command, so that the state can be queried."""
         if entry.index != self.index + 1:
             raise Corrupted(f"entry {self.index + 1} is missing or damaged")
@@ -46,10 +46,10 @@ class Replay(Generic[AnyMachine]):
         if entry.kind == COMMANDS:
             for position, (header, body) in enumerate(commands(entry)):
                 meta = Meta(entry.index, entry.term, entry.log_time, position)
-                yield Step(meta, header, body, self.machine.apply(meta, header, body))
+                yield AppliedCommand(meta, header, body, self.machine.apply(meta, header, body))
         elif entry.kind == NOOP:
             gap = Micros(max(entry.log_time - self.log_time, 0))
             meta = Meta(entry.index, entry.term, entry.log_time, 0)
             self.machine.leader_changed(meta, gap)
-            yield Step(meta, b"", b"", Applied(None))
+            yield AppliedCommand(meta, b"", b"", Applied(None))
         self.index, self.log_time = entry.index, entry.log_time

@@ -9,7 +9,7 @@ Rules
 1. The library starts no thread, opens nothing, and runs only when called.
 2. Node ids are integers: the library iterates sets of them, and the order of a set of str would
    differ between processes.
-3. Only `Table` commands are applied. The library's own commands load pickles, and are ignored.
+3. Only `StatusTable` commands are applied. The library's own commands load pickles, and are ignored.
 4. After any exception, including for an inconsistent log, the caller must discard the engine.
 """
 
@@ -21,7 +21,7 @@ from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from raftq.limits import KIB, MIB
-from raftq.presence.table import Table
+from raftq.presence.table import StatusTable
 from raftq.wire import cbor
 
 SECOND: Final = 1_000_000
@@ -52,7 +52,7 @@ class Engine:
         self,
         me: str,
         members: Sequence[str],
-        table: Table,
+        table: StatusTable,
         *,
         monotonic: Callable[[], int],
         random_below: Callable[[int], int],
@@ -170,7 +170,7 @@ class _Snapshots:
     The table may be ahead of the snapshot's index; the entries after that index are applied again.
     """
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: StatusTable) -> None:
         self.log: Any = None
         self._table = table
         self._cut_at: int | None = None

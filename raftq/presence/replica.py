@@ -14,7 +14,7 @@ from raftq.errors import ProtocolError
 from raftq.limits import SECOND
 from raftq.presence.facts import LOAD, Facts
 from raftq.presence.library import Engine
-from raftq.presence.table import Row, Table
+from raftq.presence.table import Row, StatusTable
 from raftq.wire import presence_messages
 from raftq.wire.presence_messages import COMMAND_BYTES_MAX, REPORT
 
@@ -63,7 +63,7 @@ class StatusReplica:
     def _start(self) -> None:
         self._stalled_ticks = 0
         self._seen = 0
-        self._table = Table(self.members, self._monotonic)
+        self._table = StatusTable(self.members, self._monotonic)
         self._engine = Engine(
             self._me,
             self.members,

@@ -48,7 +48,7 @@ class _Node:
         self.facts = {name: fact for name, fact in self.facts.items() if fact[0] >= timestamp}
 
 
-class Table:
+class StatusTable:
     """The replicated state. Only `members` can have a row."""
 
     def __init__(self, members: Sequence[str], monotonic: Callable[[], int]) -> None:

@@ -78,7 +78,7 @@ Rules
 `docs/decisions/raft-divergence.md` explains where and why this departs from the paper.
 """
 
-from raftq.raft.changes import ChangeRefused, Reason
+from raftq.raft.changes import ChangeRefused, RefusalReason
 from raftq.raft.core import NotLeader, Raft, Role, Status
 from raftq.raft.entry import Command, Entry
 from raftq.raft.membership import Membership
@@ -96,7 +96,7 @@ __all__ = [
     "NotLeader",
     "Raft",
     "Ready",
-    "Reason",
+    "RefusalReason",
     "Role",
     "SnapshotMeta",
     "Status",

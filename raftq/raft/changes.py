@@ -24,12 +24,12 @@ from raftq.ids import NOBODY, Index
 from raftq.limits import STEADY_LAG_MICROS_MAX
 from raftq.raft import commit
 from raftq.raft.membership import Membership, after
-from raftq.raft.progress import Progress
+from raftq.raft.progress import FollowerProgress
 from raftq.raft.replica import Replica
 from raftq.raft.replication import has_active_quorum
 
 
-class Reason(Enum):
+class RefusalReason(Enum):
     """Why a change is refused."""
 
     NO_OP_PENDING = "this leader has not committed anything in its term yet"
@@ -44,11 +44,11 @@ class Reason(Enum):
 
 _TEMPORARY = frozenset(
     {
-        Reason.NO_OP_PENDING,
-        Reason.IN_PROGRESS,
-        Reason.TRANSFERRING,
-        Reason.NOT_CAUGHT_UP,
-        Reason.NO_QUORUM,
+        RefusalReason.NO_OP_PENDING,
+        RefusalReason.IN_PROGRESS,
+        RefusalReason.TRANSFERRING,
+        RefusalReason.NOT_CAUGHT_UP,
+        RefusalReason.NO_QUORUM,
     }
 )
 
@@ -56,7 +56,7 @@ _TEMPORARY = frozenset(
 class ChangeRefused(Exception):
     """The change was refused and had no effect."""
 
-    def __init__(self, reason: Reason, details: str) -> None:
+    def __init__(self, reason: RefusalReason, details: str) -> None:
         super().__init__(f"{reason.value}: {details}" if details else reason.value)
         self.reason = reason
 
@@ -86,15 +86,15 @@ def _check_can_change(leader: Replica) -> None:
     """Raises: ChangeRefused if no change may begin now."""
     log = leader.log
     if leader.transfer_to != NOBODY:
-        raise ChangeRefused(Reason.TRANSFERRING, f"to replica {leader.transfer_to}")
+        raise ChangeRefused(RefusalReason.TRANSFERRING, f"to replica {leader.transfer_to}")
     if _is_noop_pending(leader):
-        raise ChangeRefused(Reason.NO_OP_PENDING, f"term {leader.term}")
+        raise ChangeRefused(RefusalReason.NO_OP_PENDING, f"term {leader.term}")
     if (
         _is_change_pending(leader)
         or log.membership.outgoing
         or not log.membership.is_voter(leader.replica)
     ):
-        raise ChangeRefused(Reason.IN_PROGRESS, f"at index {log.membership_index}")
+        raise ChangeRefused(RefusalReason.IN_PROGRESS, f"at index {log.membership_index}")
 
 
 def first_step(present: Membership, wanted: Membership) -> Membership:
@@ -102,23 +102,23 @@ def first_step(present: Membership, wanted: Membership) -> Membership:
     voters, learners, outgoing, _ = wanted
     for ids in (voters, learners, outgoing):
         if list(ids) != sorted(set(ids)):
-            raise ChangeRefused(Reason.INVALID, "replica ids must be sorted and distinct")
+            raise ChangeRefused(RefusalReason.INVALID, "replica ids must be sorted and distinct")
     if not voters:
-        raise ChangeRefused(Reason.INVALID, "a group needs a voter")
+        raise ChangeRefused(RefusalReason.INVALID, "a group needs a voter")
     if set(learners) & set(voters):
-        raise ChangeRefused(Reason.INVALID, "a learner is not a voter")
+        raise ChangeRefused(RefusalReason.INVALID, "a learner is not a voter")
     if outgoing and outgoing != present.voters:
-        raise ChangeRefused(Reason.INVALID, "the outgoing voters are the present ones")
+        raise ChangeRefused(RefusalReason.INVALID, "the outgoing voters are the present ones")
     members = present.members()
     newest = max(*members, present.retired)
     if used := [new for new in (*voters, *learners) if new not in members and new <= newest]:
-        raise ChangeRefused(Reason.ID_USED, f"{used}, and {newest} is taken")
+        raise ChangeRefused(RefusalReason.ID_USED, f"{used}, and {newest} is taken")
     if non_members := [voter for voter in voters if voter not in members]:
-        raise ChangeRefused(Reason.NOT_A_LEARNER, str(non_members))
+        raise ChangeRefused(RefusalReason.NOT_A_LEARNER, str(non_members))
     if not outgoing and len(set(voters) ^ set(present.voters)) <= 1:
         return after(present, voters, learners)
     if set(learners) & set(present.voters):
-        raise ChangeRefused(Reason.INVALID, "only one voter at a time can become a learner")
+        raise ChangeRefused(RefusalReason.INVALID, "only one voter at a time can become a learner")
     return after(present, voters, learners, present.voters)
 
 
@@ -131,17 +131,17 @@ def _check_voters(leader: Replica, following: Membership) -> None:
         and not keeps_up(leader, leader.progress[voter])
     ]
     if behind:
-        raise ChangeRefused(Reason.NOT_CAUGHT_UP, str(behind))
+        raise ChangeRefused(RefusalReason.NOT_CAUGHT_UP, str(behind))
     if not has_active_quorum(leader, following):
-        raise ChangeRefused(Reason.NO_QUORUM, str(following.voters))
+        raise ChangeRefused(RefusalReason.NO_QUORUM, str(following.voters))
 
 
-def has_caught_up(leader: Replica, progress: Progress) -> bool:
+def has_caught_up(leader: Replica, progress: FollowerProgress) -> bool:
     """Whether a member lags by no more than an election timeout, and reports no damage."""
     return _is_working(leader, progress) and progress.match >= leader.recent_ends[0]
 
 
-def keeps_up(leader: Replica, progress: Progress) -> bool:
+def keeps_up(leader: Replica, progress: FollowerProgress) -> bool:
     """Whether a member has caught up, or lags only by what its disk and link need.
 
     Under a steady load, a slow member is never within an election timeout of the leader. While it works
@@ -157,5 +157,5 @@ def keeps_up(leader: Replica, progress: Progress) -> bool:
     return before <= 2 * last and waited <= 2 * last and last <= STEADY_LAG_MICROS_MAX
 
 
-def _is_working(leader: Replica, progress: Progress) -> bool:
+def _is_working(leader: Replica, progress: FollowerProgress) -> bool:
     return not progress.amnesiac and not progress.damaged and leader.is_responding(progress)

@@ -20,8 +20,8 @@ from raftq.raft import membership as memberships
 from raftq.raft import transfer
 from raftq.raft.entry import MEMBERSHIP, Command, build
 from raftq.raft.membership import Membership
-from raftq.raft.progress import Progress
-from raftq.raft.replica import Departure, Replica
+from raftq.raft.progress import FollowerProgress
+from raftq.raft.replica import RemovedMember, Replica
 
 DEPARTURE_MICROS_MAX: Final = 10 * ELECTION_MICROS_MAX
 """How long a leader keeps replicating to a removed member, which may be down."""
@@ -66,10 +66,10 @@ def update_progress(leader: Replica, following: Index) -> None:
     until = Micros(leader.now + leader.timing.scaled(DEPARTURE_MICROS_MAX))
     for former in leader.progress:
         if former not in others and former not in leader.departing:
-            leader.departing[former] = Departure(following, until)
+            leader.departing[former] = RemovedMember(following, until)
     for member in others:
         if member not in leader.progress:
-            leader.progress[member] = Progress(member, following, leader.now)
+            leader.progress[member] = FollowerProgress(member, following, leader.now)
 
 
 def advance_commit(leader: Replica) -> None:

@@ -21,18 +21,18 @@ from typing import Final
 
 from raftq.ids import Micros
 from raftq.limits import SECOND
-from raftq.raft.progress import Progress, Stage
+from raftq.raft.progress import FollowerProgress, ReplicationStage
 from raftq.raft.replica import Replica
 
 _FEW_ENTRIES: Final = 8
 
 
-def due_at(leader: Replica, progress: Progress) -> Micros:
+def due_at(leader: Replica, progress: FollowerProgress) -> Micros:
     """When a follower that lacks entries may be sent them, unless a heartbeat comes first."""
     last = leader.log.last_index
     if (
         not progress.is_deferred
-        or progress.stage is not Stage.REPLICATE
+        or progress.stage is not ReplicationStage.REPLICATE
         or progress.next <= max(leader.recent_ends[-1], last - _FEW_ENTRIES)
     ):
         return progress.deferred_until
@@ -42,7 +42,7 @@ def due_at(leader: Replica, progress: Progress) -> Micros:
     return Micros(max(until, progress.deferred_until))
 
 
-def sent_all(leader: Replica, progress: Progress) -> None:
+def sent_all(leader: Replica, progress: FollowerProgress) -> None:
     """A deferred follower was sent the end of the log."""
     progress.deferred_until = Micros(leader.now + leader.defer_micros)
     if leader.now >= progress.race_at and leader.commit_index < leader.log.last_index:
@@ -64,5 +64,5 @@ def choose(leader: Replica) -> None:
             relied_on[progress.replica] = keeps_up
 
 
-def _usefulness(progress: Progress) -> tuple[int, bool]:
+def _usefulness(progress: FollowerProgress) -> tuple[int, bool]:
     return progress.match, not progress.is_deferred

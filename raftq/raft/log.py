@@ -29,7 +29,7 @@ ENTRY_OVERHEAD_BYTES = 512
 """What an entry costs in memory besides its bytes, so that small entries are bounded too."""
 
 
-class Position(NamedTuple):
+class EntryMetadata(NamedTuple):
     """An entry's metadata."""
 
     index: Index  # type: ignore[assignment] # Hides the unused tuple.index.
@@ -79,21 +79,21 @@ class RaftLog:
         self.membership = snapshot.membership
         self._find_memberships(Index(snapshot.index + 1))
 
-    def _recovered_end(self, snapshot: SnapshotMeta) -> Position:
+    def _recovered_end(self, snapshot: SnapshotMeta) -> EntryMetadata:
         last = self._reader.last_index
         if last <= snapshot.index:
-            return Position(snapshot.index, snapshot.term, snapshot.chain, snapshot.log_time)
+            return EntryMetadata(snapshot.index, snapshot.term, snapshot.chain, snapshot.log_time)
         return self._position(last)
 
-    def _position(self, index: Index) -> Position:
+    def _position(self, index: Index) -> EntryMetadata:
         """Read an entry's metadata from the reader. Raises: Corrupted."""
         reader = self._reader
         term, link, log_time = reader.term(index), reader.chain(index), reader.log_time(index)
         if term is None or link is None or log_time is None:
             raise Corrupted(f"the log has no metadata for its entry {index}")
-        return Position(index, term, link, log_time)
+        return EntryMetadata(index, term, link, log_time)
 
-    def _begin_after(self, base: Position) -> None:
+    def _begin_after(self, base: EntryMetadata) -> None:
         self._window.clear()
         self._bytes = 0
         self._base = base
@@ -280,11 +280,11 @@ class RaftLog:
             self._memberships.pop()
         self.membership = self._memberships[-1][1]
 
-    def _before(self, index: Index) -> Position:
+    def _before(self, index: Index) -> EntryMetadata:
         below = Index(index - 1)
         if below == self.floor:
             floor = self._floor
-            return Position(below, floor.term, floor.chain, floor.log_time)
+            return EntryMetadata(below, floor.term, floor.chain, floor.log_time)
         return self._position(below)
 
     def install(self, snapshot: SnapshotMeta) -> None:
@@ -295,7 +295,7 @@ class RaftLog:
         self.floor = snapshot.index
         self.damaged = Index(0)
         self._begin_after(
-            Position(snapshot.index, snapshot.term, snapshot.chain, snapshot.log_time)
+            EntryMetadata(snapshot.index, snapshot.term, snapshot.chain, snapshot.log_time)
         )
         self._memberships = [(snapshot.index, snapshot.membership)]
         self.membership = snapshot.membership
@@ -335,6 +335,6 @@ class RaftLog:
             count += 1
         if count:
             last = self._window[count - 1]
-            self._base = Position(last.index, last.term, last.chain, last.log_time)
+            self._base = EntryMetadata(last.index, last.term, last.chain, last.log_time)
             del self._window[:count]
             self._start = Index(last.index + 1)

@@ -23,7 +23,7 @@ from raftq.limits import MAX_INFLIGHT_APPENDS, MAX_INFLIGHT_BYTES
 LAGS_KEPT: Final = 8
 
 
-class Stage(Enum):
+class ReplicationStage(Enum):
     """How entries are sent to a replica."""
 
     PROBE = "probe"
@@ -54,7 +54,7 @@ class Lag:
             self.since = None
 
 
-class Progress:
+class FollowerProgress:
     """One follower's progress in the current term."""
 
     __slots__ = (
@@ -91,7 +91,7 @@ class Progress:
         self.replica = replica
         self.match = Index(0)
         self.next = next_index
-        self.stage = Stage.PROBE
+        self.stage = ReplicationStage.PROBE
         self.paused = False
         """In PROBE: a probe is in flight."""
         self.is_deferred = False
@@ -130,16 +130,16 @@ class Progress:
         """It must discard its partial snapshot, because this leader does not have the rest."""
 
     def may_send(self) -> bool:
-        if self.stage is Stage.REPLICATE:
+        if self.stage is ReplicationStage.REPLICATE:
             return (
                 len(self.inflight) < MAX_INFLIGHT_APPENDS
                 and self.inflight_bytes < MAX_INFLIGHT_BYTES
             )
-        return self.stage is Stage.PROBE and not self.paused
+        return self.stage is ReplicationStage.PROBE and not self.paused
 
     def sent(self, last: Index, size: int) -> None:
         """An append with entries up to `last` was sent."""
-        if self.stage is Stage.PROBE:
+        if self.stage is ReplicationStage.PROBE:
             self.paused = True
         else:
             self.next = Index(last + 1)
@@ -162,7 +162,7 @@ class Progress:
     def begin_probe(self, next_index: Index) -> None:
         assert next_index > self.match
         self._clear_inflight()
-        self.stage = Stage.PROBE
+        self.stage = ReplicationStage.PROBE
         self.paused = False
         self.deferred_until = Micros(0)
         self.next = next_index
@@ -174,14 +174,14 @@ class Progress:
         """
         if not self.inflight or self.inflight[-1][0] != last_index:
             self._clear_inflight()
-        self.stage = Stage.REPLICATE
+        self.stage = ReplicationStage.REPLICATE
         self.next = Index((last_index if self.inflight else self.match) + 1)
 
     def begin_snapshot(
         self, index: Index, chain: bytes, *, position: int = 0, restart: bool = False
     ) -> None:
         self._clear_inflight()
-        self.stage = Stage.SNAPSHOT
+        self.stage = ReplicationStage.SNAPSHOT
         self.chunk_round = 0
         self.snapshot_index = index
         self.snapshot_chain = chain

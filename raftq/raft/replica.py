@@ -15,7 +15,7 @@ from raftq.raft.log import RaftLog
 from raftq.raft.membership import Membership
 from raftq.raft.messages import Message, SnapshotChunk
 from raftq.raft.persistence import Persistence
-from raftq.raft.progress import Progress
+from raftq.raft.progress import FollowerProgress
 from raftq.raft.ready import Allowance, HardState, LogReader, SnapshotMeta, SnapshotRequest
 from raftq.raft.timing import NO_DELAYS, Timing
 
@@ -34,7 +34,7 @@ class Role(Enum):
     LEADER = "leader"
 
 
-class Departure(NamedTuple):
+class RemovedMember(NamedTuple):
     """A removed member that the leader still replicates to."""
 
     index: Index  # type: ignore[assignment] # Hides the unused tuple.index.
@@ -142,9 +142,9 @@ class Replica:
 
         # Leaders (replication.py, snapshots.py, reads.py, commit.py, transfer.py).
         self.clocks = VoterClocks()
-        self.progress: dict[ReplicaId, Progress] = {}
+        self.progress: dict[ReplicaId, FollowerProgress] = {}
         """Covers the other members and `departing`."""
-        self.departing: dict[ReplicaId, Departure] = {}
+        self.departing: dict[ReplicaId, RemovedMember] = {}
         """Removed members that may not know of their removal yet."""
         self.recent_ends: deque[Index] = deque(
             maxlen=self.timing.election_min // self.timing.heartbeat
@@ -218,7 +218,7 @@ class Replica:
         """The minimum election timeout, as it applies to a silence of `peer`."""
         return max(self.timing.election_min, self.delays.silences.get(peer, 0))
 
-    def is_responding(self, progress: Progress) -> bool:
+    def is_responding(self, progress: FollowerProgress) -> bool:
         """Whether a follower has responded within the minimum election timeout."""
         return self.now - progress.last_contact <= self.silence_limit(progress.replica)
 

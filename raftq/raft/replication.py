@@ -37,7 +37,7 @@ from raftq.raft.messages import (
     Heartbeat,
     HeartbeatReply,
 )
-from raftq.raft.progress import Progress, Stage
+from raftq.raft.progress import FollowerProgress, ReplicationStage
 from raftq.raft.replica import NO_CHECKPOINT, Replica, Role
 from raftq.raft.snapshots import begin_snapshot, request_chunk
 
@@ -108,7 +108,7 @@ def has_more(leader: Replica) -> bool:
     return False
 
 
-def send_entries(leader: Replica, progress: Progress, like: Append | None) -> Append | None:
+def send_entries(leader: Replica, progress: FollowerProgress, like: Append | None) -> Append | None:
     """Send one append from `next` on. None if it must wait, or a snapshot starts instead.
 
     `like` is the append just sent to another replica: this one usually needs the same entries.
@@ -155,7 +155,7 @@ def send_entries(leader: Replica, progress: Progress, like: Append | None) -> Ap
     return message
 
 
-def _has_quorum_without(leader: Replica, progress: Progress) -> bool:
+def _has_quorum_without(leader: Replica, progress: FollowerProgress) -> bool:
     """Whether the other active replicas form a quorum that has reached the commit index."""
 
     def active(replica: ReplicaId) -> bool:
@@ -170,7 +170,7 @@ def _has_quorum_without(leader: Replica, progress: Progress) -> bool:
     return leader.electorate.committed(others) >= leader.commit_index
 
 
-def send_empty(leader: Replica, progress: Progress) -> None:
+def send_empty(leader: Replica, progress: FollowerProgress) -> None:
     """Send an empty append, to check whether the logs match just before `next`."""
     before = leader.log.before(progress.next)
     if before is None:
@@ -199,13 +199,13 @@ def broadcast_heartbeat(leader: Replica) -> None:
         reads.confirm(leader)
 
 
-def send_heartbeat(leader: Replica, progress: Progress) -> None:
+def send_heartbeat(leader: Replica, progress: FollowerProgress) -> None:
     """Send one follower a heartbeat in a round of its own, so that its response is unambiguous."""
     leader.round += 1
     _heartbeat(leader, progress)
 
 
-def _heartbeat(leader: Replica, progress: Progress) -> None:
+def _heartbeat(leader: Replica, progress: FollowerProgress) -> None:
     progress.sent_round = leader.round
     progress.sent_match = progress.match
     progress.sent_next = progress.next
@@ -253,20 +253,20 @@ def on_append_reply(leader: Replica, message: AppendReply) -> None:
                 advance_commit(leader)
                 if progress.is_deferred and leader.commit_index > before:
                     deferred.choose(leader)
-    if progress.stage is not Stage.REPLICATE and match >= progress.next - 1:
+    if progress.stage is not ReplicationStage.REPLICATE and match >= progress.next - 1:
         # It may still need a snapshot; `send_entries` finds that out.
         progress.begin_replicate(message.last_index)
     if leader.transfer_to == message.sender:
         transfer.maybe_send_timeout_now(leader)
 
 
-def _refused(leader: Replica, progress: Progress, message: AppendReply) -> None:
+def _refused(leader: Replica, progress: FollowerProgress, message: AppendReply) -> None:
     """Probe again from the highest index at which the logs may match."""
     refused = message.refused_index
-    if progress.stage is Stage.SNAPSHOT or not progress.match < refused < progress.next:
+    if progress.stage is ReplicationStage.SNAPSHOT or not progress.match < refused < progress.next:
         # Stale: a follower keeps what it has acknowledged.
         return
-    if progress.stage is Stage.PROBE and refused != progress.next - 1:
+    if progress.stage is ReplicationStage.PROBE and refused != progress.next - 1:
         return
     hint = min(message.hint_index, Index(refused - 1))
     agreed = leader.log.last_at_most(hint, message.hint_term)
@@ -300,13 +300,13 @@ def on_heartbeat_reply(leader: Replica, message: HeartbeatReply) -> None:
     if message.last_index < progress.sent_match:
         _mark_amnesiac(leader, progress, message.last_index)
         return
-    if progress.match < leader.log.last_index or progress.stage is not Stage.REPLICATE:
+    if progress.match < leader.log.last_index or progress.stage is not ReplicationStage.REPLICATE:
         _resend_if_lost(leader, progress, message)
     if leader.transfer_to == message.sender:
         transfer.maybe_send_timeout_now(leader)
 
 
-def _on_late_reply(leader: Replica, progress: Progress, reply: HeartbeatReply) -> None:
+def _on_late_reply(leader: Replica, progress: FollowerProgress, reply: HeartbeatReply) -> None:
     """If the round trip exceeds the heartbeat interval, every response is late, and none shows a loss.
 
     So ask again when a follower has acknowledged nothing for many rounds.
@@ -315,13 +315,13 @@ def _on_late_reply(leader: Replica, progress: Progress, reply: HeartbeatReply) -
     if progress.late_replies < _LATE_REPLIES_MAX:
         return
     progress.late_replies = 0
-    if progress.stage is not Stage.REPLICATE:
+    if progress.stage is not ReplicationStage.REPLICATE:
         _resend_if_lost(leader, progress, reply)
     elif progress.inflight:
         send_empty(leader, progress)
 
 
-def _knows_of_removal(leader: Replica, progress: Progress, last_index: Index) -> bool:
+def _knows_of_removal(leader: Replica, progress: FollowerProgress, last_index: Index) -> bool:
     """Whether a removed member has the entry that removed it, and knows that it is committed."""
     departure = leader.departing.get(progress.replica)
     return (
@@ -331,7 +331,7 @@ def _knows_of_removal(leader: Replica, progress: Progress, last_index: Index) ->
     )
 
 
-def _mark_amnesiac(leader: Replica, progress: Progress, last_index: Index) -> None:
+def _mark_amnesiac(leader: Replica, progress: FollowerProgress, last_index: Index) -> None:
     progress.amnesiac = True
     leader.matches.pop(progress.replica, None)
     leader.send_now.append(Amnesiac(leader.replica, progress.replica, leader.term))
@@ -340,14 +340,14 @@ def _mark_amnesiac(leader: Replica, progress: Progress, last_index: Index) -> No
     progress.begin_probe(Index(last_index + 1))
 
 
-def _resend_if_lost(leader: Replica, progress: Progress, reply: HeartbeatReply) -> None:
+def _resend_if_lost(leader: Replica, progress: FollowerProgress, reply: HeartbeatReply) -> None:
     """After a heartbeat response, resend whatever may have been lost in either direction."""
     stage, last_index = progress.stage, reply.last_index
-    if stage is Stage.PROBE:
+    if stage is ReplicationStage.PROBE:
         if progress.paused or progress.next > leader.log.last_index:
             send_empty(leader, progress)
         return
-    if stage is Stage.SNAPSHOT:
+    if stage is ReplicationStage.SNAPSHOT:
         if progress.chunk_requested:
             # Give the shell one heartbeat round before requesting the chunk again.
             progress.chunk_requested = False
@@ -419,7 +419,7 @@ def peer_delayed(leader: Replica, replica: ReplicaId, micros: int) -> None:
 def link_down(leader: Replica, replica: ReplicaId) -> None:
     """Appends in flight are lost. Pause until the link is back or a heartbeat response arrives."""
     progress = leader.progress.get(replica)
-    if progress is not None and progress.stage is Stage.REPLICATE:
+    if progress is not None and progress.stage is ReplicationStage.REPLICATE:
         progress.begin_probe(Index(progress.match + 1))
         progress.paused = True
         for other in leader.progress.values():
@@ -431,9 +431,9 @@ def link_up(leader: Replica, replica: ReplicaId) -> None:
     progress = leader.progress.get(replica)
     if progress is None:
         return
-    if progress.stage is Stage.SNAPSHOT:
+    if progress.stage is ReplicationStage.SNAPSHOT:
         request_chunk(leader, progress)
-    elif progress.stage is Stage.REPLICATE:
+    elif progress.stage is ReplicationStage.REPLICATE:
         progress.begin_probe(Index(progress.match + 1))
     progress.paused = False
     send_heartbeat(leader, progress)

@@ -15,19 +15,19 @@ from raftq.ids import Index, ReplicaId
 from raftq.raft import membership as memberships
 from raftq.raft.commit import advance_commit
 from raftq.raft.messages import SnapshotChunk, SnapshotReply
-from raftq.raft.progress import Progress, Stage
+from raftq.raft.progress import FollowerProgress, ReplicationStage
 from raftq.raft.ready import SnapshotMeta, SnapshotRequest
 from raftq.raft.replica import Replica, Role
 
 
-def begin_snapshot(leader: Replica, progress: Progress) -> None:
+def begin_snapshot(leader: Replica, progress: FollowerProgress) -> None:
     newest = leader.log.snapshot
     progress.begin_snapshot(newest.index, newest.chain)
     request_chunk(leader, progress)
 
 
-def request_chunk(leader: Replica, progress: Progress) -> None:
-    assert progress.stage is Stage.SNAPSHOT
+def request_chunk(leader: Replica, progress: FollowerProgress) -> None:
+    assert progress.stage is ReplicationStage.SNAPSHOT
     progress.chunk_requested = True
     leader.snapshot_requests.append(
         SnapshotRequest(progress.replica, progress.snapshot_index, progress.snapshot_position)
@@ -63,10 +63,10 @@ def send_chunk(
     )
 
 
-def _receiver(leader: Replica, to: ReplicaId, index: Index) -> Progress | None:
+def _receiver(leader: Replica, to: ReplicaId, index: Index) -> FollowerProgress | None:
     """The progress of `to`, if it is being sent the snapshot at `index`."""
     progress = leader.progress.get(to)
-    if progress is None or progress.stage is not Stage.SNAPSHOT:
+    if progress is None or progress.stage is not ReplicationStage.SNAPSHOT:
         return None
     return progress if progress.snapshot_index == index else None
 
@@ -91,7 +91,7 @@ def on_snapshot_reply(leader: Replica, message: SnapshotReply) -> None:
     if progress is None:
         return
     progress.last_contact = leader.now
-    if progress.stage is not Stage.SNAPSHOT:
+    if progress.stage is not ReplicationStage.SNAPSHOT:
         return
     snapshot = (message.index, message.chain)
     if snapshot != (progress.snapshot_index, progress.snapshot_chain):

@@ -25,7 +25,7 @@ from raftq.sim.deployment.cluster import SimCluster, draw_tuning
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
 from raftq.sim.environment.process import PROCESS
-from raftq.sim.environment.trace import Event, Trace
+from raftq.sim.environment.trace import Trace, TraceEvent
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import JUMP_ALL, QUIET_SHARE, SCALING_KINDS, Fault, draw_plan
 from raftq.sim.final import compare, has_converged, is_scrubbed, scrub
@@ -80,7 +80,7 @@ class Result:
     trace_hash: str
     violations: tuple[str, ...]
     counters: dict[str, int]
-    events: list[Event] = field(default_factory=list, repr=False)
+    events: list[TraceEvent] = field(default_factory=list, repr=False)
 
     @property
     def is_clean(self) -> bool:

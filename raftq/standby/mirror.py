@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.backoff import Backoff
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.client.client import AsyncClient
 from raftq.errors import (
     Busy,
@@ -20,7 +20,7 @@ from raftq.errors import (
 from raftq.limits import SECOND
 from raftq.standby.moves import MovePause
 from raftq.standby.progress import StandbyProgress
-from raftq.standby.run import Run, Shared
+from raftq.standby.run import MirrorContext, MirrorRun
 from raftq.standby.selection import Selection
 from raftq.wire import operations as ops
 
@@ -56,9 +56,9 @@ class StandbyMirror:
         patterns: str,
         target_queue: str | None = None,
     ) -> None:
-        primary, selection = Cluster(source), Selection(patterns, target_queue)
+        primary, selection = ClusterRequests(source), Selection(patterns, target_queue)
         self.progress = StandbyProgress(primary.outside.clock.monotonic)
-        self._shared = Shared(primary, Cluster(target), selection, self.progress)
+        self._shared = MirrorContext(primary, ClusterRequests(target), selection, self.progress)
         self._moves = MovePause(primary)
 
     async def run(self, *, once: bool = False) -> None:
@@ -74,7 +74,7 @@ class StandbyMirror:
         shared, progress = self._shared, self.progress
         for cluster in (shared.source, shared.target):
             await _check_level(cluster.client)
-        run, pauses = Run(shared), _BACKOFF_SECONDS.pauses()
+        run, pauses = MirrorRun(shared), _BACKOFF_SECONDS.pauses()
         give_up_at, failures, is_repeated = None, 0, False
         while True:
             hold = shared.hold.needed_micros
@@ -94,7 +94,7 @@ class StandbyMirror:
                 if isinstance(error, Busy | QueueNotFound):
                     await self._moves.cut_lost()
                 if run.has_ended or isinstance(error, ProducerFenced | Corrupted):
-                    run = Run(shared)
+                    run = MirrorRun(shared)
                 await asyncio.sleep(next(pauses))
                 continue
             progress.error, pauses = None, _BACKOFF_SECONDS.pauses()
@@ -102,7 +102,7 @@ class StandbyMirror:
             is_flawed = any(each.problem or each.warning for each in progress.queues.values())
             if once and is_flawed and not is_repeated:
                 # The obstacle may have been a standby that this step has since changed or deleted.
-                run, is_repeated = Run(shared), True
+                run, is_repeated = MirrorRun(shared), True
                 continue
             self._check(once=once)
             if once:

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Final
 
-from raftq.backup.cluster import RENEW_SECONDS, Cluster
+from raftq.backup.cluster import RENEW_SECONDS, ClusterRequests
 from raftq.errors import RaftqError
 from raftq.wire import operations as ops
 
@@ -18,7 +18,7 @@ class MovePause:
     failing, it leaves half of the time to moves and backups.
     """
 
-    def __init__(self, primary: Cluster) -> None:
+    def __init__(self, primary: ClusterRequests) -> None:
         self._primary = primary
         self._run = self._losses = self._next_at = 0
 

@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import Cut, Key
 from raftq.errors import Corrupted, InvalidArgument, ProducerFenced, QueueNotEmpty
 from raftq.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
@@ -33,8 +33,8 @@ class FollowedPartition:
 
     def __init__(
         self,
-        source: Cluster,
-        target: Cluster,
+        source: ClusterRequests,
+        target: ClusterRequests,
         row: ops.StandbyStatus,
         number: int,
         progress: StandbyProgress,

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.manifest import SavedQueue
 from raftq.backup.placement import Placement
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
@@ -34,7 +34,7 @@ class CannotFollow(Exception):
 class StandbyQueues:
     """The standby's side of one run. Methods raise RaftqError."""
 
-    def __init__(self, target: Cluster, selection: Selection, run: int) -> None:
+    def __init__(self, target: ClusterRequests, selection: Selection, run: int) -> None:
         self._target = target
         self._selection = selection
         self._run = run

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.backup.cluster import Cluster, renewing
+from raftq.backup.cluster import ClusterRequests, renewing
 from raftq.backup.cut import Cut, HoldTime, Key, partitions_by_group
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound
 from raftq.ids import KEPT_RUN, GroupId
@@ -39,11 +39,11 @@ class _Followed:
 
 
 @dataclass
-class Shared:
+class MirrorContext:
     """What outlasts a run."""
 
-    source: Cluster
-    target: Cluster
+    source: ClusterRequests
+    target: ClusterRequests
     selection: Selection
     progress: StandbyProgress
     run: int = 0
@@ -53,10 +53,10 @@ class Shared:
     hold: HoldTime = field(default_factory=HoldTime)
 
 
-class Run:
+class MirrorRun:
     """`step` raises RaftqError, and can then be repeated unless the run `has_ended`."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: MirrorContext) -> None:
         self._shared = shared
         self._source, self._target, self._progress = shared.source, shared.target, shared.progress
         self._now = shared.source.outside.clock.monotonic

@@ -31,7 +31,7 @@ POSITION_MAX = 1 << 32
 """Positions in an index are 32 bits wide; a segment is 64 MiB and at most one unit longer."""
 
 
-class State(NamedTuple):
+class AppendedState(NamedTuple):
     """The replica's state after the newest unit."""
 
     write_seq: WriteSeq
@@ -42,7 +42,7 @@ class State(NamedTuple):
     last_chain: bytes
 
 
-EMPTY_STATE = State(WriteSeq(0), Term(0), NOBODY, Index(0), Term(0), GENESIS)
+EMPTY_STATE = AppendedState(WriteSeq(0), Term(0), NOBODY, Index(0), Term(0), GENESIS)
 """The state before the first unit."""
 
 
@@ -135,7 +135,7 @@ class Appender:
         synced_through: int,
         commit_index: Index,
         commit_chain: bytes,
-        state: State,
+        state: AppendedState,
     ) -> UnitHeader:
         """Write one unit into the page cache. The header returned lacks its own checksum.
 
@@ -188,8 +188,8 @@ class Appender:
             self._segment_header = b""
 
 
-def state_of(header: UnitHeader) -> State:
-    return State(
+def state_of(header: UnitHeader) -> AppendedState:
+    return AppendedState(
         header.write_seq,
         header.term,
         header.vote,
@@ -199,7 +199,7 @@ def state_of(header: UnitHeader) -> State:
     )
 
 
-def state_after(write: Write) -> State:
-    return State(
+def state_after(write: Write) -> AppendedState:
+    return AppendedState(
         write.seq, write.term, write.vote, write.last_index, write.last_term, write.last_chain
     )

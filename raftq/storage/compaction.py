@@ -39,7 +39,7 @@ from raftq.storage.index import PATCH, Hole
 from raftq.storage.patch import Patch, range_of
 from raftq.storage.patches import Patches
 from raftq.storage.reading import LogFiles
-from raftq.storage.replay import Contents
+from raftq.storage.replay import LogContents
 from raftq.storage.segment import (
     index_name,
     is_segment,
@@ -93,7 +93,7 @@ class _File(NamedTuple):
     last: Index
 
 
-class Blocked(NamedTuple):
+class BlockedBytes(NamedTuple):
     """Dead bytes that rules 1 and 3 keep from being compacted, and what would lift those rules."""
 
     dead_bytes: int = 0
@@ -119,7 +119,7 @@ class Compaction:
         directory: str,
         *,
         appender: Appender,
-        contents: Contents,
+        contents: LogContents,
         files: LogFiles,
         patches: Patches,
         snapshots: SnapshotStore,
@@ -262,9 +262,9 @@ class Compaction:
                 return
         self.sweep()
 
-    def find_blocked(self, find_dead: DeadRangeFinder) -> Generator[int, None, Blocked]:
+    def find_blocked(self, find_dead: DeadRangeFinder) -> Generator[int, None, BlockedBytes]:
         """Find mostly dead segments that are too new to compact. Yields like `passes`."""
-        contents, blocked = self._contents, Blocked()
+        contents, blocked = self._contents, BlockedBytes()
         resets, old_enough = contents.resets, set(self._sealed()[:-1])
         for _, segment in list(contents.entries.runs()):
             indexes = None if segment in contents.gone else contents.entries.indexes_of(segment)
@@ -277,9 +277,9 @@ class Compaction:
             runs = contents.batches.runs_of(segment)
             dead = yield from _dead_bytes(contents.batches, runs, find_dead, indexes[1])
             if contents.resets != resets or self.closed:
-                return Blocked()
+                return BlockedBytes()
             if 2 * dead >= size:
-                blocked = Blocked(
+                blocked = BlockedBytes(
                     blocked.dead_bytes + dead,
                     blocked.needs_snapshot or needs_snapshot,
                     blocked.needs_roll or needs_roll,

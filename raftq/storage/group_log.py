@@ -32,7 +32,7 @@ from raftq.storage.patch import Patch
 from raftq.storage.patches import Patches
 from raftq.storage.reading import LogFiles, StoredBatch, batches_in
 from raftq.storage.recovery import Recovered
-from raftq.storage.replay import Contents
+from raftq.storage.replay import LogContents
 from raftq.storage.scrub import scrub
 from raftq.storage.segment import is_segment
 from raftq.storage.sizes import DEFAULT_SIZES, Sizes
@@ -63,7 +63,7 @@ class Extent:
     Queued writes count as newer than any argument. The result is None where entries are lost.
     """
 
-    def __init__(self, contents: Contents, files: LogFiles, times: PublishTimes) -> None:
+    def __init__(self, contents: LogContents, files: LogFiles, times: PublishTimes) -> None:
         self._contents = contents
         self._files = files
         self._times = times

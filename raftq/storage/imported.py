@@ -15,7 +15,7 @@ from raftq.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER
 from raftq.storage.batch_index import BatchLocation
 from raftq.storage.index import Location
 from raftq.storage.reading import LogFiles, StoredBatch, published_at
-from raftq.storage.replay import Contents
+from raftq.storage.replay import LogContents
 
 
 class _Stamps:
@@ -47,7 +47,7 @@ class _Stamps:
 class PublishTimes:
     """The log times at which the batches of one log were published, here or in another group."""
 
-    def __init__(self, contents: Contents, files: LogFiles) -> None:
+    def __init__(self, contents: LogContents, files: LogFiles) -> None:
         self._contents = contents
         self._files = files
         self._local_from: dict[tuple[QueueId, Partition, int], Offset] = {}

@@ -37,7 +37,7 @@ from raftq.limits import (
 from raftq.raft.entry import Buffer, Entry
 from raftq.raft.ready import Write
 from raftq.storage import index_file
-from raftq.storage.append import State, state_after
+from raftq.storage.append import AppendedState, state_after
 from raftq.storage.index_file import Voided
 from raftq.storage.reading import LogFiles
 from raftq.storage.recovery import Recovered
@@ -91,7 +91,7 @@ class LogWriter:
         sizes: Sizes,
     ) -> None:
         appender = recovered.appender
-        self.newest: State = appender.state
+        self.newest: AppendedState = appender.state
         """The state after the newest write, including queued ones."""
         self.pending: dict[Index, Entry] = {}
         """The live entries of queued writes, ascending. They have no file position yet."""
@@ -282,7 +282,7 @@ class LogWriter:
         *,
         flags: int,
         records: int,
-        state: State,
+        state: AppendedState,
         commit: tuple[Index, bytes],
     ) -> int | None:
         """The position of the unit's body, or None when the write failed."""

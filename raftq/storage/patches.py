@@ -11,18 +11,18 @@ from raftq.env import Disk, File
 from raftq.errors import Corrupted
 from raftq.ids import Index
 from raftq.raft.entry import Entry, is_whole, verify
-from raftq.storage.append import State
+from raftq.storage.append import AppendedState
 from raftq.storage.index import PATCH, Hole
 from raftq.storage.patch import Patch, encode, patch_name, range_of, read
 from raftq.storage.reading import LogFiles
-from raftq.storage.replay import Contents
+from raftq.storage.replay import LogContents
 from raftq.storage.small_file import TEMPORARY
 
 
-class End(Protocol):
+class LogEnd(Protocol):
     """The log's end, including queued writes that are not yet in a file."""
 
-    newest: State
+    newest: AppendedState
     pending: dict[Index, Entry]
 
 
@@ -35,9 +35,9 @@ class Patches:
         directory: str,
         *,
         incarnation: int,
-        contents: Contents,
+        contents: LogContents,
         files: LogFiles,
-        end: End,
+        end: LogEnd,
         lost: Callable[[str], None],
     ) -> None:
         self._disk = disk

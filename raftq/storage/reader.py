@@ -44,10 +44,10 @@ from raftq.storage.index import PATCH, PatchRun
 from raftq.storage.offline import OfflineFile, OpenFile
 from raftq.storage.patch import Patch, range_of
 from raftq.storage.patch import read as read_patch
-from raftq.storage.replay import Contents, Replay
+from raftq.storage.replay import LogContents, UnitReplay
 from raftq.storage.segment import (
     SEGMENT_HEADER_BYTES,
-    Found,
+    FoundUnit,
     Scanner,
     is_segment,
     is_spare,
@@ -55,7 +55,7 @@ from raftq.storage.segment import (
 )
 from raftq.storage.snapshots import body_slices, index_of, read_header
 from raftq.storage.unit import TRUNCATE, UNIT_HEADER_BYTES, UnitHeader, records, seed_of
-from raftq.storage.walk import Condition, Layout, Walk, lay_out
+from raftq.storage.walk import Condition, SegmentLayout, Walk, lay_out
 
 
 class LiveRange(NamedTuple):
@@ -141,7 +141,7 @@ class _ByteRange(NamedTuple):
     stop: int
 
 
-class _Collector(Replay):
+class _Collector(UnitReplay):
     """A replay that also records each unit's location, to compute the live ranges."""
 
     def __init__(self, horizon: Horizon | None) -> None:
@@ -171,7 +171,7 @@ class _Collector(Replay):
         return merged
 
 
-def _live_stop(unit: _ByteRange, contents: Contents) -> int:
+def _live_stop(unit: _ByteRange, contents: LogContents) -> int:
     """End of the last live entry of a unit; its start when there is none."""
     index = contents.entries.index_at(unit.segment, unit.stop - 1)
     location = None if index is None else contents.entries.location(index)
@@ -224,7 +224,7 @@ def _horizon(names: Sequence[str], open_file: OpenFile, problems: list[str]) -> 
 def _read_open(
     files: dict[int, OfflineFile],
     names: dict[int, str],
-    layout: Layout,
+    layout: SegmentLayout,
     problems: list[str],
     snapshots: tuple[StoredSnapshot, ...],
     patches: dict[str, OfflineFile],
@@ -297,7 +297,7 @@ def _read_open(
     )
 
 
-def _released(contents: Contents) -> Index:
+def _released(contents: LogContents) -> Index:
     horizon = contents.horizon
     is_of_horizon = horizon is not None and horizon.base.index == contents.base.index
     return contents.base.index if is_of_horizon else Index(0)
@@ -305,7 +305,7 @@ def _released(contents: Contents) -> Index:
 
 def _patched(
     by_number: dict[int, OfflineFile],
-    contents: Contents,
+    contents: LogContents,
     newest: UnitHeader | None,
     incarnation: int,
     patches: Mapping[str, OfflineFile],
@@ -380,7 +380,7 @@ def _range_of(part: PatchRun, patch: Patch, name: str, incarnation: int) -> Live
     )
 
 
-def _bounds(contents: Contents, segment: int, start: int, stop: int) -> tuple[Index, Index]:
+def _bounds(contents: LogContents, segment: int, start: int, stop: int) -> tuple[Index, Index]:
     """First and last index of a live range."""
     entries = contents.entries
     last = entries.index_at(segment, stop - 1)
@@ -447,7 +447,7 @@ def _entries_of_patch(file: OfflineFile, live: LiveRange) -> Iterator[FoundEntry
             yield FoundEntry(entry, live.segment, position, proved=True)
 
 
-def units_in(file: OfflineFile, *, incarnation: int, segment: int) -> Iterator[Found]:
+def units_in(file: OfflineFile, *, incarnation: int, segment: int) -> Iterator[FoundUnit]:
     """Every unit with a valid header in a segment, including superseded ones; for inspection."""
     seed = seed_of(incarnation, segment)
     yield from Scanner(file, seed, start=SEGMENT_HEADER_BYTES, stop=None)

@@ -27,7 +27,7 @@ from raftq.raft.entry import (
 from raftq.storage.append import Appender
 from raftq.storage.batch_index import BatchLocation
 from raftq.storage.index import PATCH, Location
-from raftq.storage.replay import Contents
+from raftq.storage.replay import LogContents
 from raftq.storage.segment import segment_name
 from raftq.storage.snapshots import SnapshotStore
 
@@ -89,7 +89,7 @@ class LogFiles:
     """The files of a log, opened when they are read."""
 
     def __init__(
-        self, disk: Disk, directory: str, contents: Contents, snapshots: SnapshotStore
+        self, disk: Disk, directory: str, contents: LogContents, snapshots: SnapshotStore
     ) -> None:
         self._disk = disk
         self._snapshots = snapshots

@@ -31,12 +31,12 @@ from raftq.raft.membership import decode as decode_membership
 from raftq.raft.membership import encode as encode_membership
 from raftq.raft.ready import HardState, SnapshotMeta
 from raftq.storage import horizon, index_file, small_file
-from raftq.storage.append import EMPTY_STATE, Appender, State, state_of
+from raftq.storage.append import EMPTY_STATE, AppendedState, Appender, state_of
 from raftq.storage.file_cache import CachedFile, FileCache
 from raftq.storage.horizon import Horizon
 from raftq.storage.index import Location
 from raftq.storage.index_file import SealedIndex, Voided
-from raftq.storage.replay import NO_BASE, Contents, Replay
+from raftq.storage.replay import NO_BASE, LogContents, UnitReplay
 from raftq.storage.segment import (
     AMNESIAC,
     Readable,
@@ -69,7 +69,7 @@ class Recovered:
     """A recovered log, durable up to its end, and the appender that continues it."""
 
     appender: Appender
-    contents: Contents
+    contents: LogContents
     snapshots: SnapshotStore
     state: HardState
     commit: tuple[Index, bytes]
@@ -109,7 +109,7 @@ def create(
 
     _new_segment(disk, directory, appender, segment_bytes, write)
     _drop_temporaries(disk, directory, disk.names(directory))
-    contents = Contents()
+    contents = LogContents()
     contents.reset(meta)
     state = appender.state
     return Recovered(
@@ -152,7 +152,7 @@ class Recovery:
         self._snapshots = SnapshotStore(disk, directory, incarnation)
         self._missing: list[str] = []
         self._horizon = self._load_horizon()
-        self._replay = Replay(self._horizon)
+        self._replay = UnitReplay(self._horizon)
 
     def run(self) -> Recovered:
         """Recover the log. It is durable when this returns.
@@ -412,7 +412,7 @@ def read_chain(file: Readable, location: Location) -> bytes | None:
 
 
 def _append_reset(
-    appender: Appender, meta: SnapshotMeta, state: State, *, synced_through: int
+    appender: Appender, meta: SnapshotMeta, state: AppendedState, *, synced_through: int
 ) -> None:
     """Append a reset record, which starts a new log or restarts one after a snapshot."""
     record = encode_reset(meta)

@@ -1,7 +1,7 @@
 """Replays write units into a log's in-memory state: entry and batch indexes, base and commit mark.
 
-Recovery feeds the units to `Replay` in order, which checks the log end in each header against the
-records. The running log then keeps the resulting `Contents` up to date.
+Recovery feeds the units to `UnitReplay` in order, which checks the log end in each header against the
+records. The running log then keeps the resulting `LogContents` up to date.
 """
 
 from dataclasses import dataclass, field
@@ -20,8 +20,8 @@ from raftq.storage.unit import (
     RESET,
     TRUNCATE,
     UNIT_HEADER_BYTES,
-    Record,
     UnitHeader,
+    UnitRecord,
     decode_reset,
     decode_truncate,
     records,
@@ -31,7 +31,7 @@ NO_BASE = SnapshotMeta(Index(0), Term(0), GENESIS, Micros(0), Membership(()))
 
 
 @dataclass(slots=True)
-class Contents:
+class LogContents:
     """The locations of all entries and batches that are not truncated or compacted away."""
 
     entries: EntryIndex = field(default_factory=EntryIndex)
@@ -144,11 +144,11 @@ class Contents:
         return True
 
 
-class Replay:
+class UnitReplay:
     """Applies valid units to `contents`. Errors are collected in `problems`, not raised."""
 
     def __init__(self, horizon: Horizon | None = None) -> None:
-        self.contents = Contents()
+        self.contents = LogContents()
         if horizon is not None:
             self.contents.start_at(horizon)
         self.problems: list[str] = []
@@ -241,7 +241,7 @@ class Replay:
             # The preceding entry's chain is not in memory, so `_compare` takes the header's.
             self._last_chain = None
 
-    def _entry(self, record: Record, segment: int, position: int, header: UnitHeader) -> None:
+    def _entry(self, record: UnitRecord, segment: int, position: int, header: UnitHeader) -> None:
         if len(record.data) < ENTRY_HEADER_BYTES:
             raise Corrupted(f"an entry has {len(record.data)} bytes")
         fields = HEADER.unpack_from(record.data)

@@ -164,7 +164,7 @@ def read_segment_header(
     return header if xxh3_64_intdigest(data[:-8], seed) == header.checksum else None
 
 
-class Found(NamedTuple):
+class FoundUnit(NamedTuple):
     """A unit with a valid header. `body` is None if the body is invalid."""
 
     header: UnitHeader
@@ -199,7 +199,7 @@ class Scanner:
         self._read_bytes = read_bytes
         self.garbage = False
 
-    def __iter__(self) -> Iterator[Found]:
+    def __iter__(self) -> Iterator[FoundUnit]:
         while self._stop - self._position >= UNIT_HEADER_BYTES:
             header = self._header_here()
             if header is None:
@@ -211,7 +211,7 @@ class Scanner:
                 body_checksum((body,), self._seed) == header.body_checksum
             )
             self.garbage = self.garbage or not valid
-            yield Found(header, body if valid else None)
+            yield FoundUnit(header, body if valid else None)
             self._position = header.end
         self._note_garbage(self._take(self._position, self._stop - self._position))
 

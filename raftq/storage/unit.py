@@ -156,7 +156,7 @@ def decode_reset(record: memoryview) -> SnapshotMeta:
     return SnapshotMeta(Index(index), Term(term), link, Micros(log_time), membership)
 
 
-class Record(NamedTuple):
+class UnitRecord(NamedTuple):
     """One record of a unit's body. `offset` is relative to the body."""
 
     kind: int
@@ -164,7 +164,7 @@ class Record(NamedTuple):
     data: memoryview
 
 
-def records(body: memoryview) -> Iterator[Record]:
+def records(body: memoryview) -> Iterator[UnitRecord]:
     """Split a verified body into its records.
 
     Raises: Corrupted if the lengths do not add up or a version is unknown.
@@ -178,5 +178,5 @@ def records(body: memoryview) -> Iterator[Record]:
             raise Corrupted(f"a record has the unknown version {version}")
         if not _RECORD.size <= length <= len(body) - offset:
             raise Corrupted(f"a record claims {length} bytes, {len(body) - offset} are left")
-        yield Record(kind, offset, body[offset : offset + length])
+        yield UnitRecord(kind, offset, body[offset : offset + length])
         offset += length

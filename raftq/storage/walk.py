@@ -27,7 +27,7 @@ from raftq.storage.index_file import SealedIndex
 from raftq.storage.segment import (
     AMNESIAC,
     SEGMENT_HEADER_BYTES,
-    Found,
+    FoundUnit,
     Readable,
     Scanner,
     SegmentHeader,
@@ -59,7 +59,7 @@ class LiveSegment(NamedTuple):
     after: Packed | None = None
 
 
-class Layout(NamedTuple):
+class SegmentLayout(NamedTuple):
     """The live list, oldest first, and `orphans`: newer files without a valid header."""
 
     segments: tuple[LiveSegment, ...]
@@ -71,7 +71,7 @@ class Layout(NamedTuple):
 
 def lay_out(
     files: Mapping[int, Readable], incarnation: int | None, packed: Sequence[Packed] = ()
-) -> Layout:
+) -> SegmentLayout:
     """Link the segments, given by sequence. An `incarnation` of None takes the newest one's."""
     gone = {item.sequence: item for item in packed}
 
@@ -107,7 +107,7 @@ def lay_out(
             continue
         assert header.continues_segment < sequence, "a segment continues an older one"
         sequence, stop = header.continues_segment, header.continues_position
-    return Layout(
+    return SegmentLayout(
         segments=tuple(reversed(segments)),
         orphans=tuple(LiveSegment(s, files[s], None, None) for s in sorted(files) if s > newest),
         newest=headers.get(newest),
@@ -124,7 +124,7 @@ class _Unit(NamedTuple):
     whole: bool
 
 
-class Log(Protocol):
+class WalkVisitor(Protocol):
     """Receives the log's units and segments from a walk, in order."""
 
     def begin_segment(self) -> None: ...
@@ -163,7 +163,12 @@ class Walk:
     """
 
     def __init__(
-        self, layout: Layout, log: Log, *, boot: int | None, indexes: Indexes | None = None
+        self,
+        layout: SegmentLayout,
+        log: WalkVisitor,
+        *,
+        boot: int | None,
+        indexes: Indexes | None = None,
     ) -> None:
         self.layout = layout
         self.marked = 0
@@ -284,7 +289,7 @@ class Walk:
             self._found(segment, found)
         return scanner.garbage
 
-    def _found(self, segment: LiveSegment, found: Found) -> None:
+    def _found(self, segment: LiveSegment, found: FoundUnit) -> None:
         header = found.header
         self._mark(header.synced_through)
         if self._after_break is None and found.body is not None and self._links(header):
@@ -348,7 +353,7 @@ class Walk:
         self._take(bound.segment, bound.header, body_of(bound.segment, bound.header))
         for unit in following[at + 1 :]:
             body = body_of(unit.segment, unit.header) if unit.whole else None
-            self._found(unit.segment, Found(unit.header, body))
+            self._found(unit.segment, FoundUnit(unit.header, body))
 
     @property
     def _last_number(self) -> int:

@@ -116,7 +116,7 @@ class ServerConnection:
         return encode_frame(kind, stream, *parts, flags=flags)
 
 
-class ClientConnection:
+class ClientEnd:
     """The client's end. `streams` maps each open stream to the kind of its request."""
 
     __slots__ = ("_last", "_takes_reports", "reader", "state", "streams")

@@ -6,7 +6,7 @@ Client port   HELLO         {magic, versions, features, client, user?, act_as?, 
 Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnation, boot}
               PEER_WELCOME  the same, with `version` instead of `versions`
 
-From feature level 3 both peer frames add the fields of `Lineage`: {run, history, expects?, seen?,
+From feature level 3 both peer frames add the fields of `DirectoryLineage`: {run, history, expects?, seen?,
 linked, probe}. A generation is [run, number]; `history` holds them as pairs of little-endian u64.
 
 `magic` is the bytes "raftq", or "raftq-peer" between peers, so each port refuses the other's users.
@@ -89,14 +89,14 @@ class Welcome(NamedTuple):
     scram: str | None = None
 
 
-class Generation(NamedTuple):
+class DirectoryGeneration(NamedTuple):
     """A state of a data directory: the process that wrote it, and a number that only rises."""
 
     run: int
     number: int
 
 
-class Expected(NamedTuple):
+class ExpectedMember(NamedTuple):
     """The member that the sender of a handshake expects the receiver to be."""
 
     node: str
@@ -105,14 +105,14 @@ class Expected(NamedTuple):
     incarnation: NodeIncarnation
 
 
-class Lineage(NamedTuple):
+class DirectoryLineage(NamedTuple):
     """The data that distinguishes a member from a copy of its directory (`raftq.host.copies`)."""
 
     run: int
     """The id of the sender's process."""
-    history: tuple[Generation, ...]
-    expects: Expected | None = None
-    seen: Generation | None = None
+    history: tuple[DirectoryGeneration, ...]
+    expects: ExpectedMember | None = None
+    seen: DirectoryGeneration | None = None
     """The last generation that the expected member announced to the sender."""
     linked: int = 0
     """The process of the expected member that the sender is linked to; 0 for none."""
@@ -132,7 +132,7 @@ class PeerHello(NamedTuple):
     node: str
     incarnation: NodeIncarnation
     boot: int
-    lineage: Lineage | None = None
+    lineage: DirectoryLineage | None = None
 
 
 class PeerWelcome(NamedTuple):
@@ -144,7 +144,7 @@ class PeerWelcome(NamedTuple):
     node: str
     incarnation: NodeIncarnation
     boot: int
-    lineage: Lineage | None = None
+    lineage: DirectoryLineage | None = None
 
 
 def choose_version(theirs: Sequence[int]) -> int:
@@ -269,7 +269,7 @@ def _peer(side: PeerHello | PeerWelcome) -> dict[str, Any]:
     }
 
 
-def _lineage_fields(lineage: Lineage) -> dict[str, Any]:
+def _lineage_fields(lineage: DirectoryLineage) -> dict[str, Any]:
     optional = {"expects": lineage.expects, "seen": lineage.seen}
     return {
         "run": lineage.run,
@@ -280,7 +280,7 @@ def _lineage_fields(lineage: Lineage) -> dict[str, Any]:
     }
 
 
-def _lineage(fields: "_Fields") -> Lineage | None:
+def _lineage(fields: "_Fields") -> DirectoryLineage | None:
     values = fields.values
     if "run" not in values:
         return None
@@ -289,33 +289,33 @@ def _lineage(fields: "_Fields") -> Lineage | None:
         type(expects) is not list or list(map(type, expects)) != [str, str, int, int]
     ):
         raise ProtocolError("`expects` of a handshake must be a name, host, port and incarnation")
-    return Lineage(
+    return DirectoryLineage(
         fields.number("run"),
         unpack_history(values.get("history")),
-        Expected(*expects) if expects else None,
+        ExpectedMember(*expects) if expects else None,
         decode_generation(values["seen"]) if "seen" in values else None,
         fields.number("linked"),
         values.get("probe") is True,
     )
 
 
-def pack_history(history: Sequence[Generation]) -> bytes:
+def pack_history(history: Sequence[DirectoryGeneration]) -> bytes:
     return b"".join(_GENERATION.pack(*generation) for generation in history)
 
 
-def unpack_history(data: object) -> tuple[Generation, ...]:
+def unpack_history(data: object) -> tuple[DirectoryGeneration, ...]:
     """Raises: ProtocolError."""
     size = _GENERATION.size
     if type(data) is not bytes or len(data) % size or len(data) > RUNS_MAX * size:
         raise ProtocolError(f"a history holds at most {RUNS_MAX} generations of {size} bytes")
-    return tuple(Generation(*pair) for pair in _GENERATION.iter_unpack(data))
+    return tuple(DirectoryGeneration(*pair) for pair in _GENERATION.iter_unpack(data))
 
 
-def decode_generation(pair: object) -> Generation:
+def decode_generation(pair: object) -> DirectoryGeneration:
     """Raises: ProtocolError."""
     if type(pair) is not list or [type(n) is int and 0 <= n < 1 << 64 for n in pair] != [True] * 2:
         raise ProtocolError("a generation is a pair of unsigned 64-bit numbers")
-    return Generation(*pair)
+    return DirectoryGeneration(*pair)
 
 
 class _Fields:

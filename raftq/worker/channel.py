@@ -24,13 +24,13 @@ class Setup(NamedTuple):
     has_create_spans: bool
 
 
-class Ready(NamedTuple):
+class HandlerLoaded(NamedTuple):
     """The process has imported the handler, or says why it could not."""
 
     error: str | None = None
 
 
-class Copy(NamedTuple):
+class MessageCopy(NamedTuple):
     """A message without its batch."""
 
     body: bytes
@@ -55,11 +55,11 @@ class Copy(NamedTuple):
         )  # fmt: skip
 
 
-class Run(NamedTuple):
+class RunHandler(NamedTuple):
     """Call the handler."""
 
     job: int
-    message: Copy
+    message: MessageCopy
 
 
 class Started(NamedTuple):
@@ -75,7 +75,7 @@ class Done(NamedTuple):
     reason: str | None
 
 
-class Settle(NamedTuple):
+class SettleCall(NamedTuple):
     """The handler has called a method of its message's settler."""
 
     job: int
@@ -84,8 +84,8 @@ class Settle(NamedTuple):
     arguments: dict[str, Any]
 
 
-class Settled(NamedTuple):
-    """The response to `Settle`."""
+class SettleReply(NamedTuple):
+    """The response to `SettleCall`."""
 
     request: int
     error: Exception | None
@@ -107,7 +107,7 @@ class Alive(NamedTuple):
 class Lost(NamedTuple):
     """Another process died while it handled this message, and could not report the span."""
 
-    message: Copy
+    message: MessageCopy
     started_ns: int
     error_type: str
     reason: str
@@ -140,7 +140,7 @@ def receive_blocking(connection: socket.socket) -> Any:
     return pickle.loads(read(*_LENGTH.unpack(read(_LENGTH.size))))  # noqa: S301 - a private socket.
 
 
-class Channel:
+class ProcessChannel:
     """One end of a socket pair."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

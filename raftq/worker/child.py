@@ -50,7 +50,7 @@ class _CopiedSource(Source):
 
     __slots__ = ("_copy", "is_settled", "job")
 
-    def __init__(self, job: int, copy: channel.Copy, settler: Settler) -> None:
+    def __init__(self, job: int, copy: channel.MessageCopy, settler: Settler) -> None:
         self.job = job
         self.is_settled = False
         self._copy = copy
@@ -76,7 +76,7 @@ class _CopiedSource(Source):
 class _RemoteSettler:
     """Settles messages through the worker."""
 
-    def __init__(self, worker: channel.Channel) -> None:
+    def __init__(self, worker: channel.ProcessChannel) -> None:
         self._worker = worker
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
@@ -96,7 +96,7 @@ class _RemoteSettler:
         for message in messages:
             if isinstance(source := message.source, _CopiedSource):
                 source.is_settled = True
-                notice = channel.Settle(source.job, 0, "settled", {})
+                notice = channel.SettleCall(source.job, 0, "settled", {})
                 self._loop.call_soon_threadsafe(self._worker.send, notice)
 
     def ack_nowait(self, message: BaseMessage) -> bool:
@@ -109,13 +109,13 @@ class _RemoteSettler:
         for message in messages:
             source, number = message.source, next(self._numbers)
             assert isinstance(source, _CopiedSource)
-            self._worker.send(channel.Settle(source.job, number, method, arguments))
+            self._worker.send(channel.SettleCall(source.job, number, method, arguments))
             response = self._requests[number] = self._loop.create_future()
             if error := await response:
                 raise error
             source.is_settled |= method != "settle_extend"
 
-    def respond(self, response: channel.Settled) -> None:
+    def respond(self, response: channel.SettleReply) -> None:
         future = self._requests.pop(response.request, None)
         if future is not None and not future.done():
             future.set_result(response.error)
@@ -125,7 +125,7 @@ class _Server:
     """Does what the worker asks for. It runs on the I/O thread."""
 
     def __init__(
-        self, worker: channel.Channel, runner: HandlerRunner, bridge: Bridge, is_async: bool
+        self, worker: channel.ProcessChannel, runner: HandlerRunner, bridge: Bridge, is_async: bool
     ) -> None:
         self._worker = worker
         self._runner = runner
@@ -142,15 +142,15 @@ class _Server:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self, on_exit: Callable[[], object]) -> None:
-        self._worker.send(channel.Ready())
+        self._worker.send(channel.HandlerLoaded())
         async for item in self._worker:
             match item:
-                case channel.Run(number, copy):
+                case channel.RunHandler(number, copy):
                     self._running[number] = self._message(number, copy)
                     self._worker.send(channel.Started(number))
                     # uvloop writes at the end of this iteration, and the handler may crash at once.
                     asyncio.get_running_loop().call_soon(self._start, number)
-                case channel.Settled():
+                case channel.SettleReply():
                     self._remote.respond(item)
                 case channel.Overdue(number) if number in self._running:
                     task = asyncio.create_task(self._time_out(number, self._running[number]))
@@ -162,7 +162,7 @@ class _Server:
                     on_exit()
         kill_session(os.getpid())  # The worker is gone.
 
-    def _message(self, number: int, copy: channel.Copy) -> BaseMessage:
+    def _message(self, number: int, copy: channel.MessageCopy) -> BaseMessage:
         if copy.cluster is not None and copy.cluster not in self._kinds:
             self._kinds[copy.cluster] = on_cluster(self._federated_kind, copy.cluster)
         source = _CopiedSource(number, copy, self._settler)
@@ -208,7 +208,7 @@ async def _serve(connection: socket.socket, handler: Handler, concurrency: int) 
     loop, exiting, bridge = asyncio.get_running_loop(), asyncio.Event(), Bridge()
     runner = HandlerRunner(handler, concurrency)
     io_loop = bridge.call(asyncio.get_running_loop)
-    worker = bridge.run(channel.Channel.open(connection))
+    worker = bridge.run(channel.ProcessChannel.open(connection))
     server = bridge.call(lambda: _Server(worker, runner, bridge, is_async(handler)))
 
     def on_exit() -> None:
@@ -244,7 +244,7 @@ def main() -> None:
                 sys.stderr.write(escape(traceback.format_exc(), keep="\n"))
                 reason = f"{type(error).__name__}: {error}"
             with suppress(OSError):
-                connection.sendall(channel.encode(channel.Ready(reason)))
+                connection.sendall(channel.encode(channel.HandlerLoaded(reason)))
             kill_session(os.getpid())  # Threads that the import has started must not keep it alive.
         else:
             run_loop(_serve(connection, handler, setup.concurrency))

@@ -19,7 +19,7 @@ from raftq.tasks import cancel_all
 from raftq.worker.logs import log
 from raftq.worker.polled import PolledConsumer
 from raftq.worker.scheduler import Feed, Scheduler
-from raftq.worker.shutdown import Deadline
+from raftq.worker.shutdown import ShutdownDeadline
 
 DEFAULT_BACKOFF: Final = 1.0
 
@@ -41,7 +41,7 @@ class WorkerStats:
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class DispatchOptions:
     """The options of `Worker` that a dispatcher needs; times in seconds."""
 
     slots: int
@@ -100,16 +100,16 @@ def settle_span(message: BaseMessage, reason: Outcome) -> AbstractContextManager
     return tracing.settle_span("ack" if reason is None else "nack", message, is_automatic=True)
 
 
-class Dispatcher:
+class JobDispatcher:
     """Runs on the client's thread. The consumers must not be open yet."""
 
     def __init__(
         self,
         consumers: Sequence[PolledConsumer],
         runner: Runner,
-        policy: Policy,
+        policy: DispatchOptions,
         stats: WorkerStats,
-        deadline: Deadline,
+        deadline: ShutdownDeadline,
     ) -> None:
         self._feeds = list(map(Feed, consumers))
         self._runner = runner

@@ -26,7 +26,7 @@ from raftq.worker.dispatch import Job, Outcome
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.logs import escape, log
 from raftq.worker.process import HandlerProcess, describe_exit
-from raftq.worker.watchdog import Watchdog
+from raftq.worker.watchdog import ProcessWatchdog
 
 _RESTART_SECONDS: Final = Backoff(first=0.1, limit=10.0)
 _CRASH_RESTART_SECONDS_MAX: Final = 1.0
@@ -93,12 +93,12 @@ class ProcessPool:
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
         self._all_ready = asyncio.Event()
-        self._watchdog: Watchdog | None = None
+        self._watchdog: ProcessWatchdog | None = None
 
     async def open(self, wake: Callable[[], None], fail: Callable[[Exception], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._wake, self._fail = wake, fail
-        self._watchdog = Watchdog("groups")
+        self._watchdog = ProcessWatchdog("groups")
         self._supervisors = [
             self._loop.create_task(self._supervise(self._watchdog)) for _ in range(self._size)
         ]
@@ -183,7 +183,7 @@ class ProcessPool:
         child.calls[number] = call
         child.is_exclusive = call.is_alone
         call.started_ns = time.time_ns()
-        child.process.send(channel.Run(number, channel.Copy.of(call.job.message)))
+        child.process.send(channel.RunHandler(number, channel.MessageCopy.of(call.job.message)))
         if call.job.time_limit is not None:
             call.timer = self._loop.call_later(call.job.time_limit, self._overdue, child, number)
 
@@ -196,18 +196,18 @@ class ProcessPool:
                 return
             case channel.Done(number, reason):
                 self._done(child, number, reason)
-            case channel.Settle():
+            case channel.SettleCall():
                 self._spawn(self._settle(child, child.calls.get(item.job), item))
             case channel.Alive(number, is_cancelled) if number in child.calls:
                 child.is_responsive = True
                 if not is_cancelled:
                     self._kill(child)
-            case channel.Ready(None):
+            case channel.HandlerLoaded(None):
                 child.ready_at = self._loop.time()
                 log.info("handler process %d is ready", child.process.pid)
                 if sum(each.ready_at is not None for each in self._children) >= self._size:
                     self._all_ready.set()
-            case channel.Ready(error):
+            case channel.HandlerLoaded(error):
                 child.start_error = error
             case channel.Retire():
                 self._retire(child)
@@ -230,7 +230,7 @@ class ProcessPool:
         if child.is_retiring and not child.calls:
             self._dismiss(child, _EXIT_SECONDS)
 
-    async def _settle(self, child: _Child, call: _Call | None, request: channel.Settle) -> None:
+    async def _settle(self, child: _Child, call: _Call | None, request: channel.SettleCall) -> None:
         error = None
         try:
             if call is not None:
@@ -244,7 +244,7 @@ class ProcessPool:
                 raise StaleReceipt("the message was settled when its handler ended")
         except Exception as caught:
             error = caught
-        child.process.send(channel.Settled(request.request, error))
+        child.process.send(channel.SettleReply(request.request, error))
 
     # --- Ending processes --------------------------------------------------------------------
 
@@ -316,13 +316,13 @@ class ProcessPool:
         self._culprits[_identity(message)] = None
         if len(self._culprits) > _CULPRITS_MAX:
             del self._culprits[next(iter(self._culprits))]
-        copy = channel.Copy.of(message)._replace(body=b"")
+        copy = channel.MessageCopy.of(message)._replace(body=b"")
         self._lost.append(channel.Lost(copy, call.started_ns, error_type, reason))
         call.outcome.set_result(reason)
 
     # --- Restarting processes ----------------------------------------------------------------
 
-    async def _supervise(self, watchdog: Watchdog) -> None:
+    async def _supervise(self, watchdog: ProcessWatchdog) -> None:
         """Keep one process running."""
         delay, failed_starts = 0.0, 0
         while not self._is_stopping:

@@ -20,9 +20,9 @@ from typing import Any, Final
 from raftq.client import tracing
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
-from raftq.worker.channel import Channel, Setup
+from raftq.worker.channel import ProcessChannel, Setup
 from raftq.worker.loading import Handler, NamedHandler
-from raftq.worker.watchdog import Watchdog, descendants, kill, kill_session
+from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
 
 _PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[2:]; from raftq.worker.child import main; main()"
@@ -71,10 +71,10 @@ def describe_exit(status: int) -> str:
 class HandlerProcess:
     """Creating it starts the process. Raises: OSError."""
 
-    def __init__(self, watchdog: Watchdog) -> None:
+    def __init__(self, watchdog: ProcessWatchdog) -> None:
         self._watchdog = watchdog
         self._loop = asyncio.get_running_loop()
-        self._channel: Channel | None = None
+        self._channel: ProcessChannel | None = None
         self._descendants: set[int] = set()
         self._ended = asyncio.Event()
         self._is_killed = False
@@ -107,7 +107,7 @@ class HandlerProcess:
 
     async def run(self, setup: Setup, receive: Callable[[Any], None]) -> int:
         """Pass on what the process sends. Return its exit status once it and its subprocesses are dead."""
-        channel = self._channel = await Channel.open(self._socket)
+        channel = self._channel = await ProcessChannel.open(self._socket)
         channel.send(setup)
 
         async def read() -> None:

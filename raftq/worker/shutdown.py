@@ -23,7 +23,7 @@ from typing import Final, NoReturn
 
 from raftq.env.threads import Promise, RealThread
 from raftq.worker.logs import log
-from raftq.worker.watchdog import STOP_SIGNALS, Watchdog, descendants, kill
+from raftq.worker.watchdog import STOP_SIGNALS, ProcessWatchdog, descendants, kill
 
 _CLOSE_SECONDS: Final = 2.0
 _CLOSE_SECONDS_MAX: Final = 10.0
@@ -35,7 +35,7 @@ _EXIT_SECONDS: Final = 1.0
 """The least time that non-daemon threads get at exit, and then exit handlers."""
 
 
-class Deadline:
+class ShutdownDeadline:
     """The end of a worker's grace period. Any thread and any signal handler may use it."""
 
     def __init__(self, grace_seconds: float) -> None:
@@ -65,7 +65,7 @@ class StopSignals:
     """
 
     def __init__(
-        self, deadline: Deadline, stop: Callable[[bool], None], blocked: Callable[[], None]
+        self, deadline: ShutdownDeadline, stop: Callable[[bool], None], blocked: Callable[[], None]
     ) -> None:
         self.count = 0
         self._deadline = deadline
@@ -81,7 +81,7 @@ class StopSignals:
             yield
             return
         with ExitStack() as stack:
-            watchdog = Watchdog("signals", self._deadline.grace_seconds, _KILL_SECONDS)
+            watchdog = ProcessWatchdog("signals", self._deadline.grace_seconds, _KILL_SECONDS)
             stack.callback(watchdog.close)
             ours = watchdog.socket.fileno()
             theirs = signal.set_wakeup_fd(ours, warn_on_full_buffer=False)
@@ -110,7 +110,7 @@ class StopSignals:
             self.count = count
             self._stop(count > 1)
 
-    def _listen(self, watchdog: Watchdog, other_wakeup: int) -> None:
+    def _listen(self, watchdog: ProcessWatchdog, other_wakeup: int) -> None:
         while self._is_open:
             with suppress(OSError):  # Includes the socket's timeout.
                 numbers = watchdog.socket.recv(256)
@@ -130,7 +130,7 @@ def _restore_wakeup(ours: int, theirs: int) -> None:
         signal.set_wakeup_fd(current)
 
 
-def limit_exit(deadline: Deadline, status: int, *, is_exiting: bool) -> None:
+def limit_exit(deadline: ShutdownDeadline, status: int, *, is_exiting: bool) -> None:
     """Keep non-daemon threads and exit handlers from holding up the exit beyond the deadline.
 
     Unless `is_exiting`, the program may do more work first: the limit applies once it has ended,

@@ -77,7 +77,7 @@ def kill_session(leader: int) -> None:
         os.killpg(leader, signal.SIGKILL)
 
 
-class Watchdog:
+class ProcessWatchdog:
     """The worker's end of the script. Without an interpreter to run it, nothing is watched."""
 
     def __init__(self, mode: str, *seconds: float) -> None:

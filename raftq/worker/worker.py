@@ -22,7 +22,7 @@ from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration
-from raftq.worker.dispatch import Dispatcher, Policy, Runner, WorkerStats
+from raftq.worker.dispatch import DispatchOptions, JobDispatcher, Runner, WorkerStats
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import (
     CANCEL_SECONDS,
@@ -36,7 +36,7 @@ from raftq.worker.loading import check_handler, is_async
 from raftq.worker.polled import PolledConsumer
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
-from raftq.worker.shutdown import Deadline, StopSignals, kill_subprocesses, limit_exit
+from raftq.worker.shutdown import ShutdownDeadline, StopSignals, kill_subprocesses, limit_exit
 
 CONCURRENCY_MAX: Final = DEFAULT_PREFETCH
 PROCESSES_MAX: Final = 256
@@ -117,14 +117,14 @@ class Worker:
         self._queues = _queue_names(queue)
         self._concurrency = concurrency
         self._processes = processes
-        self._policy = Policy(
+        self._policy = DispatchOptions(
             slots,
             None if backoff is None else _seconds(backoff, "backoff"),
             _seconds(max_backoff, "max_backoff"),
             _seconds(max_handling_time or 0, "max_handling_time") or None,
             is_prefetch_automatic=prefetch is None,
         )
-        self._deadline = Deadline(_seconds(shutdown_timeout, "shutdown_timeout"))
+        self._deadline = ShutdownDeadline(_seconds(shutdown_timeout, "shutdown_timeout"))
         self._url = url
         self._client_options = client_options
         self._cluster_options = (cluster_options or {}) if federation else None
@@ -135,7 +135,7 @@ class Worker:
             "max_handling_time": max_handling_time,
         }
         self._has_run = False
-        self._running: tuple[asyncio.AbstractEventLoop, Dispatcher] | None = None
+        self._running: tuple[asyncio.AbstractEventLoop, JobDispatcher] | None = None
 
     def run(self) -> None:
         """Handle messages until `stop` is called; raises as `serve` does.
@@ -236,7 +236,7 @@ class Worker:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(runner.close, 0)
             consumers = self._consumers(bridge, stack)
-            dispatcher = Dispatcher(consumers, runner, self._policy, self.stats, self._deadline)
+            dispatcher = JobDispatcher(consumers, runner, self._policy, self.stats, self._deadline)
             self._running = asyncio.get_running_loop(), dispatcher
             try:
                 if not self._deadline.is_started:

@@ -29,11 +29,11 @@ from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
 from raftq.env import loop
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.sim.workloads.consuming import Prefetcher, Receiver
+from raftq.sim.workloads.consuming import Prefetcher, ReceivingWorker
 from raftq.sim.workloads.producing import Bulk, Parallel, Synchronous, Windowed
 from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.reading import Replayer
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Payloads, payload_of
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -130,7 +130,7 @@ def facts_of(message: Message) -> tuple[str, int, int, str]:
     return message.queue, message.partition, message.offset, payload_of(message.body)
 
 
-class Prober(Worker):
+class Prober(WorkloadWorker):
     """One small message after the other to one partition: when does it accept them?"""
 
     produces = True
@@ -162,7 +162,7 @@ class Prober(Worker):
         await asyncio.sleep(PROBE_PAUSE_SECONDS)
 
 
-class Drainer(Receiver):
+class Drainer(ReceivingWorker):
     """In the end takes whatever is there, from every queue, without pauses."""
 
     async def work(self) -> None:
@@ -185,13 +185,13 @@ class Auditor(Replayer):
         await (asyncio.sleep(1.0) if self.workload.is_ending else super().rest(operations))
 
 
-ROLES: dict[str, tuple[type[Worker], ...]] = {
+ROLES: dict[str, tuple[type[WorkloadWorker], ...]] = {
     "producers": (Synchronous, Windowed, Bulk, Parallel),
     "consumers": (Drainer, Drainer, Prefetcher, Auditor),
 }
 
 
-async def until_it_ends(workload: RealWorkload, worker: Worker) -> None:
+async def until_it_ends(workload: RealWorkload, worker: WorkloadWorker) -> None:
     """Whatever a worker trips over, besides errors that faults explain, is part of the history."""
     try:
         await worker.run()

@@ -19,7 +19,7 @@ from raftq.errors import RaftqError
 from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.entropy import generator
-from raftq.sim.progress.calls import Calls
+from raftq.sim.progress.calls import CallHistory
 from raftq.sim.progress.conditions import Conditions, bytes_per_second, draw_conditions
 from raftq.sim.progress.exercises import EXERCISES
 from raftq.sim.progress.phases import MAIN, Phases
@@ -49,7 +49,7 @@ async def check(seed: int, fixed: Conditions | None, place: Path, layer: Path) -
     conditions, verdict, began = fixed or draw_conditions(seed), Verdict(), time.monotonic()
     print(f'tools/chaos: seed {seed}, conditions "{conditions}"', file=sys.stderr, flush=True)
     testbed = RealTestbed(conditions, build_network(conditions.nodes), place / "data", layer)
-    calls = Calls(on_this_machine(conditions), lambda: time.monotonic() - began)
+    calls = CallHistory(on_this_machine(conditions), lambda: time.monotonic() - began)
     phases, nodes = Phases(testbed, calls, generator(seed, "progress"), EXERCISES), testbed.nodes
     try:
         await phases.run(on_this_machine(conditions.fast()))

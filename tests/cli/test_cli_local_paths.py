@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from raftq.embedded import Node
-from raftq.embedded.recovery import Recovery
+from raftq.embedded.recovery import QuorumRecovery
 from raftq.past.files import Files
 
 
@@ -17,7 +17,7 @@ def test_offline_readers_expand_the_home_directory(tmp_path, monkeypatch):
         client.create_queue("orders")
         client.create_queue("later")
     assert asyncio.run(Files("~/data").queue("orders", None)).name == "orders"
-    with Recovery("~/data") as recovery:
+    with QuorumRecovery("~/data") as recovery:
         assert recovery.data == tmp_path / "data"
 
 

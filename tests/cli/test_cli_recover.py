@@ -12,7 +12,7 @@ from replication import replicated
 
 from raftq.cli.cluster import recover as command
 from raftq.embedded import Cluster, Node
-from raftq.embedded.recovery import Recovery
+from raftq.embedded.recovery import QuorumRecovery
 
 pytestmark = pytest.mark.sampled
 
@@ -119,7 +119,7 @@ def test_a_running_node_is_left_alone(survivor, run):
 
 
 def test_what_was_decided_and_not_finished_is_finished_first(survivor, run, objects):
-    with Recovery(survivor) as recovery:
+    with QuorumRecovery(survivor) as recovery:
         _, holdings = recovery.inspect()
         recovery.decide([held.group for held in holdings])
     (found,) = objects("cluster", "recover", "--data", survivor, "--dry-run")

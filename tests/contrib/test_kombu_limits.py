@@ -15,7 +15,7 @@ from raftq.client.consuming.pace import pace_of
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.contrib.kombu import worker
 from raftq.contrib.kombu.slots import Slots
-from raftq.contrib.kombu.subscription import Subscription
+from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.embedded import Node
 
 pytestmark = pytest.mark.sampled
@@ -108,7 +108,9 @@ def celery_state(monkeypatch):
     monkeypatch.setitem(sys.modules, "celery.worker.state", state)
     tasks = {"early": SimpleNamespace(acks_late=False), "late": SimpleNamespace(acks_late=True)}
     app = SimpleNamespace(tasks=tasks, conf=SimpleNamespace(event_exchange="events"))
-    state.worker = worker.Worker(SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2)))
+    state.worker = worker.CeleryWorker(
+        SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2))
+    )
     return state
 
 
@@ -122,7 +124,7 @@ def reserve(state, task_id, *, running):
 def test_a_task_takes_a_slot_from_its_arrival_to_its_end(celery_state):
     async def scenario():
         slots, message = Slots(lambda: None, lambda _: True), object()
-        own = Subscription(print, no_ack=False, pool=celery_state.worker)
+        own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
         assert slots.free(own, 0) == 2
         slots.received(message, own)
         assert slots.free(own, 0) == 1
@@ -141,7 +143,7 @@ def test_a_task_in_celerys_timer_keeps_its_slot_only_briefly(celery_state):
         now = [0.0]
         asyncio.get_running_loop().time = lambda: now[0]
         slots, message = Slots(lambda: None, lambda _: True), object()
-        own = Subscription(print, no_ack=False, pool=celery_state.worker)
+        own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
         slots.received(message, own)
         slots.passed_on(message, "a", has_eta=True)
         assert slots.free(own, 0) == 1
@@ -154,7 +156,7 @@ def test_a_task_in_celerys_timer_keeps_its_slot_only_briefly(celery_state):
 def test_one_task_may_wait_behind_those_of_an_unlimited_queue(celery_state):
     async def scenario():
         slots, message = Slots(lambda: None, lambda _: True), object()
-        own = Subscription(print, no_ack=False, pool=celery_state.worker)
+        own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
         reserve(celery_state, "a", running=True)
         reserve(celery_state, "b", running=True)
         assert slots.free(own, 0) == 0

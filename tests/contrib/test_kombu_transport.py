@@ -14,7 +14,7 @@ from kombu.exceptions import OperationalError
 
 import raftq
 from raftq.contrib.kombu import lengths, mapping, queues, topology
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.embedded import Node
 from raftq.env.tls import certificates
 from raftq.wire.control import check_queue_name
@@ -158,7 +158,7 @@ def test_no_ttl_ends_during_a_countdown(config, expires, expected):
         "expires": expires,
     }
     message = {"headers": headers, "properties": {"expiration": expires and expires * 1000}}
-    options = mapping.send_options(message, Settings.of("q", config), now=1000)
+    options = mapping.send_options(message, QueueSettings.of("q", config), now=1000)
     assert ("deliver_at" in options, options.get("ttl")) == expected
 
 

@@ -7,18 +7,18 @@ from federation_world import bodies, numbered, simulate, simulated, until
 
 from raftq.federation.message import FederatedMessage
 from raftq.federation.polled import WorkerClient
-from raftq.worker.dispatch import Dispatcher, Policy, WorkerStats
+from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.handlers import HandlerRunner
-from raftq.worker.shutdown import Deadline
+from raftq.worker.shutdown import ShutdownDeadline
 
 
 @asynccontextmanager
 async def working(world, handler, slots):
     outside, stats = world._environment("app")[1], WorkerStats()
     async with WorkerClient(world.url("home"), FederatedMessage, outside=outside) as client:
-        policy = Policy(slots, 0.0, 1.0, None, is_prefetch_automatic=True)
+        policy = DispatchOptions(slots, 0.0, 1.0, None, is_prefetch_automatic=True)
         consumers, runner = [client.polled_consumer("q")], HandlerRunner(handler, slots)
-        dispatcher = Dispatcher(consumers, runner, policy, stats, Deadline(5))
+        dispatcher = JobDispatcher(consumers, runner, policy, stats, ShutdownDeadline(5))
         running = asyncio.create_task(dispatcher.run())
         yield stats
         dispatcher.stop()

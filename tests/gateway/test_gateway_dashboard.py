@@ -13,7 +13,7 @@ from dashboard_support import LOGIN, MARKUP, Visitor
 from gateway_support import Site, until
 
 import raftq
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.restore import _side
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.forms import return_path
@@ -84,7 +84,7 @@ def test_an_unfinished_restore_is_shown(site):
 
     async def begin():
         async with raftq.AsyncClient(site.url, **LOGIN) as client:
-            note, call = ops.restore_note(backup, 1), Cluster(client).call
+            note, call = ops.restore_note(backup, 1), ClusterRequests(client).call
             move = (await call(ops.BEGIN_IMPORT(name=queue.name, id=queue.id, note=note)))["move"]
             for part in move["parts"]:
                 await call(
@@ -103,7 +103,10 @@ def test_a_standby_is_shown_with_its_lag(site):
 
     async def follow():
         async with raftq.AsyncClient(site.url, **LOGIN) as client:
-            call, origin = Cluster(client).call, {"source": "0" * 32, "source_queue": 1, "run": 1}
+            call, origin = (
+                ClusterRequests(client).call,
+                {"source": "0" * 32, "source_queue": 1, "run": 1},
+            )
             queue = (await call(ops.CREATE_STANDBY(name=name, config={}, **origin)))["standby"][
                 "queue"
             ]

@@ -21,7 +21,7 @@ from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
 from raftq.gateway.settings import Settings
-from raftq.gateway.sqs.call import Call, QueueCache
+from raftq.gateway.sqs.call import QueueCache, SqsCall
 from raftq.gateway.sqs.endpoint import OPERATIONS
 from raftq.gateway.sqs.errors import SqsError, translate
 from raftq.limits import SECOND
@@ -66,7 +66,7 @@ class Run:
 
     async def call(self, operation, **fields):
         handler = OPERATIONS[operation]
-        call = Call(
+        call = SqsCall(
             settings=self.settings,
             cache=self.cache,
             keyring=Keyring(None, RealEntropy()),

@@ -8,7 +8,7 @@ import pytest
 
 from raftq.client.administration.stats import QueueStats, SubscriptionStats
 from raftq.gateway.ui import samples
-from raftq.gateway.ui.samples import Samples
+from raftq.gateway.ui.samples import SampleStore
 
 START = 1_800_000_000
 
@@ -23,7 +23,7 @@ def queue(name, *depths, rate=0, unavailable=0, number=1):
 
 @pytest.fixture
 def store():
-    with closing(Samples()) as store:
+    with closing(SampleStore()) as store:
         yield store
 
 
@@ -54,7 +54,7 @@ def test_what_is_not_known_is_a_gap(store, monkeypatch):
 
 def test_workers_share_one_hour_and_no_more(tmp_path):
     path = tmp_path / "samples"
-    with closing(Samples(path)) as writer, closing(Samples(path)) as reader:
+    with closing(SampleStore(path)) as writer, closing(SampleStore(path)) as reader:
         for second in range(0, 4000, 5):
             writer.add(START + second, [queue("q", 7, rate=60 * (second % 30 == 0))])
         points = reader.read(START + 4000, [queue("q")])

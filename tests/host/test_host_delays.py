@@ -3,13 +3,13 @@
 import pytest
 from host_world import NAMES, SECOND, World
 
-from raftq.host.delays.samples import Samples
+from raftq.host.delays.samples import DelaySamples
 from raftq.limits import SLOW_MEMORY_MICROS
 
 
 def sampled(*pauses):
     """Samples from (start, duration) in seconds, and the time at which the last one ended."""
-    samples = Samples()
+    samples = DelaySamples()
     for start, duration in pauses:
         now = round((start + duration) * SECOND)
         samples.add(round(duration * SECOND), now)

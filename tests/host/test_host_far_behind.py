@@ -7,7 +7,7 @@ from raftq.host import catch_up
 from raftq.host.snapshots import transfers
 from raftq.host.tuning import Tuning
 from raftq.limits import SNAPSHOT_KEPT_MICROS
-from raftq.raft.progress import Stage
+from raftq.raft.progress import ReplicationStage
 
 EVERY = 20
 CHUNK = 2_000
@@ -60,7 +60,7 @@ def outgoing(world, leader, late):
     group = world.group(leader)
     replica = next(replica for replica, node in group.nodes.items() if node == late)
     progress = group.raft.progress.get(replica)
-    return progress if progress and progress.stage is Stage.SNAPSHOT else None
+    return progress if progress and progress.stage is ReplicationStage.SNAPSHOT else None
 
 
 def half_way(world, leader, late):

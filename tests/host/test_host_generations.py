@@ -13,7 +13,13 @@ from raftq.server.replicas.relocation import relocated
 from raftq.sim.environment.disk import SimDisk
 from raftq.sim.environment.entropy import SimEntropy
 from raftq.wire import cbor, handshake
-from raftq.wire.handshake import RUNS_MAX, Expected, Generation, Lineage, PeerHello
+from raftq.wire.handshake import (
+    RUNS_MAX,
+    DirectoryGeneration,
+    DirectoryLineage,
+    ExpectedMember,
+    PeerHello,
+)
 
 
 def after(history, *runs):
@@ -47,7 +53,7 @@ def test_a_power_loss_never_takes_a_synced_generation_back(seed):
         assert includes(store.history, synced)
         for _ in range(choose.randrange(4)):
             store.write_history(advanced(store.history, run))
-            store.write_seen(7, 0, Generation(1, run), [7])
+            store.write_seen(7, 0, DirectoryGeneration(1, run), [7])
             if choose.randrange(2):
                 store.sync(lambda error: None)
                 synced = store.history[-1]
@@ -73,8 +79,8 @@ def test_a_torn_write_leaves_the_previous_history():
 def test_records_of_former_members_are_reused_and_a_recovery_voids_all():
     store = GenerationStore(disk := new_disk())
     for incarnation in range(10, 200):
-        store.write_seen(1, 0, Generation(5, incarnation), [1, incarnation])
-        store.write_seen(incarnation, 0, Generation(6, 1), [1, incarnation])
+        store.write_seen(1, 0, DirectoryGeneration(5, incarnation), [1, incarnation])
+        store.write_seen(incarnation, 0, DirectoryGeneration(6, 1), [1, incarnation])
     store = GenerationStore(disk)
     assert [store.seen(each, 0) for each in (1, 198, 199)] == [(5, 199), None, (6, 1)]
     assert store.seen(1, 1) is None
@@ -83,7 +89,9 @@ def test_records_of_former_members_are_reused_and_a_recovery_voids_all():
 
 def test_a_lineage_survives_the_wire_and_a_malformed_one_is_refused():
     history = after((), *range(2**64 - 50, 2**64 - 1))
-    lineage = Lineage(3, history, Expected("n2", "h" * 255, 7500, 8), Generation(4, 5), 6, True)
+    lineage = DirectoryLineage(
+        3, history, ExpectedMember("n2", "h" * 255, 7500, 8), DirectoryGeneration(4, 5), 6, True
+    )
     body = handshake.encode_peer_hello(hello := PeerHello((1,), (), 1, "n1", 2, 3, lineage))
     assert handshake.decode_peer_hello(body) == hello
     for wrong in ({"history": b"x"}, {"history": []}, {"seen": [1]}, {"expects": [1, 2, 3, 4]}):

@@ -9,7 +9,7 @@ import json
 import pytest
 
 from raftq.observability import admin_port
-from raftq.observability.admin_port import AdminPort, Answer, BadRequest, Request
+from raftq.observability.admin_port import AdminPort, BadRequest, HttpRequest, HttpResponse
 
 
 class RememberingTransport:
@@ -49,7 +49,7 @@ async def exchange(port, data):
 
 
 def answer_to(data, pages=None):
-    port = AdminPort(pages or {"/page": lambda: Answer(200, "text/plain", b"hello")})
+    port = AdminPort(pages or {"/page": lambda: HttpResponse(200, "text/plain", b"hello")})
     transport = asyncio.run(exchange(port, data))
     assert not port.connections
     head, _, body = transport.written.partition(b"\r\n\r\n")
@@ -60,8 +60,8 @@ def answer_to(data, pages=None):
 @pytest.mark.parametrize(
     ("head", "request_line"),
     [
-        (b"GET /health/live HTTP/1.1\r\nHost: x\r\n\r\n", Request("GET", "/health/live")),
-        (b"HEAD /metrics?name=a HTTP/1.0\r\n\r\n", Request("HEAD", "/metrics")),
+        (b"GET /health/live HTTP/1.1\r\nHost: x\r\n\r\n", HttpRequest("GET", "/health/live")),
+        (b"HEAD /metrics?name=a HTTP/1.0\r\n\r\n", HttpRequest("HEAD", "/metrics")),
     ],
 )
 def test_a_head_is_parsed_once_it_is_complete(head, request_line):

@@ -4,7 +4,7 @@ import pytest
 from presence_world import SECOND, load
 
 from raftq.presence import facts
-from raftq.presence.table import FACTS_MAX, KEPT_MICROS, Table
+from raftq.presence.table import FACTS_MAX, KEPT_MICROS, StatusTable
 from raftq.wire import cbor
 
 
@@ -23,7 +23,7 @@ def time():
 
 @pytest.fixture
 def table(time):
-    return Table(("n1", "n2"), time)
+    return StatusTable(("n1", "n2"), time)
 
 
 CONSUMERS = [2, 1, [["10.0.0.1:5", 7, 1_700_000_000_000_000]]]
@@ -102,7 +102,7 @@ def test_a_node_has_so_many_facts_at_most(table):
 
 def test_ages_are_the_same_where_clocks_are_not(table, time):
     elsewhere = Time(5)
-    other = Table(("n1", "n2"), elsewhere)
+    other = StatusTable(("n1", "n2"), elsewhere)
     command = table.command("n1", load(1))
     table.apply(command)
     other.apply(command)
@@ -126,7 +126,7 @@ def test_a_snapshot_makes_a_table_like_it(table, time):
     time.now += 20 * SECOND
     table.apply(table.command("n1", load(4)))
     table.apply(table.command("n2", load(2)))
-    other = Table(("n1", "n2"), time)
+    other = StatusTable(("n1", "n2"), time)
     for command in table.snapshot():
         other.apply(command)
     time.now += KEPT_MICROS - 10 * SECOND

@@ -5,7 +5,7 @@ import pytest
 
 from raftq.errors import Corrupted
 from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
-from raftq.queue.snapshots.reader import Reader
+from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.structures.chunks import Chunks, as_array, encode_rows, finish
 
 ROWS = [[number, "é" * (number % 3)] for number in range(100)]
@@ -23,7 +23,7 @@ def written(values, level):
 
 
 def read(data):
-    reader = Reader([data])
+    reader = SliceReader([data])
     return finish(read_item(reader, *FRAME.unpack(reader.read(FRAME.size))))
 
 

@@ -34,7 +34,7 @@ from raftq.queue.commands.reader import check, decode
 from raftq.queue.commands.restart import RestartPartition, encode_restart_partition
 from raftq.queue.commands.retention import (
     Expire,
-    Outcome,
+    OutcomeCount,
     ReleasedRange,
     ReleaseHistory,
     encode_expire,
@@ -63,9 +63,9 @@ LIMITED = QueueConfig.from_user(
     {"partitions": 4, "max_messages": 100, "visibility_timeout": 1.5, "labels": {"team": "ä"}}
 )
 OUTCOMES = (
-    Outcome("default", "settled", 2**33),
-    Outcome("default", "purged", 3),
-    Outcome("billing", "settled_before", 2),
+    OutcomeCount("default", "settled", 2**33),
+    OutcomeCount("default", "purged", 3),
+    OutcomeCount("billing", "settled_before", 2),
 )
 RELEASE = ReleaseHistory(
     after=2**40,

@@ -12,7 +12,7 @@ from raftq.machine import Admitted, Bound, Kept, Meta, Retaining
 from raftq.queue import commands
 from raftq.queue.commands.offsets import encode_cancel
 from raftq.queue.commands.reader import decode
-from raftq.queue.commands.retention import Outcome, encode_release_history
+from raftq.queue.commands.retention import OutcomeCount, encode_release_history
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import HistoryReleased, LogsExpired
@@ -65,10 +65,13 @@ def test_a_release_is_in_the_state_with_its_chain_and_its_outcomes():
     assert world.machine.released == (4, CHAIN)
     assert world.partition().released == 11
     (found,) = decode(header).ranges
-    assert found.outcomes == (Outcome("default", "settled", 10), Outcome("default", "purged", 1))
+    assert found.outcomes == (
+        OutcomeCount("default", "settled", 10),
+        OutcomeCount("default", "purged", 1),
+    )
     again = decode(world.machine.release_command(9, CHAIN, (Bound(QUEUE, 0, 12),)))
     assert (again.after, again.chain_after) == (4, CHAIN)
-    assert again.ranges[0].outcomes == (Outcome("default", "purged", 1),)
+    assert again.ranges[0].outcomes == (OutcomeCount("default", "purged", 1),)
     assert copy_of(world.machine).released == (4, CHAIN)
 
 
@@ -106,8 +109,8 @@ def test_a_release_that_does_not_follow_the_last_one_is_refused(change):
         {"offset": 11},
         {"offset": 4},
         {"outcomes": ()},
-        {"outcomes": (Outcome("default", "settled", 6),)},
-        {"outcomes": (Outcome("default", "purged", 5),)},
+        {"outcomes": (OutcomeCount("default", "settled", 6),)},
+        {"outcomes": (OutcomeCount("default", "purged", 5),)},
     ],
 )
 def test_a_release_that_is_not_exactly_right_changes_no_partition(change):

@@ -14,7 +14,7 @@ from raftq.machine import Applied
 from raftq.past.lives import _Tracker
 from raftq.past.moves import Stay
 from raftq.past.record import BEGINNING
-from raftq.past.replay import Step
+from raftq.past.replay import AppliedCommand
 from raftq.queue.machine import QueueMachine
 
 LEADS_TO = {
@@ -50,9 +50,9 @@ def followed(log, kind, places):
     for meta, header, body in log:
         if body is None:
             machine.leader_changed(meta, header)
-            step = Step(meta, b"", b"", Applied())
+            step = AppliedCommand(meta, b"", b"", Applied())
         else:
-            step = Step(meta, header, body, machine.apply(meta, header, body))
+            step = AppliedCommand(meta, header, body, machine.apply(meta, header, body))
         for life in lives:
             life.follow(step)
     return lives

@@ -5,7 +5,7 @@ from raft_scenarios import led
 
 from raftq.ids import Index, ReplicaId
 from raftq.limits import CATCH_UP_CHUNK_BYTES, CATCH_UP_INFLIGHT_BYTES, HEARTBEAT_MICROS
-from raftq.raft import ChangeRefused, Reason, Role
+from raftq.raft import ChangeRefused, RefusalReason, Role
 from raftq.raft.messages import Append, TimeoutNow
 
 BODY = bytes(100_000)
@@ -129,7 +129,7 @@ def test_a_learner_with_holes_does_not_become_a_voter():
     cluster.advance(500_000)
     assert cluster.core(1).progress[4].match == cluster.core(1).last_index
     assert not cluster.core(1).status().followers[2].caught_up
-    assert refusal(cluster, (1, 2, 3, 4)) is Reason.NOT_CAUGHT_UP
+    assert refusal(cluster, (1, 2, 3, 4)) is RefusalReason.NOT_CAUGHT_UP
     cluster.core(4).repaired()
     cluster.advance(100_000)
     cluster.change(1, (1, 2, 3, 4))
@@ -141,7 +141,7 @@ def test_a_learner_whose_machine_waits_does_not_become_a_voter():
     cluster = led(3, learners=(4,))
     cluster.core(4).unreadable = cluster.core(4).apply_next
     cluster.advance(500_000)
-    assert refusal(cluster, (1, 2, 3, 4)) is Reason.NOT_CAUGHT_UP
+    assert refusal(cluster, (1, 2, 3, 4)) is RefusalReason.NOT_CAUGHT_UP
 
 
 def test_what_a_new_leader_was_not_told_it_does_not_assume():

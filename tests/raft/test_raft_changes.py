@@ -3,7 +3,7 @@
 import pytest
 from raft_scenarios import led
 
-from raftq.raft import ChangeRefused, Membership, Reason
+from raftq.raft import ChangeRefused, Membership, RefusalReason
 from raftq.raft.changes import first_step
 from raftq.raft.membership import after, decode, encode
 
@@ -34,16 +34,16 @@ def test_first_step_to_what_is_wanted(present, wanted, step):
 @pytest.mark.parametrize(
     ("present", "wanted", "reason"),
     [
-        (Membership((1,)), Membership(()), Reason.INVALID),
-        (Membership((1, 2)), Membership((2, 1)), Reason.INVALID),
-        (Membership((1, 2)), Membership((1, 1, 2)), Reason.INVALID),
-        (Membership((1, 2)), Membership((1, 2), (2,)), Reason.INVALID),
-        (Membership((1, 2, 3), (4,)), Membership((1, 2, 4), (), (1, 2)), Reason.INVALID),
-        (Membership((1, 2, 3), (4,)), Membership((1, 4), (2, 3)), Reason.INVALID),
-        (Membership((1, 2, 3)), Membership((1, 2, 3, 4)), Reason.NOT_A_LEARNER),
-        (Membership((1, 3)), Membership((1, 3), (2,)), Reason.ID_USED),
-        (Membership((1, 2), (), (), 5), Membership((1, 2), (5,)), Reason.ID_USED),
-        (Membership((1, 2), (), (), 5), Membership((1, 2, 3)), Reason.ID_USED),
+        (Membership((1,)), Membership(()), RefusalReason.INVALID),
+        (Membership((1, 2)), Membership((2, 1)), RefusalReason.INVALID),
+        (Membership((1, 2)), Membership((1, 1, 2)), RefusalReason.INVALID),
+        (Membership((1, 2)), Membership((1, 2), (2,)), RefusalReason.INVALID),
+        (Membership((1, 2, 3), (4,)), Membership((1, 2, 4), (), (1, 2)), RefusalReason.INVALID),
+        (Membership((1, 2, 3), (4,)), Membership((1, 4), (2, 3)), RefusalReason.INVALID),
+        (Membership((1, 2, 3)), Membership((1, 2, 3, 4)), RefusalReason.NOT_A_LEARNER),
+        (Membership((1, 3)), Membership((1, 3), (2,)), RefusalReason.ID_USED),
+        (Membership((1, 2), (), (), 5), Membership((1, 2), (5,)), RefusalReason.ID_USED),
+        (Membership((1, 2), (), (), 5), Membership((1, 2, 3)), RefusalReason.ID_USED),
     ],
 )
 def test_steps_that_are_refused(present, wanted, reason):
@@ -81,7 +81,7 @@ def test_one_change_at_a_time():
     core.propose_membership(Membership((1, 2, 3, 4), (5,)))
     with pytest.raises(ChangeRefused) as refused:
         core.propose_membership(Membership((1, 2, 3), (4, 5)))
-    assert refused.value.reason is Reason.IN_PROGRESS
+    assert refused.value.reason is RefusalReason.IN_PROGRESS
     assert refused.value.may_succeed_later
     cluster.pump(cluster[1])
     cluster.advance(200_000)
@@ -93,7 +93,7 @@ def test_a_step_of_a_joint_change_is_a_change_in_progress():
     cluster.change(1, (1, 4, 5))
     with pytest.raises(ChangeRefused) as refused:
         cluster.change(1, (1, 4))
-    assert refused.value.reason is Reason.IN_PROGRESS
+    assert refused.value.reason is RefusalReason.IN_PROGRESS
     cluster.advance(200_000)
     cluster.change(1, (1, 4))
     cluster.advance(200_000)

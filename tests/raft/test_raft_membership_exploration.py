@@ -6,7 +6,7 @@ import pytest
 from raft_harness import Violated
 from raft_membership_explorer import KINDS, ChangingExplorer
 
-from raftq.raft import Reason
+from raftq.raft import RefusalReason
 from raftq.sim.faults.mutations import planted
 
 SPLITS = {
@@ -42,8 +42,8 @@ def test_worlds_change_in_every_way():
     assert set(changes) == set(KINDS) - {"reuse"}
     assert sum(changes.values()) > 150
     assert {
-        Reason.NO_OP_PENDING, Reason.IN_PROGRESS, Reason.NOT_CAUGHT_UP, Reason.TRANSFERRING,
-        Reason.ID_USED,
+        RefusalReason.NO_OP_PENDING, RefusalReason.IN_PROGRESS, RefusalReason.NOT_CAUGHT_UP, RefusalReason.TRANSFERRING,
+        RefusalReason.ID_USED,
     } <= set(refusals)  # fmt: skip
 
 

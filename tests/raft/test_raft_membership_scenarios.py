@@ -6,7 +6,7 @@ from raft_scenarios import led
 
 from raftq.ids import ReplicaId
 from raftq.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS
-from raftq.raft import ChangeRefused, Membership, Reason, Role, election
+from raftq.raft import ChangeRefused, Membership, RefusalReason, Role, election
 from raftq.raft.entry import MEMBERSHIP
 from raftq.raft.messages import Append, TimeoutNow, VoteReply, VoteRequest
 from raftq.sim.faults.mutations import planted
@@ -51,7 +51,7 @@ def test_change_before_the_no_op_loses_what_was_committed():
 def test_no_change_before_the_no_op_is_committed():
     """Once it is, a quorum of the old configuration refuses whoever has another change only."""
     cluster = two_changes_that_do_not_know_each_other()
-    assert refusal(cluster, 2, (2, 3, 4), (5,)) is Reason.NO_OP_PENDING
+    assert refusal(cluster, 2, (2, 3, 4), (5,)) is RefusalReason.NO_OP_PENDING
     cluster.advance(100_000)
     cluster.change(2, (2, 3, 4), (5,))
     cluster.heal()
@@ -112,7 +112,7 @@ def test_newcomer_votes_only_when_it_has_caught_up():
     cluster.isolate(4)
     cluster.change(1, (1, 2, 3), (4,))
     cluster.advance(100_000)
-    assert refusal(cluster, 1, (1, 2, 3, 4)) is Reason.NOT_CAUGHT_UP
+    assert refusal(cluster, 1, (1, 2, 3, 4)) is RefusalReason.NOT_CAUGHT_UP
     assert [f.caught_up for f in cluster.core(1).status().followers] == [True, True, False]
     cluster.heal()
     cluster.advance(300_000)
@@ -131,14 +131,14 @@ def test_learner_behind_under_load_is_judged_by_what_it_lacks():
     assert cluster.core(1).progress[4].match < cluster.core(1).last_index
     assert cluster.core(1).status().followers[2].caught_up
     cluster.advance(400_000)
-    assert refusal(cluster, 1, (1, 2, 3, 4)) is Reason.NOT_CAUGHT_UP
+    assert refusal(cluster, 1, (1, 2, 3, 4)) is RefusalReason.NOT_CAUGHT_UP
 
 
 def test_silent_learner_is_not_promoted():
     cluster = led(3, learners=(4,))
     cluster.isolate(4)
     cluster.advance(400_000)
-    assert refusal(cluster, 1, (1, 2, 3, 4)) is Reason.NOT_CAUGHT_UP
+    assert refusal(cluster, 1, (1, 2, 3, 4)) is RefusalReason.NOT_CAUGHT_UP
 
 
 def test_amnesiac_learner_is_not_promoted():
@@ -148,7 +148,7 @@ def test_amnesiac_learner_is_not_promoted():
     cluster.propose(1, b"x")
     cluster.advance(300_000)
     assert cluster.core(1).progress[4].amnesiac
-    assert refusal(cluster, 1, (1, 2, 3, 4)) is Reason.NOT_CAUGHT_UP
+    assert refusal(cluster, 1, (1, 2, 3, 4)) is RefusalReason.NOT_CAUGHT_UP
 
 
 def test_change_that_would_stop_the_group_is_refused():
@@ -156,7 +156,7 @@ def test_change_that_would_stop_the_group_is_refused():
     cluster = led()
     cluster.crash(3)
     cluster.advance(ELECTION_MICROS_MAX + HEARTBEAT_MICROS)
-    assert refusal(cluster, 1, (1, 3)) is Reason.NO_QUORUM
+    assert refusal(cluster, 1, (1, 3)) is RefusalReason.NO_QUORUM
     cluster.change(1, (1, 2))
     cluster.advance(100_000)
     assert cluster.core(1).commit_index == cluster.core(1).last_index
@@ -188,17 +188,17 @@ def test_id_of_a_former_member_stays_refused():
     cluster = led(learners=(4,))
     cluster.change(1, (1, 2, 3))
     cluster.advance(100_000)
-    assert refusal(cluster, 1, (1, 2, 3), (4,)) is Reason.ID_USED
+    assert refusal(cluster, 1, (1, 2, 3), (4,)) is RefusalReason.ID_USED
     cluster.crash(1)
     cluster.restart(1)
     cluster.elect(1)
-    assert refusal(cluster, 1, (1, 2, 3), (4,)) is Reason.ID_USED
+    assert refusal(cluster, 1, (1, 2, 3), (4,)) is RefusalReason.ID_USED
     cluster.compact(1)
     cluster.crash(1)
     cluster.restart(1)
     cluster.elect(1)
     assert cluster.core(1).log.floor >= 3
-    assert refusal(cluster, 1, (1, 2, 3), (4,)) is Reason.ID_USED
+    assert refusal(cluster, 1, (1, 2, 3), (4,)) is RefusalReason.ID_USED
     cluster.join(5)
     cluster.change(1, (1, 2, 3), (5,))
 
@@ -285,7 +285,7 @@ def test_hand_over_is_for_voters_of_the_present_configuration():
     # An outgoing voter would have to leave soon.
     assert not core.transfer_leadership(ReplicaId(2))
     assert core.transfer_leadership(ReplicaId(4))
-    assert refusal(cluster, 1, (1, 2)) is Reason.TRANSFERRING
+    assert refusal(cluster, 1, (1, 2)) is RefusalReason.TRANSFERRING
     cluster.drop = lambda m: False
     cluster.advance(1_000_000)
     assert cluster.leader() == 4

@@ -7,7 +7,7 @@ from raft_scenarios import led
 
 from raftq.ids import Index, ReplicaId, Term
 from raftq.limits import ELECTION_MICROS_MIN
-from raftq.raft import ChangeRefused, Membership, Reason, Role, election
+from raftq.raft import ChangeRefused, Membership, RefusalReason, Role, election
 from raftq.raft.messages import Append, VoteReply, VoteRequest
 
 
@@ -109,12 +109,12 @@ def test_reconfiguration_begins_once_the_new_servers_have_caught_up():
     cluster.change(1, (1, 2, 3), (4,))
     with pytest.raises(ChangeRefused) as refused:
         cluster.change(1, (1, 2, 3, 4))
-    assert refused.value.reason is Reason.IN_PROGRESS
+    assert refused.value.reason is RefusalReason.IN_PROGRESS
     cluster.drop = only_to(2, 3)
     cluster.advance(100_000)
     with pytest.raises(ChangeRefused) as refused:
         cluster.change(1, (1, 2, 3, 4))
-    assert refused.value.reason is Reason.NOT_CAUGHT_UP
+    assert refused.value.reason is RefusalReason.NOT_CAUGHT_UP
     cluster.drop = lambda m: False
     cluster.advance(100_000)
     cluster.change(1, (1, 2, 3, 4))
@@ -183,7 +183,7 @@ def test_change_may_begin_when_the_one_before_is_committed():
     cluster.change(1, (1, 2, 3, 4), (5,))
     with pytest.raises(ChangeRefused) as refused:
         cluster.change(1, (1, 2, 3), (4, 5))
-    assert refused.value.reason is Reason.IN_PROGRESS
+    assert refused.value.reason is RefusalReason.IN_PROGRESS
     cluster.drop = lambda m: False
     cluster.advance(200_000)
     cluster.change(1, (1, 2, 3), (4, 5))
@@ -201,7 +201,7 @@ def test_leader_has_committed_in_its_term_before_it_changes_anything():
     assert cluster.core(2).role is Role.LEADER
     with pytest.raises(ChangeRefused) as refused:
         cluster.change(2, (1, 2, 3, 4))
-    assert refused.value.reason is Reason.NO_OP_PENDING
+    assert refused.value.reason is RefusalReason.NO_OP_PENDING
 
 
 def test_server_falls_back_to_the_configuration_before():

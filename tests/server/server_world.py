@@ -13,7 +13,7 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric, Latency
 from raftq.storage.sizes import Sizes
 from raftq.wire import cbor, errors, handshake, reading, requests
-from raftq.wire.connection import ClientConnection
+from raftq.wire.connection import ClientEnd
 from raftq.wire.frames import FrameKind, FrameReader
 
 SECOND = 1_000_000
@@ -32,7 +32,7 @@ class Wire(asyncio.BufferedProtocol):
 
     def __init__(self, world):
         self.world = world
-        self.wire = ClientConnection()
+        self.wire = ClientEnd()
         self.waiting = {}
         self.lost = False
         self.last_words = None

@@ -9,7 +9,7 @@ from server_moves import call
 from server_world import World
 from standby_world import Sites, following, states, sync
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.create import create
 from raftq.backup.cut import Cut
 from raftq.errors import QueueExists
@@ -31,13 +31,13 @@ async def churn(client, caller, **options):
 
 
 def beside_churn(monkeypatch, client):
-    send = Cluster.call
+    send = ClusterRequests.call
 
     async def slow(self, *args):
         await asyncio.sleep(0.1)
         return await send(self, *args)
 
-    monkeypatch.setattr(Cluster, "call", slow)
+    monkeypatch.setattr(ClusterRequests, "call", slow)
     kinds = [{}, {"partitions": 2}, {"dedicated": True}]
     return [asyncio.create_task(churn(client, at, **each)) for at, each in enumerate(kinds)]
 
@@ -147,7 +147,7 @@ def test_what_a_delete_forwards_during_the_cut_is_in_the_backup(monkeypatch, mom
                 await client.send("q", b"m")  # After the copy that precedes the cut.
             if moment == "take" and not deletes:
                 deletes.append(asyncio.create_task(client.delete_queue("q", force=True)))
-                while not (await Cluster(client).catalog())[0]["deleting"]:
+                while not (await ClusterRequests(client).catalog())[0]["deleting"]:
                     pass
             taken = await take(self, *args)
             if not deletes:

@@ -10,7 +10,7 @@ from backup_world import HOUR, back_up, drain, in_new_cluster, new_repository, r
 from server_moves import call, groups_of, move, start_move
 from server_world import World
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.create import create
 from raftq.backup.cut import Cut
 from raftq.backup.restore import restore
@@ -272,7 +272,7 @@ def test_a_sender_that_waits_for_room_does_not_block_the_cut(cluster):
 
 
 def test_a_transaction_is_in_the_cut_whole_or_not_at_all(cluster, monkeypatch):
-    repository, send = new_repository(), Cluster.call
+    repository, send = new_repository(), ClusterRequests.call
 
     async def slow(self, request, *args):
         await asyncio.sleep(0.1 if request["do"] == ops.BACKUP_CAPTURE.name else 0)
@@ -295,7 +295,7 @@ def test_a_transaction_is_in_the_cut_whole_or_not_at_all(cluster, monkeypatch):
         await create(client, repository)
         worker.cancel()
 
-    monkeypatch.setattr(Cluster, "call", slow)
+    monkeypatch.setattr(ClusterRequests, "call", slow)
     monkeypatch.setattr(ops, "BACKUP_CAPTURES_MAX", 1)
     run(cluster, scenario)
     first, second = in_new_cluster(repository, both)

@@ -11,7 +11,7 @@ from server_twins import CALLS, Twin
 from server_world import World
 
 from raftq.backup import restore as restoring
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.cli.queues.moves import show_moves
@@ -150,7 +150,7 @@ def test_links_follow_new_names_or_are_dropped_with_a_warning(node):
 
 
 def test_a_restore_that_is_interrupted_at_any_request_can_be_repeated(node, monkeypatch):
-    repository, send, remaining = new_repository(), Cluster.call, []
+    repository, send, remaining = new_repository(), ClusterRequests.call, []
 
     async def failing(self, request, *args):
         if remaining == [0]:
@@ -163,7 +163,7 @@ def test_a_restore_that_is_interrupted_at_any_request_can_be_repeated(node, monk
         await client.create_queue("q", dead_letter_queue="dead")
         await client.send_many("q", [b"1", b"2"])
         manifest = await create(client, repository)
-        monkeypatch.setattr(Cluster, "call", failing)
+        monkeypatch.setattr(ClusterRequests, "call", failing)
         for allowed in range(3, 100):
             names, remaining[:] = {n: f"{n}{allowed}" for n in ("q", "dead")}, [allowed]
             try:

@@ -11,7 +11,7 @@ from standby_world import Sites, sync
 
 from raftq.backup import create as creating
 from raftq.backup import restore as restoring
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.prune import prune
 from raftq.backup.restore import restore
 from raftq.backup.unfinished import interrupted_backup
@@ -222,7 +222,7 @@ def test_a_backup_made_on_a_wrong_clock_does_not_stay_the_newest(node):
 
 def test_the_lease_of_a_backup_that_died_on_a_wrong_clock_is_void(node):
     jump(node, YEAR)
-    run(node, lambda c: Cluster(c).call(ops.BACKUP_LEASE(run=1, is_running=True, cut_at=0)))
+    run(node, lambda c: ClusterRequests(c).call(ops.BACKUP_LEASE(run=1, is_running=True, cut_at=0)))
     jump(node, -YEAR)
     assert [each.name for each in back_up(node, new_repository()).queues] == ["q"]
 
@@ -277,6 +277,6 @@ def test_backups_of_an_emptied_cluster_do_not_replace_the_last_one_with_a_queue(
     later = [back_up(node, repository).name for _ in range(2)]
 
     async def pruned(client):
-        return prune(repository, 1, Cluster(client).outside)
+        return prune(repository, 1, ClusterRequests(client).outside)
 
     assert run(node, pruned).kept == [first[1], later[1]]

@@ -13,8 +13,8 @@ from raftq.raft.entry import COMMANDS, commands
 from raftq.server.handlers.receive import ReceiveHandler
 from raftq.sim.environment.hardware import Hardware
 from raftq.wire import handshake
-from raftq.worker.dispatch import Dispatcher, Policy, WorkerStats
-from raftq.worker.shutdown import Deadline
+from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
+from raftq.worker.shutdown import ShutdownDeadline
 
 pytestmark = pytest.mark.sampled
 
@@ -112,11 +112,13 @@ class SlowRunner:
 
 async def hire_workers(crew, count, *, seconds, prefetch=None):
     """Start workers on the queues "q" and "other". Returns the list of the messages they start."""
-    got, policy = [], Policy(1, None, 1, None, prefetch is None)
+    got, policy = [], DispatchOptions(1, None, 1, None, prefetch is None)
     for _ in range(count):
         client = await crew.client()
         consumers = [client.consumer(queue, prefetch=prefetch) for queue in ("q", "other")]
-        worker = Dispatcher(consumers, SlowRunner(got, seconds), policy, WorkerStats(), Deadline(0))
+        worker = JobDispatcher(
+            consumers, SlowRunner(got, seconds), policy, WorkerStats(), ShutdownDeadline(0)
+        )
         crew.stack.push_async_callback(stop, asyncio.create_task(worker.run()))
         await asyncio.sleep(0.3)
     return got

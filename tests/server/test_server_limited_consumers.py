@@ -9,8 +9,8 @@ from server_world import CLIENT_PORT, World
 
 from raftq.client.client import AsyncClient
 from raftq.placement.partitioner import partition_for
-from raftq.worker.dispatch import Dispatcher, Policy, WorkerStats
-from raftq.worker.shutdown import Deadline
+from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
+from raftq.worker.shutdown import ShutdownDeadline
 
 pytestmark = pytest.mark.sampled
 
@@ -57,8 +57,10 @@ class Fleet:
             await self.stack.enter_async_context(client)
             if kind == "worker":
                 consumers = [client.consumer(queue, prefetch=500) for queue in queues]
-                policy = Policy(slots, None, 1, None, is_prefetch_automatic=False)
-                work = Dispatcher(consumers, self, policy, WorkerStats(), Deadline(0)).run()
+                policy = DispatchOptions(slots, None, 1, None, is_prefetch_automatic=False)
+                work = JobDispatcher(
+                    consumers, self, policy, WorkerStats(), ShutdownDeadline(0)
+                ).run()
             else:
                 prefetch = 500 if kind == "prefetch" else None
                 consumer = client.consumer("q", prefetch=prefetch, **options)

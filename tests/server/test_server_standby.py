@@ -26,7 +26,7 @@ from raftq.errors import (
 )
 from raftq.limits import SECOND
 from raftq.queue.commands import layout
-from raftq.standby.run import Run
+from raftq.standby.run import MirrorRun
 from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.sampled
@@ -45,7 +45,7 @@ def fail_commits(monkeypatch):
         self.has_ended = True
         raise Timeout
 
-    monkeypatch.setattr(Run, "_commit", lost)
+    monkeypatch.setattr(MirrorRun, "_commit", lost)
 
 
 def test_consumers_go_on_where_they_were(sites):

@@ -11,7 +11,7 @@ from recovery_world import Disaster
 from standby_world import HOUR, Site, Sites, following, numbered, sync
 
 from raftq import AsyncClient
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.errors import InvalidArgument, QueueExists, RaftqError
 from raftq.host.tuning import Tuning
 from raftq.limits import SECOND
@@ -283,5 +283,5 @@ def test_a_mirror_that_dies_in_a_cut_starts_no_request_after_its_loop_has_closed
         sites.start_mirror()
         sites.east.until(lambda: saving)
         sites.machine.kill()
-        monkeypatch.setattr(Cluster, "call", lambda _, request, *__: late.append(request))
+        monkeypatch.setattr(ClusterRequests, "call", lambda _, request, *__: late.append(request))
     assert late == []

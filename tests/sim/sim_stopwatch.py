@@ -3,7 +3,7 @@
 from raftq.errors import ProducerFenced, StaleReceipt
 from raftq.sim.workloads.consuming import WAIT_SECONDS
 from raftq.sim.workloads.leasing import LEASE_WAIT_SECONDS
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 
 MILLISECOND = 1_000
 LONG_POLL_SECONDS = {"receive": WAIT_SECONDS, "lease": LEASE_WAIT_SECONDS}
@@ -18,7 +18,7 @@ class Stopwatch:
         self.operations = []
         self.errors = []
         self.hurt_at = self.healed_at = None
-        call, send, failed = Worker.call, Worker.send, Worker.failed
+        call, send, failed = WorkloadWorker.call, WorkloadWorker.send, WorkloadWorker.failed
 
         async def timed_call(worker, kind, *args):
             begun = worker.workload.loop.now
@@ -40,9 +40,9 @@ class Stopwatch:
                 self.errors.append((worker.workload.loop.now, kind, error))
             failed(worker, kind, error, allowed)
 
-        monkeypatch.setattr(Worker, "call", timed_call)
-        monkeypatch.setattr(Worker, "send", timed_send)
-        monkeypatch.setattr(Worker, "failed", noted)
+        monkeypatch.setattr(WorkloadWorker, "call", timed_call)
+        monkeypatch.setattr(WorkloadWorker, "send", timed_send)
+        monkeypatch.setattr(WorkloadWorker, "failed", noted)
 
     def longest(self):
         """Milliseconds of the longest operation that was under way between the two moments."""

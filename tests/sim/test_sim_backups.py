@@ -4,11 +4,16 @@ import pytest
 
 from raftq.sim.backups import run
 from raftq.sim.backups.run import conditions_of, run_backups
-from raftq.sim.backups.twin import DEAD, DONE, JOBS, QUEUES, Step, Twin, Window
+from raftq.sim.backups.twin import DEAD, DONE, JOBS, QUEUES, AttemptTimes, Twin, Window
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.progress.conditions import Conditions, Cost
 
-BEFORE, DURING, AFTER, NOT_BEGUN = Step(1, 2), Step(9, 11), Step(21, 22), Step()
+BEFORE, DURING, AFTER, NOT_BEGUN = (
+    AttemptTimes(1, 2),
+    AttemptTimes(9, 11),
+    AttemptTimes(21, 22),
+    AttemptTimes(),
+)
 
 
 @pytest.mark.simulation

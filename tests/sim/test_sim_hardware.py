@@ -7,7 +7,7 @@ import pytest
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
-from raftq.sim.environment.trace import Event, Trace, table
+from raftq.sim.environment.trace import Trace, TraceEvent, table
 
 SECOND = 1_000_000
 
@@ -87,10 +87,10 @@ def test_machines_differ_and_repeat():
 
 def test_the_table_has_a_column_per_node():
     events = [
-        Event(0, "n1", "start"),
-        Event(1_500_000, "n2", "a text that is longer than its column"),
-        Event(1_500_001, "", "partition"),
-        Event(12_000_000, "c1", "send"),
+        TraceEvent(0, "n1", "start"),
+        TraceEvent(1_500_000, "n2", "a text that is longer than its column"),
+        TraceEvent(1_500_001, "", "partition"),
+        TraceEvent(12_000_000, "c1", "send"),
     ]
     assert list(table(events, ["n1", "n2"], width=10)) == [
         "   seconds  n1        n2",

@@ -11,7 +11,7 @@ from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.key_rates import KeyRates
 from raftq.queue.state.group import State
 from raftq.queue.state.throttle import Throttle
-from raftq.sim.checks.allowances import Pace, Windows
+from raftq.sim.checks.allowances import RateLimit, Windows
 from raftq.sim.run import simulate
 from raftq.sim.workloads import queues
 
@@ -82,7 +82,7 @@ def test_a_bucket_that_refills_in_a_move_is_found(monkeypatch):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_one_window_stands_for_all(seed):
-    choose, pace = random.Random(seed), Pace(Fraction(7, 3), 4)
+    choose, pace = random.Random(seed), RateLimit(Fraction(7, 3), 4)
     windows, times = Windows(pace), [10**15]
     while windows.add(times[-1]):
         assert not exceeds(times, pace)

@@ -10,10 +10,10 @@ from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import draw_tuning
 from raftq.sim.environment.entropy import generator
 from raftq.sim.workloads.hosts import HOSTS
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 
 
-class Churner(Worker):
+class Churner(WorkloadWorker):
     """Creates a queue twice, and deletes it."""
 
     name = "churner"

@@ -12,7 +12,7 @@ from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.network import Fabric
-from raftq.sim.environment.throttle import Throttle
+from raftq.sim.environment.throttle import CpuThrottle
 from raftq.sim.progress import phases
 from raftq.sim.progress.conditions import ENDINGS, Conditions, Cost, draw_conditions
 from raftq.sim.progress.exercises import ONE_COMMIT, Exercise, Large, Small
@@ -70,7 +70,7 @@ def test_a_bound_is_a_multiple_of_the_need():
 def test_bursts_and_blocking_syncs_pause_a_process():
     with SimLoop() as loop:
         machine = Hardware(loop, Fabric(loop, seed=1), "n1", seed=1)
-        throttle, (process, _), woken = Throttle(loop, machine), machine.start(), []
+        throttle, (process, _), woken = CpuThrottle(loop, machine), machine.start(), []
 
         async def work():
             machine.disk.sync_directory("")

@@ -5,7 +5,7 @@ import pytest
 from raftq.errors import ProtocolError
 from raftq.limits import MAX_STREAMS
 from raftq.wire import connection
-from raftq.wire.connection import ClientConnection, ServerConnection
+from raftq.wire.connection import ClientEnd, ServerConnection
 from raftq.wire.frames import FrameKind, encode_frame
 
 K = FrameKind
@@ -30,7 +30,7 @@ def join(vectors):
 
 def pair():
     """A client and a server that have greeted each other."""
-    client, server = ClientConnection(), ServerConnection()
+    client, server = ClientEnd(), ServerConnection()
     stream, hello = client.request(K.HELLO, b"hello")
     assert give(server, join(hello)) == [(K.HELLO, stream, b"hello")]
     server.welcomed()
@@ -85,7 +85,7 @@ def test_every_pair_of_state_and_kind_in_the_server():
 def test_every_reply_kind_for_every_request():
     for request, replies in connection.REPLIES.items():
         for kind in set(range(256)) - {K.PING, K.PONG}:
-            client = ClientConnection()
+            client = ClientEnd()
             if request != K.HELLO:
                 client.welcomed()
             stream, _ = client.request(request)

@@ -9,7 +9,7 @@ from urllib.request import ProxyHandler, build_opener
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.embedded import Node
 from raftq.federation.mirrors.metrics import MirrorCollector
 from raftq.federation.mirrors.mirror import MirrorStats
@@ -30,7 +30,7 @@ async def _of_node() -> str:
             await client.send_many("jobs", [b"acknowledged", b"purged"])
             await client.ack(await client.receive("jobs", max_messages=1, wait=10))
             await client.purge_queue("jobs")
-            await Cluster(client).call(
+            await ClusterRequests(client).call(
                 ops.CREATE_STANDBY(
                     name="copy", config={}, source="0" * 32, source_queue=QueueId(1), run=1
                 )

@@ -19,7 +19,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.embedded.recovery import (
     METADATA_GROUP,
     Decision,
-    Recovery,
+    QuorumRecovery,
     ReplicaReport,
     Survivor,
     share_of,
@@ -142,7 +142,7 @@ def recover(
     given = {"--group": named, "--all": everything, "--rejoin": rejoin, "--skip": skipped}
     others = {"--survivors": survivors, "--from": source is not None, "--undo-rejoin": undo_rejoin}
     _check_options({**given, **others}, len(named))
-    with Recovery(data) as recovery:
+    with QuorumRecovery(data) as recovery:
         pending = recovery.pending()
         if pending is not None:
             _finish_first(recovery, pending, dry_run=dry_run, as_json=as_json)
@@ -248,7 +248,9 @@ def _read_survivors(path: Path) -> list[Survivor]:
     ]
 
 
-def _finish_first(recovery: Recovery, pending: Decision, *, dry_run: bool, as_json: bool) -> None:
+def _finish_first(
+    recovery: QuorumRecovery, pending: Decision, *, dry_run: bool, as_json: bool
+) -> None:
     groups = [row.group for row in pending.rows]
     if not dry_run:
         recovery.finish()
@@ -260,7 +262,7 @@ def _finish_first(recovery: Recovery, pending: Decision, *, dry_run: bool, as_js
         print_text(f"finished an interrupted recovery: groups {groups}; start the node")
 
 
-def _undo_rejoin(recovery: Recovery, name: str, *, dry_run: bool, as_json: bool) -> None:
+def _undo_rejoin(recovery: QuorumRecovery, name: str, *, dry_run: bool, as_json: bool) -> None:
     recovery.undo_rejoin(dry_run=dry_run)
     if as_json:
         print_json({"node": name, "undone": not dry_run})

@@ -27,7 +27,7 @@ from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import HoldStatus, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, MirrorStats, unknown_hold
 from raftq.federation.receiving import race
-from raftq.observability.admin_port import METRICS_TYPE, AdminPort, Answer
+from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse
 from raftq.pending import small_port_limit
 
 if TYPE_CHECKING:
@@ -265,7 +265,7 @@ async def _serving(listen: str, collector: "Collector") -> AsyncIterator[None]:
     registry, address = CollectorRegistry(), parse_address(listen)
     registry.register(collector)
     pages = dict.fromkeys(
-        ("/metrics", "/"), lambda: Answer(200, METRICS_TYPE, generate_latest(registry))
+        ("/metrics", "/"), lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry))
     )
     port = AdminPort(pages, small_port_limit(open_file_limit()))
     listener = await RealNetwork().listen(address.host, address.port, port)

@@ -32,7 +32,7 @@ from raftq.limits import MAX_ANSWER_BYTES
 from raftq.security.scram import ClientExchange
 from raftq.wire import cbor, handshake
 from raftq.wire import operations as ops
-from raftq.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientConnection
+from raftq.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientEnd
 from raftq.wire.errors import Moved, NotLeader, WireError, decode_error
 from raftq.wire.frames import Frame, FrameKind
 from raftq.wire.progress import decode_progress, ping_frame
@@ -124,7 +124,7 @@ class Connection(asyncio.BufferedProtocol):
         self.is_open = False
         self.has_timed_out = False
         """Whether it was closed because the node stopped responding."""
-        self._wire = ClientConnection()
+        self._wire = ClientEnd()
         self._corked: list[Buffer] = []
         self._callbacks: dict[int, Callback] = {}
         self._due: set[int] = set()

@@ -164,7 +164,7 @@ class Patience:
         return "; ".join(dict.fromkeys(news.values()))
 
 
-class Transfer:
+class TransferTracker:
     """Follows one direction of a connection from tick to tick, while data is held up in it."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ what it has read (`raftq.wire.progress`).
 from collections import deque
 from typing import Final
 
-from raftq.client.transport.patience import NEVER, QUEUEING_SECONDS_MAX, Patience, Transfer
+from raftq.client.transport.patience import NEVER, QUEUEING_SECONDS_MAX, Patience, TransferTracker
 from raftq.redaction import printable
 from raftq.wire.progress import Progress
 
@@ -46,7 +46,7 @@ class Watchdog:
         self._unanswered = self._allowed = 0.0
         self._pings: deque[float] = deque()
         self._pinged_at = NEVER
-        self._upload, self._download = Transfer(), Transfer()
+        self._upload, self._download = TransferTracker(), TransferTracker()
         self._uploaded = 0
 
     def pinged(self, now: float) -> None:
@@ -105,7 +105,7 @@ class Watchdog:
             self._patience.downloading(now, download.bytes_per_second)
         return True
 
-    def _advanced(self, now: float, transfer: Transfer, direction: str) -> None:
+    def _advanced(self, now: float, transfer: TransferTracker, direction: str) -> None:
         self.transferred_at = self.excused_at = now
         if transfer.seconds >= _SLOW_TRANSFER_SECONDS:
             if transfer.bytes_per_second < _THIN_BYTES_PER_SECOND:

@@ -35,7 +35,7 @@ _LABEL_CHARACTERS: Final = 256
 
 
 @dataclass(frozen=True)
-class Settings:
+class QueueSettings:
     """What the transport needs to know about an existing queue. Times are in seconds."""
 
     name: str

@@ -12,10 +12,10 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.client import AsyncClient
 from raftq.contrib.kombu import deadlines, worker
 from raftq.contrib.kombu.deadlines import Unavailable
-from raftq.contrib.kombu.deliveries import Deliveries, Inbox
+from raftq.contrib.kombu.deliveries import Inbox, UnackedDeliveries
 from raftq.contrib.kombu.publishing import Publisher
 from raftq.contrib.kombu.queues import Queues
-from raftq.contrib.kombu.relay import Relay
+from raftq.contrib.kombu.relay import KombuRelay
 from raftq.contrib.kombu.revocations import Revocations
 from raftq.env.clock import monotonic_seconds
 from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
@@ -61,9 +61,9 @@ class Broker:
 
     async def _start(self) -> None:
         client = self._client
-        self.deliveries = Deliveries(client, self.inbox, self._visibility)
+        self.deliveries = UnackedDeliveries(client, self.inbox, self._visibility)
         self.publisher = Publisher(client, self.queues)
-        self.relay = Relay(client, self.queues, self.publisher)
+        self.relay = KombuRelay(client, self.queues, self.publisher)
         works = (
             self.deliveries.keep_alive(),
             self.queues.maintain(),

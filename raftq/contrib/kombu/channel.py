@@ -25,12 +25,12 @@ from kombu.transport import base
 
 from raftq.client.message import Message
 from raftq.contrib.kombu import deadlines, mapping, revocations, worker
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.broker import CLOSE_SECONDS, Broker
 from raftq.contrib.kombu.deliveries import Outcome
 from raftq.contrib.kombu.queues import Declaration, log
-from raftq.contrib.kombu.subscription import Subscription
-from raftq.contrib.kombu.topology import Tables, alternate_of
+from raftq.contrib.kombu.subscription import BasicConsumer
+from raftq.contrib.kombu.topology import RoutingTables, alternate_of
 from raftq.env.clock import monotonic_seconds
 from raftq.limits import MAX_RECEIVE_MESSAGES
 from raftq.redaction import printable
@@ -45,7 +45,7 @@ _ids = itertools.count(1)
 
 class _Unacked(NamedTuple):
     stored: Message
-    settings: Settings
+    settings: QueueSettings
     headers: Mapping[str, Any]
     since: float
 
@@ -70,7 +70,7 @@ class Channel(base.StdChannel):
         self._get_broker = broker
         self._on_close = on_close
         self._prefetch = MAX_RECEIVE_MESSAGES
-        self._subscriptions: dict[str, Subscription] = {}
+        self._subscriptions: dict[str, BasicConsumer] = {}
         self._unacked: dict[int, _Unacked] = {}
         self._is_delivering = False
         self._mailboxes: dict[str, str] = {}
@@ -84,7 +84,7 @@ class Channel(base.StdChannel):
             raise RecoverableConnectionError("the channel is closed")
         return self._get_broker()
 
-    def _tables(self) -> Tables:
+    def _tables(self) -> RoutingTables:
         return self._broker.run(self._broker.queues.topology.read())
 
     def _write(self, *record: object) -> None:
@@ -260,7 +260,7 @@ class Channel(base.StdChannel):
         settings = broker.run(broker.queues.settings(queue))
         deliver = partial(self._deliver, callback, consumer_tag, no_ack, settings)
         pool = worker.current if worker.current and worker.current.runs_tasks_of(queue) else None
-        subscription = Subscription(deliver, no_ack, pool)
+        subscription = BasicConsumer(deliver, no_ack, pool)
         name = broker.queues.stored_name(queue)
         prefetch = _NO_ACK_PREFETCH if no_ack else self._prefetch
         broker.run(broker.queues.mark_consumed(queue))
@@ -279,7 +279,7 @@ class Channel(base.StdChannel):
         callback: Callable[[Any], object],
         consumer_tag: str,
         no_ack: bool,
-        settings: Settings,
+        settings: QueueSettings,
         stored: Message,
     ) -> None:
         deliveries, message = self._broker.deliveries, None
@@ -304,7 +304,7 @@ class Channel(base.StdChannel):
                 printable(task),
             )
 
-    def _accept(self, stored: Message, no_ack: bool, settings: Settings) -> Any:
+    def _accept(self, stored: Message, no_ack: bool, settings: QueueSettings) -> Any:
         try:
             fields = mapping.decode(stored.body)
         except ValueError as error:

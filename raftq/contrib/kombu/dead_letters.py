@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
 
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 
 MAX_LENGTH: Final = "maxlen"
 """RabbitMQ's reason, and the error text with which a publisher rejects a full queue's oldest."""
@@ -25,7 +25,7 @@ def reason_in(headers: Mapping[str, Any]) -> str:
 
 
 def dead_lettered(
-    decoded: Mapping[str, Any], source: Settings, reason: str, now: datetime
+    decoded: Mapping[str, Any], source: QueueSettings, reason: str, now: datetime
 ) -> tuple[dict[str, Any], str]:
     """Return the message to publish to the source's dead-letter exchange, and its routing key."""
     message = dict(decoded)

@@ -12,10 +12,10 @@ from typing import Any, Final, Literal
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import Message
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.queues import log
 from raftq.contrib.kombu.slots import Slots
-from raftq.contrib.kombu.subscription import Subscription
+from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.errors import RaftqError
 from raftq.redaction import printable
 
@@ -33,7 +33,7 @@ class Inbox:
     """Subscriptions with news, in order. Its descriptor is readable while it is not empty."""
 
     def __init__(self) -> None:
-        self._news: deque[Subscription] = deque()
+        self._news: deque[BasicConsumer] = deque()
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
@@ -41,7 +41,7 @@ class Inbox:
     def fileno(self) -> int:
         return self._reader.fileno()
 
-    def put(self, subscription: Subscription) -> None:
+    def put(self, subscription: BasicConsumer) -> None:
         self._news.append(subscription)
         if len(self._news) == 1:
             self._wake()
@@ -50,7 +50,7 @@ class Inbox:
         with suppress(BlockingIOError):
             self._writer.send(b"\0")
 
-    def take(self) -> Subscription | None:
+    def take(self) -> BasicConsumer | None:
         with suppress(IndexError):
             return self._news.popleft()
         with suppress(BlockingIOError):
@@ -69,7 +69,7 @@ class Inbox:
         self._writer.close()
 
 
-class Deliveries:
+class UnackedDeliveries:
     """One connection's unacknowledged messages.
 
     Other threads may use `is_busy`, `passed_on`, `ack` and `settle_soon`.
@@ -80,8 +80,8 @@ class Deliveries:
         self._inbox = inbox
         self._visibility = visibility_seconds
         self._loop = asyncio.get_running_loop()
-        self._consumers: dict[Subscription, tuple[Consumer[Message], asyncio.Task[None]]] = {}
-        self._held: dict[int, tuple[Message, Subscription | None]] = {}
+        self._consumers: dict[BasicConsumer, tuple[Consumer[Message], asyncio.Task[None]]] = {}
+        self._held: dict[int, tuple[Message, BasicConsumer | None]] = {}
         self._slots = Slots(self._review, lambda message: id(message) in self._held)
         self._acks: deque[Message] = deque()
         self._is_ack_timer_set = False
@@ -92,7 +92,7 @@ class Deliveries:
         return bool(self._consumers or self._held or self._acks or self._settling)
 
     async def consume(
-        self, queue: str, settings: Settings, subscription: Subscription, prefetch: int
+        self, queue: str, settings: QueueSettings, subscription: BasicConsumer, prefetch: int
     ) -> None:
         consumer = await self._client.consumer(
             queue, prefetch=prefetch, visibility_timeout=self._visibility, reconnect=True
@@ -105,7 +105,7 @@ class Deliveries:
         pump = asyncio.create_task(self._pump(consumer, subscription))
         self._consumers[subscription] = consumer, pump
 
-    async def _pump(self, consumer: Consumer[Message], subscription: Subscription) -> None:
+    async def _pump(self, consumer: Consumer[Message], subscription: BasicConsumer) -> None:
         try:
             async for message in consumer:
                 self._held[id(message)] = message, subscription
@@ -118,7 +118,7 @@ class Deliveries:
             subscription.error = error
             self._inbox.put(subscription)
 
-    def _free_slots(self, subscription: Subscription) -> int:
+    def _free_slots(self, subscription: BasicConsumer) -> int:
         if subscription in self._consumers:
             subscription.pace = self._consumers[subscription][0].pace
         others = [each for each in self._consumers if each.pool and not each.pace]
@@ -136,10 +136,10 @@ class Deliveries:
             with suppress(RuntimeError):  # The callback has closed the connection.
                 self._loop.call_soon_threadsafe(self._slots.passed_on, message, *task)
 
-    async def set_prefetch(self, subscription: Subscription, prefetch: int) -> None:
+    async def set_prefetch(self, subscription: BasicConsumer, prefetch: int) -> None:
         self._consumers[subscription][0].prefetch = subscription.prefetch = prefetch
 
-    async def cancel(self, subscription: Subscription) -> None:
+    async def cancel(self, subscription: BasicConsumer) -> None:
         """Stop fetching. Messages that were fetched stay alive until they are settled."""
         consumer, pump = self._consumers.pop(subscription)
         pump.cancel()

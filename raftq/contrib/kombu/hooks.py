@@ -96,7 +96,7 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     if sender is None:
         return
     conf = sender.app.conf
-    worker.current = worker.Worker(sender)
+    worker.current = worker.CeleryWorker(sender)
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     # With gossip, every worker's heartbeats are written to a queue of every other worker.
     if (conf.broker_transport_options or {}).get("gossip"):

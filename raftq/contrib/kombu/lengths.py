@@ -12,7 +12,7 @@ from amqp.exceptions import MessageNacked
 from raftq.client.client import AsyncClient
 from raftq.client.results import PartitionDescription, QueueDescription
 from raftq.contrib.kombu import dead_letters, mapping
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.queues import Queues, has_consumers
 from raftq.errors import OffsetOutOfRange, StaleReceipt
 
@@ -41,7 +41,7 @@ class Lengths:
         self._sizes: dict[tuple[int, int], dict[int, int]] = {}
         """Queue id and partition -> offset -> size of the payload."""
 
-    async def refuse_if_full(self, queue: str, settings: Settings, body: bytes) -> None:
+    async def refuse_if_full(self, queue: str, settings: QueueSettings, body: bytes) -> None:
         """Raises: MessageNacked."""
         found = await self._queues.describe(queue)
         if await self._surplus(found, settings, [mapping.payload_size(body)]) <= 0:
@@ -51,7 +51,7 @@ class Lengths:
             await self._client.send(self._queues.outbox, body, headers=origin)
         raise MessageNacked(f"queue {queue!r} has reached its x-max-length or x-max-length-bytes")
 
-    async def drop_surplus(self, queue: str, settings: Settings) -> None:
+    async def drop_surplus(self, queue: str, settings: QueueSettings) -> None:
         client, found = self._client, await self._queues.describe(queue)
         if (surplus := await self._surplus(found, settings, [])) <= 0:
             return
@@ -70,7 +70,7 @@ class Lengths:
             await client.nack(oldest[:count], reject=True, reason=dead_letters.MAX_LENGTH)
 
     async def _surplus(
-        self, found: QueueDescription, settings: Settings, added: list[int], held: int = 0
+        self, found: QueueDescription, settings: QueueSettings, added: list[int], held: int = 0
     ) -> int:
         """How many messages are too many, with payloads of the sizes `added` and `held` old ones."""
         limits = [settings.max_length]

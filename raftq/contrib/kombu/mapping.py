@@ -14,7 +14,7 @@ import msgspec
 from kombu.utils import json
 
 from raftq.client.options import MessageOptions
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.limits import DELAY_MICROS_MAX, MAX_PRIORITIES, SECOND
 
 _LONGEST_SECONDS: Final = DELAY_MICROS_MAX / SECOND
@@ -52,7 +52,7 @@ def topic_matches(pattern: str, key: str) -> bool:
     return len(words) in reached
 
 
-def send_options(message: Mapping[str, Any], queue: Settings, now: float) -> SendOptions:
+def send_options(message: Mapping[str, Any], queue: QueueSettings, now: float) -> SendOptions:
     """Return a message's key, priority, TTL and due time in a queue. `now` is seconds since 1970."""
     options: SendOptions = {}
     properties, headers = message["properties"], message["headers"]

@@ -18,7 +18,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.options import QueueOptions
 from raftq.client.results import QueueDescription
 from raftq.contrib.kombu import arguments, mapping
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.locks import Locks
 from raftq.contrib.kombu.topology import Topology
 from raftq.env.clock import monotonic_seconds
@@ -67,7 +67,7 @@ class Queues:
         self._options = options
         self._declared: dict[str, Declaration] = {}
         self._locks = Locks(client, self.stored_name)
-        self._settings: dict[str, tuple[float, Settings]] = {}
+        self._settings: dict[str, tuple[float, QueueSettings]] = {}
         self.outbox = self.stored_name("kombu.dead-letters")
         """The queue in which dead letters wait to be routed to their exchange."""
         self.topology = Topology(client, self.stored_name("kombu.topology"))
@@ -77,11 +77,11 @@ class Queues:
 
     async def describe(self, queue: str) -> QueueDescription:
         found = await self._client.describe_queue(self.stored_name(queue))
-        settings = Settings.of(queue, found.config)
+        settings = QueueSettings.of(queue, found.config)
         self._settings[queue] = monotonic_seconds() + SETTINGS_SECONDS, settings
         return found
 
-    async def settings(self, queue: str) -> Settings:
+    async def settings(self, queue: str) -> QueueSettings:
         """Raises: QueueNotFound."""
         if queue not in self._settings or self._settings[queue][0] < monotonic_seconds():
             await self.describe(queue)

@@ -15,7 +15,7 @@ from amqp.exceptions import MessageNacked
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.contrib.kombu import dead_letters, mapping
-from raftq.contrib.kombu.arguments import Settings
+from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.publishing import Publisher
 from raftq.contrib.kombu.queues import Queues, log
 from raftq.errors import AccessDenied, QueueFull, QueueNotFound, RaftqError
@@ -28,7 +28,7 @@ _WAIT_SECONDS: Final = 20.0
 _VISIBILITY_SECONDS: Final = 120.0
 
 
-class Relay:
+class KombuRelay:
     """One connection's share of the work."""
 
     def __init__(self, client: AsyncClient, queues: Queues, publisher: Publisher) -> None:
@@ -74,7 +74,7 @@ class Relay:
             visibility_timeout=_VISIBILITY_SECONDS,
         )
         async with self._routing:
-            sources: dict[str, Settings] = {}
+            sources: dict[str, QueueSettings] = {}
             for position, letter in enumerate(letters):
                 try:
                     problem = await self._route(letter, sources)
@@ -87,12 +87,12 @@ class Relay:
                     log.warning("kept a dead letter in %r: %s", letter.queue, printable(problem))
                     await letter.nack(reject=True, reason=problem)
 
-    async def _route(self, letter: Message, sources: dict[str, Settings]) -> str | None:
+    async def _route(self, letter: Message, sources: dict[str, QueueSettings]) -> str | None:
         """Publish the letter, or return why it cannot be routed."""
         name = str(letter.headers.get(dead_letters.QUEUE_HEADER))
         try:
             if name not in sources:
-                sources[name] = Settings.of(name, (await self._client.get_queue(name)).config)
+                sources[name] = QueueSettings.of(name, (await self._client.get_queue(name)).config)
             if (exchange := sources[name].dead_letter_exchange) is None:
                 return f"queue {name!r} has no dead-letter exchange"
             message, key = dead_letters.dead_lettered(

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from raftq.client.message import Message
-from raftq.contrib.kombu.subscription import Subscription
-from raftq.contrib.kombu.worker import Worker
+from raftq.contrib.kombu.subscription import BasicConsumer
+from raftq.contrib.kombu.worker import CeleryWorker
 
 _POLL_SECONDS_MIN: Final = 0.002
 _POLL_SECONDS_MAX: Final = 0.05
@@ -23,7 +23,7 @@ _TIMER_SECONDS: Final = 1.0
 
 
 class _Task(NamedTuple):
-    subscription: Subscription
+    subscription: BasicConsumer
     message: Message
     reserved_by: float
 
@@ -38,14 +38,14 @@ class Slots:
         self._review = review
         self._is_unsettled = is_unsettled
         self._loop = asyncio.get_running_loop()
-        self._received: dict[int, Subscription] = {}
+        self._received: dict[int, BasicConsumer] = {}
         """Messages whose callback has not returned."""
         self._tasks: dict[str, _Task] = {}
         """Tasks that Celery has, until they start."""
         self._received_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def received(self, message: Message, subscription: Subscription) -> None:
+    def received(self, message: Message, subscription: BasicConsumer) -> None:
         self._received[id(message)] = subscription
         self._received_at = self._loop.time()
 
@@ -59,11 +59,11 @@ class Slots:
             self._tasks[task_id] = _Task(subscription, message, reserved_by)
         self._poll()
 
-    def forget(self, subscription: Subscription) -> None:
+    def forget(self, subscription: BasicConsumer) -> None:
         received = self._received.items()
         self._received = {key: owner for key, owner in received if owner is not subscription}
 
-    def free(self, subscription: Subscription, untracked: int) -> int:
+    def free(self, subscription: BasicConsumer, untracked: int) -> int:
         """How many more messages could start; negative if some wait.
 
         `untracked` messages of other queues wait for their callbacks. While such queues keep the
@@ -83,9 +83,9 @@ class Slots:
             return max(free, most - coming[subscription] - waiting[subscription])
         return free
 
-    def _unstarted(self, pool: Worker, due: Counter[Subscription]) -> Counter[Subscription]:
+    def _unstarted(self, pool: CeleryWorker, due: Counter[BasicConsumer]) -> Counter[BasicConsumer]:
         """Count the tasks that wait for the pool, and add those in Celery's timer to `due`."""
-        waiting, now = Counter[Subscription](), self._loop.time()
+        waiting, now = Counter[BasicConsumer](), self._loop.time()
         for task_id, task in list(self._tasks.items()):
             is_reserved, is_running = pool.progress(task_id)
             if is_reserved and not is_running:

@@ -6,16 +6,16 @@ from dataclasses import dataclass, field
 
 from raftq.client.consuming.pace import Pace
 from raftq.client.message import Message
-from raftq.contrib.kombu.worker import Worker
+from raftq.contrib.kombu.worker import CeleryWorker
 
 
 @dataclass(eq=False)
-class Subscription:
+class BasicConsumer:
     """One `basic_consume`. `deliver` is called on the application's thread."""
 
     deliver: Callable[[Message], None]
     no_ack: bool
-    pool: Worker | None = None
+    pool: CeleryWorker | None = None
     """The Celery worker that runs its messages as tasks."""
     prefetch: int = 0
     pace: Pace | None = None

@@ -23,7 +23,7 @@ _RETAIN_BYTES: Final = 256 * MIB
 
 
 @dataclass
-class Tables:
+class RoutingTables:
     """The result of applying the records in order."""
 
     exchanges: dict[str, str] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class Tables:
 
     def is_changed_by(self, record: list[Any]) -> bool:
         bindings = {exchange: list(pairs) for exchange, pairs in self.bindings.items()}
-        changed = Tables(dict(self.exchanges), bindings, dict(self.leases))
+        changed = RoutingTables(dict(self.exchanges), bindings, dict(self.leases))
         changed.apply(record)
         return changed != self
 
@@ -97,10 +97,10 @@ class Topology:
         self._name = name
         self._lock = asyncio.Lock()
         self._reader: Reader[Message] | None = None
-        self._tables = Tables()
+        self._tables = RoutingTables()
         self._checkpoint = 0
 
-    async def read(self) -> Tables:
+    async def read(self) -> RoutingTables:
         """Return the tables with every change that was acknowledged before this call."""
         async with self._lock:
             await self._refresh()
@@ -139,7 +139,7 @@ class Topology:
         reader, self._reader = self._reader, None  # After an error, start from the checkpoint.
         if reader is None:
             reader = self._client.reader(self._name, cursor="checkpoint", follow=False)
-            self._tables, self._checkpoint = Tables(), 0
+            self._tables, self._checkpoint = RoutingTables(), 0
         records = {each.offset: _parse(each.body) async for each in reader}
         start = min(records, default=0)
         for record in records.values():
@@ -147,7 +147,7 @@ class Topology:
                 case ["checkpoint", offset, tables]:
                     self._checkpoint = max(self._checkpoint, offset)
                     if offset >= start:
-                        start, self._tables = offset, Tables(**tables)
+                        start, self._tables = offset, RoutingTables(**tables)
         for offset, record in records.items():
             if offset >= start:
                 self._tables.apply(record)

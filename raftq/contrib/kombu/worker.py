@@ -16,7 +16,7 @@ _OUTAGE_SECONDS: Final = 10.0
 _FAILURE_SLOTS: Final = 1 << 16
 
 
-class Worker:
+class CeleryWorker:
     """Created in a worker's main process, and inherited by its pool processes."""
 
     def __init__(self, controller: Any) -> None:
@@ -98,4 +98,4 @@ def _slots(task_id: str) -> tuple[int, ...]:
     return 0, *memoryview(digest).cast("H")
 
 
-current: Worker | None = None
+current: CeleryWorker | None = None

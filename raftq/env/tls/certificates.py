@@ -34,7 +34,7 @@ _CLOCK_SKEW: Final = timedelta(hours=1)
 _HOST_NAME: Final = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
 
 
-class Summary(NamedTuple):
+class CertificateSummary(NamedTuple):
     """What raftq checks in a certificate."""
 
     hosts: list[str]
@@ -51,7 +51,7 @@ class Summary(NamedTuple):
 class Chain(NamedTuple):
     """A certificate with its issuers, as far as they are known."""
 
-    leaf: Summary
+    leaf: CertificateSummary
     issuer: str
     length: int
     """The number of certificates in the certificate's own file."""
@@ -115,7 +115,7 @@ def _signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
     return certificate.issuer != certificate.subject  # A root has no other issuer.
 
 
-def inspect(path: Path) -> Summary:
+def inspect(path: Path) -> CertificateSummary:
     """Summarize the first certificate of a PEM file.
 
     Raises: InvalidArgument.
@@ -127,7 +127,7 @@ def inspect(path: Path) -> Summary:
         raise InvalidArgument(f"the TLS certificate {path} is not a PEM certificate") from error
 
 
-def _summary(certificate: x509.Certificate) -> Summary:
+def _summary(certificate: x509.Certificate) -> CertificateSummary:
     hosts: list[str] = []
     is_for_nodes = is_for_servers = True  # Without the extension, every usage is allowed.
     for extension in certificate.extensions:
@@ -139,7 +139,7 @@ def _summary(certificate: x509.Certificate) -> Summary:
         elif isinstance(value, x509.ExtendedKeyUsage):
             is_for_nodes = all(usage in list(value) for usage in NODE_USAGES)
             is_for_servers = ExtendedKeyUsageOID.SERVER_AUTH in list(value)
-    return Summary(hosts, certificate.not_valid_after_utc, is_for_nodes, is_for_servers)
+    return CertificateSummary(hosts, certificate.not_valid_after_utc, is_for_nodes, is_for_servers)
 
 
 def require_node(connection: ssl.SSLObject) -> None:

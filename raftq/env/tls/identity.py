@@ -41,7 +41,7 @@ class Log(Protocol):
     def warning(self, event: str, **fields: Any) -> object: ...
 
 
-class Loaded(NamedTuple):
+class LoadedFiles(NamedTuple):
     """One version of the files."""
 
     chain: certificates.Chain
@@ -70,7 +70,7 @@ class TlsIdentity:
         self._refusal: str | None = None
         self._retry_at = self._warn_at = utc_now()
 
-    def _load(self) -> Loaded:
+    def _load(self) -> LoadedFiles:
         cert, key, ca = self._cert, self._key, self._ca
         dial, probe = (
             client_context(ca) if ca else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2)
@@ -81,7 +81,7 @@ class TlsIdentity:
             with_certificate(dial, cert, key)
             with_certificate(probe, cert, key)
         accept = with_certificate(server_context(ca if self._for_peers else None), cert, key)
-        return Loaded(chain, accept, dial, probe)
+        return LoadedFiles(chain, accept, dial, probe)
 
     def expect_hosts(self, hosts: Iterable[str]) -> None:
         """Set the hosts at which this server is dialled, and log the state of its certificate."""
@@ -98,7 +98,7 @@ class TlsIdentity:
         self.current()
         return self._refusal is not None
 
-    def current(self) -> Loaded:
+    def current(self) -> LoadedFiles:
         versions, now = file_versions(self._paths), utc_now()
         if versions != self._versions or (self._refusal is not None and now >= self._retry_at):
             self._versions, self._retry_at = versions, now + _RETRY
@@ -133,7 +133,7 @@ class TlsIdentity:
             self._loaded, self._refusal = loaded, None
             self._report()
 
-    def _check_replacement(self, new: Loaded) -> None:
+    def _check_replacement(self, new: LoadedFiles) -> None:
         """Raises: InvalidArgument."""
         if file_versions(self._paths) != self._versions:
             raise InvalidArgument("the files are still being written")
@@ -152,7 +152,7 @@ class TlsIdentity:
         if lost_issuer and "trust" in after:
             raise InvalidArgument(f"{self._cert} lacks its intermediate certificates")
 
-    def _problems(self, loaded: Loaded) -> dict[str, str]:
+    def _problems(self, loaded: LoadedFiles) -> dict[str, str]:
         """Why a caller would refuse the certificate now, by kind of problem."""
         chain, now = loaded.chain, utc_now()
         problems = {
@@ -175,7 +175,7 @@ class TlsIdentity:
             problems["trust"] = f"is not trusted by {self._ca or 'the system'} ({why})"
         return problems
 
-    def _distrust(self, loaded: Loaded) -> str | None:
+    def _distrust(self, loaded: LoadedFiles) -> str | None:
         reason = _handshake_error(loaded.probe, loaded.accept)
         if reason and not self._for_peers and not _handshake_error(_system_trust(), loaded.accept):
             return None

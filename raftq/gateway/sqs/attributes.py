@@ -6,7 +6,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.gateway.sqs import permissions, redrive, sse
-from raftq.gateway.sqs.call import KMS_KEY, MANAGED_SSE, MAX_MESSAGE_BYTES, RESERVED, Call, Queue
+from raftq.gateway.sqs.call import (
+    KMS_KEY,
+    MANAGED_SSE,
+    MAX_MESSAGE_BYTES,
+    RESERVED,
+    SqsCall,
+    SqsQueue,
+)
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
 from raftq.limits import SECOND
 
@@ -89,13 +96,13 @@ def check_combination(values: Mapping[str, str]) -> None:
         raise bad_attribute("FifoThroughputLimit", "It needs the DeduplicationScope messageGroup.")
 
 
-def visibility_timeout(queue: Queue) -> float:
+def visibility_timeout(queue: SqsQueue) -> float:
     """In seconds. raftq's minimum of one millisecond stands for 0."""
     micros: int = queue.config.get("visibility_timeout_us", 30 * SECOND)
     return micros / SECOND if micros > 1000 else 0
 
 
-def describe(call: Call, queue: Queue) -> dict[str, str]:
+def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
     """All attributes except the message counts."""
     config = queue.config
     values = {
@@ -115,7 +122,7 @@ def describe(call: Call, queue: Queue) -> dict[str, str]:
     return {name: str(value) for name, value in values.items()}
 
 
-def differences(call: Call, queue: Queue, values: Mapping[str, str]) -> list[str]:
+def differences(call: SqsCall, queue: SqsQueue, values: Mapping[str, str]) -> list[str]:
     """The names of the normalized attributes that have another value in `queue`."""
     present = _UNSHOWN | describe(call, queue)
 
@@ -127,7 +134,9 @@ def differences(call: Call, queue: Queue, values: Mapping[str, str]) -> list[str
     return [name for name, text in values.items() if not is_equal(name, text)]
 
 
-def labels_for(call: Call, queue: Queue | None, values: Mapping[str, str]) -> dict[str, str | None]:
+def labels_for(
+    call: SqsCall, queue: SqsQueue | None, values: Mapping[str, str]
+) -> dict[str, str | None]:
     """The label changes that normalized attributes stand for. `queue` is None for a new one."""
     labels = {RESERVED + name: values[name] or None for name in _LABELLED if name in values}
     if values.get(sse.KEY_REUSE) == sse.DEFAULT_KEY_REUSE:
@@ -137,7 +146,7 @@ def labels_for(call: Call, queue: Queue | None, values: Mapping[str, str]) -> di
     return labels | redrive.labels_for(call, queue, values)
 
 
-def options_for(values: Mapping[str, str], target: Queue | None) -> dict[str, Any]:
+def options_for(values: Mapping[str, str], target: SqsQueue | None) -> dict[str, Any]:
     """The queue options that normalized attributes stand for. `target` is the RedrivePolicy's."""
     options: dict[str, Any] = {}
     if text := values.get("DelaySeconds"):

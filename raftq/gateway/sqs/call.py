@@ -35,17 +35,17 @@ _URL: Final = re.compile(r"(?:(?:https?://[^/]+)?(?:/[^/]+)*/([^/]+)/)?([^/]+)/?
 _ARN: Final = re.compile(r"arn:aws[a-z-]{0,16}:sqs:[a-z0-9-]{1,32}:([0-9]*):([^:]+)")
 
 
-class Shape(msgspec.Struct, rename="pascal", forbid_unknown_fields=True):
+class RequestShape(msgspec.Struct, rename="pascal", forbid_unknown_fields=True):
     """Base of request shapes."""
 
 
-class QueueRequest(Shape):
+class QueueRequest(RequestShape):
     """A request about one queue."""
 
     queue_url: str
 
 
-class Queue:
+class SqsQueue:
     """A raftq queue in SQS terms."""
 
     def __init__(self, summary: QueueSummary) -> None:
@@ -108,7 +108,7 @@ class QueueCache:
         self.get.cache_clear()
 
 
-async def fetch(client: GatewayClient, name: str) -> Queue:
+async def fetch(client: GatewayClient, name: str) -> SqsQueue:
     """Raises: QueueNotFound."""
     try:
         summary = await client.get_queue(name)
@@ -116,11 +116,11 @@ async def fetch(client: GatewayClient, name: str) -> Queue:
         raise QueueNotFound from None
     if summary.state == "deleting":
         raise QueueNotFound
-    return Queue(summary)
+    return SqsQueue(summary)
 
 
 @dataclass(slots=True)
-class Call:
+class SqsCall:
     """One authenticated request."""
 
     settings: Settings
@@ -166,7 +166,7 @@ class Call:
             )
         return match[2]
 
-    async def queue(self, url: str, *, cached: bool = False) -> Queue:
+    async def queue(self, url: str, *, cached: bool = False) -> SqsQueue:
         """The queue that a URL or a bare name refers to. The URL's host is never used."""
         match = _URL.fullmatch(url) if len(url) < 1000 else None
         if match is None:
@@ -177,16 +177,18 @@ class Call:
         self.queue_name = queue.name
         return queue
 
-    async def sources_of(self, queue: Queue) -> list[str]:
+    async def sources_of(self, queue: SqsQueue) -> list[str]:
         """The caller's queues that have `queue` as their dead-letter queue."""
-        queues = map(Queue, await self.client.list_queues())
+        queues = map(SqsQueue, await self.client.list_queues())
         return [each.name for each in queues if each.dead_letter_queue == queue.name]
 
-    def stored_body(self, queue: Queue, body: bytes) -> bytes:
+    def stored_body(self, queue: SqsQueue, body: bytes) -> bytes:
         """What to publish. For a queue with the option `encrypted`, the client encrypts."""
         return self.keyring.seal_marked(queue.name, body) if queue.is_marked else body
 
-    async def publish(self, queue: Queue, bodies: list[bytes], **options: Any) -> Sequence[Receipt]:
+    async def publish(
+        self, queue: SqsQueue, bodies: list[bytes], **options: Any
+    ) -> Sequence[Receipt]:
         """Send stored bodies, and wait for a quorum.
 
         Switching encryption on raises a queue's size limit. A producer learns of that only after it
@@ -202,7 +204,7 @@ class Call:
             await asyncio.sleep(pause)
         return await self.client.send_many(queue.name, bodies, acks="quorum", **options)
 
-    def require_key(self, queue: Queue) -> None:
+    def require_key(self, queue: SqsQueue) -> None:
         if (queue.is_encrypted or queue.is_marked) and not self.settings.has_key(queue.name):
             raise SqsError(
                 "KmsNotFound", "The queue is encrypted; give the gateway --encryption-key-file."

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Final
 
-from raftq.gateway.sqs.call import Json, Shape
+from raftq.gateway.sqs.call import Json, RequestShape
 from raftq.gateway.sqs.errors import SqsError, invalid
 from raftq.limits import KIB
 
@@ -34,7 +34,7 @@ _NUMBER: Final = re.compile(
 )
 
 
-class Attribute(Shape, omit_defaults=True):
+class Attribute(RequestShape, omit_defaults=True):
     """A message attribute's value."""
 
     data_type: str

@@ -4,7 +4,7 @@ import zlib
 from base64 import b85decode, b85encode
 from typing import Final
 
-from raftq.gateway.sqs.call import RESERVED, Queue
+from raftq.gateway.sqs.call import RESERVED, SqsQueue
 from raftq.limits import KIB
 
 MAX_BYTES: Final = 20 * KIB
@@ -12,7 +12,7 @@ _PART_CHARACTERS: Final = 255
 """Whole base85 groups, so that parts left behind by a concurrent change only follow the end."""
 
 
-def read(queue: Queue, name: str) -> str:
+def read(queue: SqsQueue, name: str) -> str:
     """Empty if it is not set, or if a native client has damaged its labels."""
     try:
         data = b85decode("".join(queue.settings(f"{name}:").values()))
@@ -21,7 +21,7 @@ def read(queue: Queue, name: str) -> str:
         return ""
 
 
-def changes(queue: Queue | None, name: str, text: str) -> dict[str, str | None]:
+def changes(queue: SqsQueue | None, name: str, text: str) -> dict[str, str | None]:
     """The label changes that replace the document. Empty text removes it."""
     parts: dict[str, str | None] = dict.fromkeys(queue.settings(f"{name}:")) if queue else {}
     data = b85encode(zlib.compress(text.encode(), 9), pad=True).decode() if text else ""

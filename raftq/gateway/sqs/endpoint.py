@@ -19,7 +19,7 @@ from raftq.gateway.metrics import Metrics
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs import replies, requests
 from raftq.gateway.sqs.authentication import Authenticator
-from raftq.gateway.sqs.call import Call, Json, QueueCache
+from raftq.gateway.sqs.call import Json, QueueCache, SqsCall
 from raftq.gateway.sqs.errors import SqsError, translate
 from raftq.gateway.sqs.requests import OPERATIONS
 from raftq.gateway.sqs.signature import Signature
@@ -41,7 +41,7 @@ class _Progress:
 
     operation: str = "Unknown"
     received: int = 0
-    call: Call | None = None
+    call: SqsCall | None = None
 
 
 class SqsEndpoint:
@@ -108,7 +108,7 @@ class SqsEndpoint:
             read = partial(self._read, request, progress)
             user, body = await self._authenticator.verify(request, signature, read)
         base_url = self._settings.public_url or f"{scope['scheme']}://{headers['host']}"
-        call = progress.call = Call(
+        call = progress.call = SqsCall(
             self._settings,
             self._cache,
             self._keyring,

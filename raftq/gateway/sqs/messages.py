@@ -16,7 +16,14 @@ from raftq.client.producing.receipts import Receipt
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs import attributes, content
-from raftq.gateway.sqs.call import MAX_MESSAGE_BYTES, Call, Json, Queue, QueueRequest, Shape
+from raftq.gateway.sqs.call import (
+    MAX_MESSAGE_BYTES,
+    Json,
+    QueueRequest,
+    RequestShape,
+    SqsCall,
+    SqsQueue,
+)
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Attribute, Headers
 from raftq.gateway.sqs.errors import (
     SqsError,
@@ -62,7 +69,7 @@ def _check_batch(entries: Sequence[Any]) -> None:
         raise SqsError("BatchEntryIdsNotDistinct", "Two batch entries have the same Id.")
 
 
-def _batch_result(call: Call, entries: Sequence[Any], outcomes: Sequence[Outcome]) -> Json:
+def _batch_result(call: SqsCall, entries: Sequence[Any], outcomes: Sequence[Outcome]) -> Json:
     successful, failed = [], []
     for entry, each in zip(entries, outcomes, strict=True):
         if isinstance(each, SqsError):
@@ -74,7 +81,7 @@ def _batch_result(call: Call, entries: Sequence[Any], outcomes: Sequence[Outcome
     return {"Successful": successful, "Failed": failed}
 
 
-def _single_result(call: Call, outcomes: Sequence[Outcome]) -> Json:
+def _single_result(call: SqsCall, outcomes: Sequence[Outcome]) -> Json:
     if isinstance(outcome := outcomes[0], SqsError):
         raise outcome
     call.messages = 1
@@ -90,7 +97,7 @@ def _check_token(name: str, value: str | None) -> None:
         )
 
 
-def message_id(queue: Queue, partition: object, offset: object) -> str:
+def message_id(queue: SqsQueue, partition: object, offset: object) -> str:
     """Derived from the position, so that native messages have one and duplicates share theirs."""
     return _id_at(f"{queue.name} {queue.id} {queue.setting('CreatedTimestamp')}", partition, offset)
 
@@ -107,7 +114,7 @@ def _sequence_number(partition: int, offset: int) -> str:
 # --- Sending -----------------------------------------------------------------------------------
 
 
-class _Message(Shape, kw_only=True):
+class _Message(RequestShape, kw_only=True):
     message_body: str
     delay_seconds: int | None = None
     message_attributes: dict[str, Attribute] = msgspec.field(default_factory=dict)
@@ -140,7 +147,7 @@ class _Outgoing(NamedTuple):
     dedup_id: str | None
 
 
-def _require_fifo_ids(queue: Queue, message: _Message) -> None:
+def _require_fifo_ids(queue: SqsQueue, message: _Message) -> None:
     if not queue.is_fifo:
         return
     if message.message_group_id is None:
@@ -153,7 +160,7 @@ def _require_fifo_ids(queue: Queue, message: _Message) -> None:
         )
 
 
-def _validate(queue: Queue, message: _Message) -> None:
+def _validate(queue: SqsQueue, message: _Message) -> None:
     if not message.message_body:
         raise missing("MessageBody")
     if message.size > queue.max_message_bytes:
@@ -181,7 +188,7 @@ def _validate(queue: Queue, message: _Message) -> None:
             )
 
 
-def _prepare(call: Call, queue: Queue, message: _Message, position: int) -> _Outgoing:
+def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -> _Outgoing:
     _validate(queue, message)
     body, group = message.message_body.encode(), message.message_group_id
     headers = content.to_headers(message.message_attributes)
@@ -208,7 +215,7 @@ def _prepare(call: Call, queue: Queue, message: _Message, position: int) -> _Out
     return _Outgoing(body, group.encode() if group else None, headers, delay, dedup_id)
 
 
-async def _publish(call: Call, queue: Queue, messages: list[_Outgoing]) -> Sequence[Receipt]:
+async def _publish(call: SqsCall, queue: SqsQueue, messages: list[_Outgoing]) -> Sequence[Receipt]:
     bodies, *columns = map(list, zip(*messages, strict=True))
     names = ("keys", "headers", "delay", "dedup_id")
     options: Json = {name: each for name, each in zip(names, columns, strict=True) if any(each)}
@@ -218,7 +225,9 @@ async def _publish(call: Call, queue: Queue, messages: list[_Outgoing]) -> Seque
     return await call.publish(queue, bodies, **options)
 
 
-async def _send(call: Call, queue: Queue, messages: Sequence[_Message], size: int) -> list[Outcome]:
+async def _send(
+    call: SqsCall, queue: SqsQueue, messages: Sequence[_Message], size: int
+) -> list[Outcome]:
     call.require_key(queue)
     outcomes: dict[int, Outcome] = {}
     valid: dict[int, _Outgoing] = {}
@@ -245,7 +254,7 @@ async def _send(call: Call, queue: Queue, messages: Sequence[_Message], size: in
     return [outcomes[position] for position in range(len(messages))]
 
 
-def _sent(queue: Queue, message: _Message, receipt: Receipt) -> Json:
+def _sent(queue: SqsQueue, message: _Message, receipt: Receipt) -> Json:
     result = {
         "MessageId": message_id(queue, partition_name(receipt, receipt.partition), receipt.offset),
         "MD5OfMessageBody": content.md5(message.message_body.encode()),
@@ -259,12 +268,12 @@ def _sent(queue: Queue, message: _Message, receipt: Receipt) -> Json:
     return result
 
 
-async def send_message(call: Call, request: _Send) -> Json:
+async def send_message(call: SqsCall, request: _Send) -> Json:
     queue = await call.queue(request.queue_url, cached=True)
     return _single_result(call, await _send(call, queue, [request], request.size))
 
 
-async def send_message_batch(call: Call, request: _SendBatch) -> Json:
+async def send_message_batch(call: SqsCall, request: _SendBatch) -> Json:
     queue = await call.queue(request.queue_url, cached=True)
     _check_batch(request.entries)
     size = sum(entry.size for entry in request.entries)
@@ -295,7 +304,7 @@ class _Receive(QueueRequest):
     receive_request_attempt_id: str | None = None
 
 
-async def receive_message(call: Call, request: _Receive) -> Json:
+async def receive_message(call: SqsCall, request: _Receive) -> Json:
     queue = await call.queue(request.queue_url, cached=True)
     call.require_key(queue)
     visibility, wait = request.visibility_timeout, request.wait_time_seconds
@@ -327,7 +336,7 @@ async def receive_message(call: Call, request: _Receive) -> Json:
     return {"Messages": found} if found else {}
 
 
-async def _long_poll(call: Call, leasing: asyncio.Task[list[Lease]]) -> list[Lease]:
+async def _long_poll(call: SqsCall, leasing: asyncio.Task[list[Lease]]) -> list[Lease]:
     """Stop waiting when the caller is gone, so that no message is hidden for nobody."""
     abandoned = asyncio.create_task(call.abandoned())
     try:
@@ -339,7 +348,7 @@ async def _long_poll(call: Call, leasing: asyncio.Task[list[Lease]]) -> list[Lea
 
 
 async def _received(
-    call: Call, queue: Queue, lease: Lease, names: tuple[str, ...], system: tuple[str, ...]
+    call: SqsCall, queue: SqsQueue, lease: Lease, names: tuple[str, ...], system: tuple[str, ...]
 ) -> Json:
     message = lease.message
     text, given = content.body_text(message.body)
@@ -360,7 +369,7 @@ async def _received(
     return result
 
 
-async def original_id(call: Call, queue: Queue, message: BaseMessage) -> str:
+async def original_id(call: SqsCall, queue: SqsQueue, message: BaseMessage) -> str:
     """The message's id. A dead letter keeps its first one; that of a native queue, while the queue exists."""
     headers = message.headers
     if len(first := str(headers.get(DEAD + "first-position", "")).rsplit(" ", 2)) == 3:
@@ -377,7 +386,7 @@ async def original_id(call: Call, queue: Queue, message: BaseMessage) -> str:
     return message_id(queue, partition_name(message, message.partition), message.offset)
 
 
-def _system_attributes(call: Call, queue: Queue, lease: Lease, own_id: str) -> Json:
+def _system_attributes(call: SqsCall, queue: SqsQueue, lease: Lease, own_id: str) -> Json:
     message, headers = lease.message, lease.message.headers
     earlier = headers.get(DEAD + "total-deliveries", headers.get(DEAD + "delivery-count"))
     first_us = headers.get(DEAD + "first-delivered")
@@ -415,7 +424,7 @@ class _Change(_Delete):
     visibility_timeout: int
 
 
-class _DeleteEntry(Shape):
+class _DeleteEntry(RequestShape):
     id: str
     receipt_handle: str
 
@@ -448,7 +457,9 @@ def _outcome(result: LeaseResult, handle: str, *, is_delete: bool, is_fifo: bool
     return SqsError("MessageNotInflight", "The message is not in flight with this receipt handle.")
 
 
-async def _delete(call: Call, url: str, entries: Sequence[_Delete | _DeleteEntry]) -> list[Outcome]:
+async def _delete(
+    call: SqsCall, url: str, entries: Sequence[_Delete | _DeleteEntry]
+) -> list[Outcome]:
     queue = await call.queue(url, cached=True)
     handles = [entry.receipt_handle for entry in entries]
     results = await call.client.ack_leases(queue.name, handles)
@@ -458,7 +469,9 @@ async def _delete(call: Call, url: str, entries: Sequence[_Delete | _DeleteEntry
     ]
 
 
-async def _change(call: Call, url: str, entries: Sequence[_Change | _ChangeEntry]) -> list[Outcome]:
+async def _change(
+    call: SqsCall, url: str, entries: Sequence[_Change | _ChangeEntry]
+) -> list[Outcome]:
     queue = await call.queue(url, cached=True)
     most = attributes.MAX_VISIBILITY
     outcomes: list[Outcome] = [
@@ -480,20 +493,20 @@ async def _change(call: Call, url: str, entries: Sequence[_Change | _ChangeEntry
     return outcomes
 
 
-async def delete_message(call: Call, request: _Delete) -> Json:
+async def delete_message(call: SqsCall, request: _Delete) -> Json:
     return _single_result(call, await _delete(call, request.queue_url, [request]))
 
 
-async def delete_message_batch(call: Call, request: _DeleteBatch) -> Json:
+async def delete_message_batch(call: SqsCall, request: _DeleteBatch) -> Json:
     _check_batch(entries := request.entries)
     return _batch_result(call, entries, await _delete(call, request.queue_url, entries))
 
 
-async def change_message_visibility(call: Call, request: _Change) -> Json:
+async def change_message_visibility(call: SqsCall, request: _Change) -> Json:
     return _single_result(call, await _change(call, request.queue_url, [request]))
 
 
-async def change_message_visibility_batch(call: Call, request: _ChangeBatch) -> Json:
+async def change_message_visibility_batch(call: SqsCall, request: _ChangeBatch) -> Json:
     _check_batch(entries := request.entries)
     return _batch_result(call, entries, await _change(call, request.queue_url, entries))
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from raftq.client.message import Message
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import partition_name
-from raftq.gateway.sqs.call import RESERVED, Call, Json, Queue, Shape, fetch
+from raftq.gateway.sqs.call import RESERVED, Json, RequestShape, SqsCall, SqsQueue, fetch
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
 from raftq.gateway.sqs.messages import original_id
@@ -49,11 +49,11 @@ class _Task(msgspec.Struct, array_like=True, frozen=True):
     def label(self) -> str:
         return f"{RESERVED}{_PREFIX}{self.number % HISTORY}"
 
-    def handle(self, source: Queue) -> str:
+    def handle(self, source: SqsQueue) -> str:
         return f"move:{self.started_ms}:{source.name}"
 
 
-def _tasks(queue: Queue) -> list[_Task]:
+def _tasks(queue: SqsQueue) -> list[_Task]:
     """Newest first."""
     tasks = []
     for text in queue.settings(_PREFIX).values():
@@ -64,12 +64,12 @@ def _tasks(queue: Queue) -> list[_Task]:
     return sorted(tasks, key=lambda task: -task.number)
 
 
-def _active(queue: Queue, handle: str) -> _Task | None:
+def _active(queue: SqsQueue, handle: str) -> _Task | None:
     tasks = (task for task in _tasks(queue) if task.status in _ACTIVE)
     return next((task for task in tasks if task.handle(queue) == handle), None)
 
 
-async def _store(call: Call, source: Queue, task: _Task) -> bool:
+async def _store(call: SqsCall, source: SqsQueue, task: _Task) -> bool:
     """Write the record, unless it has changed since `source` was read."""
     return await call.client.update_labels(
         source.name,
@@ -78,7 +78,7 @@ async def _store(call: Call, source: Queue, task: _Task) -> bool:
     )
 
 
-async def _resource(call: Call, name: str, parameter: str = "SourceArn") -> Queue:
+async def _resource(call: SqsCall, name: str, parameter: str = "SourceArn") -> SqsQueue:
     try:
         return await fetch(call.client, name)
     except QueueNotFound:
@@ -91,7 +91,7 @@ async def _resource(call: Call, name: str, parameter: str = "SourceArn") -> Queu
 class _Mover:
     """Runs one task."""
 
-    def __init__(self, call: Call, source: Queue, task: _Task, origins: list[str]) -> None:
+    def __init__(self, call: SqsCall, source: SqsQueue, task: _Task, origins: list[str]) -> None:
         self._call = call
         self._source = source
         self._task = task
@@ -175,7 +175,7 @@ class _Mover:
             headers[SYSTEM + "MessageDeduplicationId"] = dedup_id
         return headers
 
-    async def _publish(self, target: Queue, run: list[Message]) -> None:
+    async def _publish(self, target: SqsQueue, run: list[Message]) -> None:
         await self._call.publish(
             target,
             [self._call.stored_body(target, each.body) for each in run],
@@ -190,19 +190,19 @@ class _Mover:
         )
 
 
-async def _run(call: Call, source: Queue, task: _Task, origins: list[str]) -> None:
+async def _run(call: SqsCall, source: SqsQueue, task: _Task, origins: list[str]) -> None:
     opening = call.task_client(source.name) if call.task_client else nullcontext(call.client)
     async with opening as client:
         await _Mover(dataclasses.replace(call, client=client), source, task, origins).run()
 
 
-class _Start(Shape):
+class _Start(RequestShape):
     source_arn: str
     destination_arn: str | None = None
     max_number_of_messages_per_second: int | None = None
 
 
-async def start_message_move_task(call: Call, request: _Start) -> Json:
+async def start_message_move_task(call: SqsCall, request: _Start) -> Json:
     rate = request.max_number_of_messages_per_second
     check_range("MaxNumberOfMessagesPerSecond", rate, 1, 500)
     source = await _resource(call, call.name_in_arn(request.source_arn))
@@ -235,12 +235,12 @@ async def start_message_move_task(call: Call, request: _Start) -> Json:
     return {"TaskHandle": task.handle(source)}
 
 
-class _List(Shape):
+class _List(RequestShape):
     source_arn: str
     max_results: int = 1
 
 
-async def list_message_move_tasks(call: Call, request: _List) -> Json:
+async def list_message_move_tasks(call: SqsCall, request: _List) -> Json:
     check_range("MaxResults", request.max_results, 1, HISTORY)
     source = await _resource(call, call.name_in_arn(request.source_arn))
     results, prefix = [], request.source_arn.removesuffix(source.name)
@@ -260,11 +260,11 @@ async def list_message_move_tasks(call: Call, request: _List) -> Json:
     return {"Results": results}
 
 
-class _Cancel(Shape):
+class _Cancel(RequestShape):
     task_handle: str
 
 
-async def cancel_message_move_task(call: Call, request: _Cancel) -> Json:
+async def cancel_message_move_task(call: SqsCall, request: _Cancel) -> Json:
     if not request.task_handle.startswith("move:"):
         raise invalid("Value for parameter TaskHandle is invalid.")
     while True:

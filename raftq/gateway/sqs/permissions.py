@@ -17,7 +17,7 @@ import msgspec
 
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.gateway.sqs import documents
-from raftq.gateway.sqs.call import RESERVED, Call, Json, Queue, QueueRequest
+from raftq.gateway.sqs.call import RESERVED, Json, QueueRequest, SqsCall, SqsQueue
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, invalid, invalid_value
 from raftq.observability.logs import logger
 from raftq.security.permissions import User
@@ -78,14 +78,14 @@ def check_syntax(text: str) -> None:
         _decode(text)
 
 
-def _stored(queue: Queue) -> Json | None:
+def _stored(queue: SqsQueue) -> Json | None:
     try:
         return _decode(documents.read(queue, _DOCUMENT))
     except SqsError:
         return None
 
 
-def _added(call: Call, name: str, label: str, text: str) -> Json:
+def _added(call: SqsCall, name: str, label: str, text: str) -> Json:
     """The statement that a label from AddPermission stands for."""
     principals, _, actions = text.partition(" ")
     arns = [f"arn:aws:iam::{each}:root" for each in principals.split(",")]
@@ -98,12 +98,12 @@ def _added(call: Call, name: str, label: str, text: str) -> Json:
     }
 
 
-def _all_statements(call: Call, queue: Queue) -> list[Json]:
+def _all_statements(call: SqsCall, queue: SqsQueue) -> list[Json]:
     added = [_added(call, queue.name, *each) for each in queue.settings(_PREFIX).items()]
     return _statements(_stored(queue)) + added
 
 
-def describe(call: Call, queue: Queue) -> dict[str, str]:
+def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
     """The Policy attribute, if there is one."""
     policy = _stored(queue)
     if queue.settings(_PREFIX):
@@ -113,7 +113,7 @@ def describe(call: Call, queue: Queue) -> dict[str, str]:
     return {} if policy is None else {"Policy": documents.read(queue, _DOCUMENT)}
 
 
-def labels_for(queue: Queue | None, text: str) -> dict[str, str | None]:
+def labels_for(queue: SqsQueue | None, text: str) -> dict[str, str | None]:
     """The label changes that replace the whole policy."""
     added = [RESERVED + _PREFIX + label for label in queue.settings(_PREFIX)] if queue else []
     return dict.fromkeys(added) | documents.changes(queue, _DOCUMENT, text)
@@ -130,7 +130,7 @@ def _unenforceable(reason: str) -> SqsError:
     )
 
 
-def _grants_of(call: Call, name: str, statement: Json) -> Grants:
+def _grants_of(call: SqsCall, name: str, statement: Json) -> Grants:
     """Raises: SqsError if grants cannot express the statement."""
     if extra := statement.keys() - {"Sid", "Effect", "Principal", "Action", "Resource"}:
         raise _unenforceable(f"it has a {min(extra)}")
@@ -154,7 +154,7 @@ def _grants_of(call: Call, name: str, statement: Json) -> Grants:
     return {(user[1] or user[2] or user[3], each) for user in users for each in permissions}
 
 
-def _granted(call: Call, name: str, statements: Iterable[Json]) -> Grants:
+def _granted(call: SqsCall, name: str, statements: Iterable[Json]) -> Grants:
     """What stored statements have granted. Some may date from when the cluster was open."""
     grants: Grants = set()
     for statement in statements if call.user else ():
@@ -163,14 +163,14 @@ def _granted(call: Call, name: str, statements: Iterable[Json]) -> Grants:
     return grants
 
 
-async def _users(call: Call) -> dict[str | None, User]:
+async def _users(call: SqsCall) -> dict[str | None, User]:
     """Raises: AccessDenied unless the caller is an administrator."""
     if not (await call.client.whoami()).may("admin"):
         raise AccessDenied("changing a queue's permissions needs the admin permission")
     return {user.name: user for user in await call.client.list_users()}
 
 
-async def _admit(call: Call, name: str, statements: list[Json]) -> Grants:
+async def _admit(call: SqsCall, name: str, statements: list[Json]) -> Grants:
     """The grants for new statements; none in an open cluster. Raises: SqsError, AccessDenied."""
     if not statements:
         return set()
@@ -185,22 +185,22 @@ async def _admit(call: Call, name: str, statements: list[Json]) -> Grants:
     return {(user, each) for user, each in grants if not users[user].may("admin")}
 
 
-def warn_if_open(call: Call) -> None:
+def warn_if_open(call: SqsCall) -> None:
     if call.user is None:
         call.warning = "The policy is stored but not enforced: the cluster has no users."
 
 
-async def admit(call: Call, name: str, text: str) -> Grants:
+async def admit(call: SqsCall, name: str, text: str) -> Grants:
     """The grants for a new policy of the queue `name`. Raises: SqsError, AccessDenied."""
     return await _admit(call, name, _statements(_decode(text)) if text else [])
 
 
-async def grant(call: Call, name: str, grants: Grants) -> None:
+async def grant(call: SqsCall, name: str, grants: Grants) -> None:
     for user, permission in sorted(grants):
         await call.client.grant(user, [permission], queues=name)
 
 
-async def revoke_except(call: Call, queue: Queue, kept: Grants) -> None:
+async def revoke_except(call: SqsCall, queue: SqsQueue, kept: Grants) -> None:
     """Revoke what the queue's policy has granted. Raises: AccessDenied."""
     unneeded = _granted(call, queue.name, _all_statements(call, queue)) - kept
     users = await _users(call) if unneeded else {}
@@ -222,7 +222,7 @@ class _Add(_Remove):
     principals: list[str] = msgspec.field(name="AWSAccountIds")
 
 
-async def add_permission(call: Call, request: _Add) -> None:
+async def add_permission(call: SqsCall, request: _Add) -> None:
     queue = await call.queue(request.queue_url)
     names = (request.label, *(request.principals or [""]))
     if not all(re.fullmatch(r"[A-Za-z0-9_.@-]{1,80}", name) for name in names):
@@ -245,7 +245,7 @@ async def add_permission(call: Call, request: _Add) -> None:
     await grant(call, queue.name, grants)
 
 
-async def remove_permission(call: Call, request: _Remove) -> None:
+async def remove_permission(call: SqsCall, request: _Remove) -> None:
     queue = await call.queue(request.queue_url)
     statements = _all_statements(call, queue)
     others = [each for each in statements if each.get("Sid") != request.label]

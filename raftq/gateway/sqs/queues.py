@@ -14,11 +14,11 @@ from raftq.gateway.sqs.call import (
     MANAGED_SSE,
     MAX_MESSAGE_BYTES,
     RESERVED,
-    Call,
     Json,
-    Queue,
     QueueRequest,
-    Shape,
+    RequestShape,
+    SqsCall,
+    SqsQueue,
 )
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
 
@@ -34,13 +34,13 @@ _BAD_NAME: Final = (
 _MODIFIED: Final = RESERVED + "LastModifiedTimestamp"
 
 
-class _Create(Shape):
+class _Create(RequestShape):
     queue_name: str
     attributes: dict[str, str] = msgspec.field(default_factory=dict)
     tags: dict[str, str] = msgspec.field(default_factory=dict, name="tags")
 
 
-async def create_queue(call: Call, request: _Create) -> Json:
+async def create_queue(call: SqsCall, request: _Create) -> Json:
     name = request.queue_name
     if not _NAME.fullmatch(name):
         raise invalid(_BAD_NAME)
@@ -70,7 +70,9 @@ async def create_queue(call: Call, request: _Create) -> Json:
     return {"QueueUrl": call.url(name)}
 
 
-async def _create(call: Call, request: _Create, values: dict[str, str], *, is_fifo: bool) -> None:
+async def _create(
+    call: SqsCall, request: _Create, values: dict[str, str], *, is_fifo: bool
+) -> None:
     name, settings = request.queue_name, call.settings
     defaults = {"MessageRetentionPeriod": str(attributes.DEFAULT_RETENTION), redrive.POLICY: ""}
     if settings.encrypt_by_default and settings.has_key(name):
@@ -102,18 +104,18 @@ async def _create(call: Call, request: _Create, values: dict[str, str], *, is_fi
     call.cache.clear()
 
 
-class _GetUrl(Shape):
+class _GetUrl(RequestShape):
     queue_name: str
     owner: str | None = msgspec.field(default=None, name="QueueOwnerAWSAccountId")
 
 
-async def get_queue_url(call: Call, request: _GetUrl) -> Json:
+async def get_queue_url(call: SqsCall, request: _GetUrl) -> Json:
     if request.owner not in (None, call.settings.account) or "/" in request.queue_name:
         raise QueueNotFound
     return {"QueueUrl": call.url((await call.queue(request.queue_name)).name)}
 
 
-async def delete_queue(call: Call, request: QueueRequest) -> None:
+async def delete_queue(call: SqsCall, request: QueueRequest) -> None:
     queue = await call.queue(request.queue_url)
     if queue.dead_letter_queue and not queue.config.get("protected"):
         # Otherwise raftq would move the remaining messages there.
@@ -122,7 +124,7 @@ async def delete_queue(call: Call, request: QueueRequest) -> None:
     call.cache.clear()
 
 
-async def purge_queue(call: Call, request: QueueRequest) -> None:
+async def purge_queue(call: SqsCall, request: QueueRequest) -> None:
     queue = await call.queue(request.queue_url)
     # The second pass catches leases that timed out between the first two steps.
     for purge in (call.client.purge_queue, call.client.purge_leases, call.client.purge_queue):
@@ -133,7 +135,7 @@ class _GetAttributes(QueueRequest):
     attribute_names: tuple[str, ...] = ()
 
 
-async def get_queue_attributes(call: Call, request: _GetAttributes) -> Json:
+async def get_queue_attributes(call: SqsCall, request: _GetAttributes) -> Json:
     queue = await call.queue(request.queue_url)
     names = frozenset(request.attribute_names)
     if names - attributes.NAMES:
@@ -152,7 +154,7 @@ class _SetAttributes(QueueRequest):
     attributes: dict[str, str]
 
 
-async def set_queue_attributes(call: Call, request: _SetAttributes) -> None:
+async def set_queue_attributes(call: SqsCall, request: _SetAttributes) -> None:
     queue = await call.queue(request.queue_url)
     values = attributes.normalize(request.attributes, is_fifo=queue.is_fifo, is_new=False)
     if values.get("FifoQueue") == "true" and not queue.is_fifo:
@@ -174,7 +176,9 @@ async def set_queue_attributes(call: Call, request: _SetAttributes) -> None:
     await permissions.grant(call, queue.name, grants)
 
 
-async def _changed_options(call: Call, queue: Queue, values: dict[str, str]) -> dict[str, Any]:
+async def _changed_options(
+    call: SqsCall, queue: SqsQueue, values: dict[str, str]
+) -> dict[str, Any]:
     """Also prepares the queue's dead-letter queues for these options."""
     policy = values.get(redrive.POLICY, "")
     target = await redrive.target_of(call, queue.name, policy, is_fifo=queue.is_fifo)
@@ -195,7 +199,7 @@ async def _changed_options(call: Call, queue: Queue, values: dict[str, str]) -> 
     return options
 
 
-class _Page(Shape, kw_only=True):
+class _Page(RequestShape, kw_only=True):
     next_token: str = ""
     max_results: int | None = None
 
@@ -208,7 +212,7 @@ class _ListSources(_Page):
     queue_url: str
 
 
-def _page(call: Call, names: Iterable[str], request: _Page) -> tuple[list[str], Json]:
+def _page(call: SqsCall, names: Iterable[str], request: _Page) -> tuple[list[str], Json]:
     """A page's URLs and its token, which is the last name in hexadecimal."""
     check_range("MaxResults", request.max_results, 1, MAX_RESULTS)
     try:
@@ -221,14 +225,14 @@ def _page(call: Call, names: Iterable[str], request: _Page) -> tuple[list[str], 
     return [call.url(name) for name in page], _unless_empty("NextToken", token)
 
 
-async def list_queues(call: Call, request: _List) -> Json:
+async def list_queues(call: SqsCall, request: _List) -> Json:
     queues = [each for each in await call.client.list_queues() if each.state != "deleting"]
     names = [each.name for each in queues if each.name.startswith(request.queue_name_prefix)]
     urls, token = _page(call, names, request)
     return _unless_empty("QueueUrls", urls) | token
 
 
-async def list_dead_letter_source_queues(call: Call, request: _ListSources) -> Json:
+async def list_dead_letter_source_queues(call: SqsCall, request: _ListSources) -> Json:
     urls, token = _page(call, await call.sources_of(await call.queue(request.queue_url)), request)
     return {"queueUrls": urls, **token}
 
@@ -241,7 +245,7 @@ class _Untag(QueueRequest):
     tag_keys: list[str]
 
 
-def _tags(queue: Queue) -> dict[str, str]:
+def _tags(queue: SqsQueue) -> dict[str, str]:
     return {key: text for key, text in queue.labels.items() if not key.startswith(RESERVED)}
 
 
@@ -258,11 +262,11 @@ def _check_tags(tags: Mapping[str, str]) -> None:
             )
 
 
-async def list_queue_tags(call: Call, request: QueueRequest) -> Json:
+async def list_queue_tags(call: SqsCall, request: QueueRequest) -> Json:
     return _unless_empty("Tags", _tags(await call.queue(request.queue_url)))
 
 
-async def tag_queue(call: Call, request: _Tag) -> None:
+async def tag_queue(call: SqsCall, request: _Tag) -> None:
     queue = await call.queue(request.queue_url)
     if not request.tags:
         raise missing("Tags")
@@ -270,7 +274,7 @@ async def tag_queue(call: Call, request: _Tag) -> None:
     await call.client.update_labels(queue.name, {**request.tags})
 
 
-async def untag_queue(call: Call, request: _Untag) -> None:
+async def untag_queue(call: SqsCall, request: _Untag) -> None:
     queue = await call.queue(request.queue_url)
     if not request.tag_keys:
         raise missing("TagKeys")

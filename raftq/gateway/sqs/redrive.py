@@ -13,7 +13,7 @@ import msgspec
 
 from raftq.errors import QueueNotFound
 from raftq.gateway.sqs import documents
-from raftq.gateway.sqs.call import RESERVED, Call, Queue, fetch
+from raftq.gateway.sqs.call import RESERVED, SqsCall, SqsQueue, fetch
 from raftq.gateway.sqs.errors import SqsError, invalid_value
 
 POLICY: Final = "RedrivePolicy"
@@ -71,7 +71,7 @@ def normalize(name: str, text: str, *, is_new: bool) -> str:
     return msgspec.json.encode(policy).decode()
 
 
-def describe(call: Call, queue: Queue) -> dict[str, str]:
+def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
     values = {}
     if queue.dead_letter_queue:
         arn = (queue.setting(_ARN_PREFIX) or call.arn("")) + queue.dead_letter_queue
@@ -82,12 +82,12 @@ def describe(call: Call, queue: Queue) -> dict[str, str]:
     return values
 
 
-def _stored_words(queue: Queue) -> list[str]:
+def _stored_words(queue: SqsQueue) -> list[str]:
     """The redrive permission followed by queue names, or nothing."""
     return " ".join(queue.settings(f"{ALLOW}:").values()).split()
 
 
-def _words(call: Call, text: str) -> list[str]:
+def _words(call: SqsCall, text: str) -> list[str]:
     policy = _decode(ALLOW, text, _Allow)
     names = [call.name_in_arn(arn) for arn in policy.source_queue_arns or ()]
     are_names = all(re.fullmatch(r"[\w.-]{1,80}", name, re.ASCII) for name in names)
@@ -97,12 +97,12 @@ def _words(call: Call, text: str) -> list[str]:
     return [policy.redrive_permission, *names]
 
 
-def _allow_text(call: Call, words: list[str]) -> str:
+def _allow_text(call: SqsCall, words: list[str]) -> str:
     arns = {"sourceQueueArns": [call.arn(name) for name in words[1:]]} if words[1:] else {}
     return json.dumps({"redrivePermission": words[0], **arns}, separators=(",", ":"))
 
 
-def _given_text(call: Call, queue: Queue, words: list[str]) -> str:
+def _given_text(call: SqsCall, queue: SqsQueue, words: list[str]) -> str:
     """The policy as it was given, unless an older gateway has changed it since."""
     try:
         text = documents.read(queue, _ALLOW_TEXT)
@@ -111,7 +111,9 @@ def _given_text(call: Call, queue: Queue, words: list[str]) -> str:
         return ""
 
 
-def labels_for(call: Call, queue: Queue | None, values: Mapping[str, str]) -> dict[str, str | None]:
+def labels_for(
+    call: SqsCall, queue: SqsQueue | None, values: Mapping[str, str]
+) -> dict[str, str | None]:
     """The label changes that normalized attributes stand for."""
     labels: dict[str, str | None] = {}
     if (text := values.get(POLICY)) is not None:
@@ -127,7 +129,7 @@ def labels_for(call: Call, queue: Queue | None, values: Mapping[str, str]) -> di
     return labels
 
 
-async def target_of(call: Call, source: str, text: str, *, is_fifo: bool) -> Queue | None:
+async def target_of(call: SqsCall, source: str, text: str, *, is_fifo: bool) -> SqsQueue | None:
     """The dead-letter queue that a normalized RedrivePolicy names. Raises: SqsError."""
     if not text:
         return None
@@ -145,7 +147,7 @@ async def target_of(call: Call, source: str, text: str, *, is_fifo: bool) -> Que
     return target
 
 
-def options_for(text: str, target: Queue | None) -> dict[str, Any]:
+def options_for(text: str, target: SqsQueue | None) -> dict[str, Any]:
     """The queue options that a normalized RedrivePolicy stands for."""
     if target is None:
         return {"dead_letter_queue": None, "delivery_limit": None}

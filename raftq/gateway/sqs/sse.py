@@ -2,7 +2,7 @@
 
 raftq's option `encrypted` is fixed, and must be the same for a queue and its dead-letter queue. In SQS
 neither holds. So on a queue without that option, the gateway encrypts and marks each body itself
-(`Call.stored_body`), and receivers decrypt the marked ones (`raftq.client.encryption`).
+(`SqsCall.stored_body`), and receivers decrypt the marked ones (`raftq.client.encryption`).
 """
 
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from typing import Final
 
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
 from raftq.errors import AccessDenied, QueueNotFound
-from raftq.gateway.sqs.call import KMS_KEY, MANAGED_SSE, Call, Queue, fetch
+from raftq.gateway.sqs.call import KMS_KEY, MANAGED_SSE, SqsCall, SqsQueue, fetch
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
 
 KEY_REUSE: Final = "KmsDataKeyReusePeriodSeconds"
@@ -31,7 +31,7 @@ def complete(values: Mapping[str, str]) -> dict[str, str]:
     return {**values, KMS_KEY: ""} if values.get(MANAGED_SSE) == "true" else {**values}
 
 
-def describe(queue: Queue) -> dict[str, str]:
+def describe(queue: SqsQueue) -> dict[str, str]:
     values = {MANAGED_SSE: queue.setting(MANAGED_SSE) or str(queue.is_encrypted).lower()}
     key, reuse = queue.setting(KMS_KEY), queue.setting(KEY_REUSE) or DEFAULT_KEY_REUSE
     if key:
@@ -41,7 +41,7 @@ def describe(queue: Queue) -> dict[str, str]:
     return values
 
 
-def is_requested(call: Call, name: str, values: Mapping[str, str]) -> bool:
+def is_requested(call: SqsCall, name: str, values: Mapping[str, str]) -> bool:
     """Whether attributes switch encryption on. Raises: SqsError if the gateway has no key."""
     attribute = KMS_KEY if values.get(KMS_KEY) else MANAGED_SSE
     if attribute == MANAGED_SSE and values.get(MANAGED_SSE) != "true":
@@ -51,15 +51,15 @@ def is_requested(call: Call, name: str, values: Mapping[str, str]) -> bool:
     return True
 
 
-async def waiting_sources(call: Call, name: str) -> list[Queue]:
+async def waiting_sources(call: SqsCall, name: str) -> list[SqsQueue]:
     """The queues that still name a deleted dead-letter queue. Its successor must take their messages."""
     if not call.settings.has_key(name):
         return []
-    queues = map(Queue, await call.client.list_queues())
+    queues = map(SqsQueue, await call.client.list_queues())
     return [each for each in queues if each.dead_letter_queue == name]
 
 
-def is_native(call: Call, name: str, linked: Queue | None, *, is_wanted: bool) -> bool:
+def is_native(call: SqsCall, name: str, linked: SqsQueue | None, *, is_wanted: bool) -> bool:
     """Whether a new queue gets raftq's option `encrypted`. `linked` is its dead-letter queue or a source."""
     settings = call.settings
     if name in settings.encryption_keys:  # A client with such a key refuses to send plain text.
@@ -75,7 +75,7 @@ def stored_size(size: int, *, is_encrypted: bool, is_marked: bool) -> int:
     return size + overhead
 
 
-async def prepare_targets(call: Call, name: str | None, size: int, *, is_marked: bool) -> None:
+async def prepare_targets(call: SqsCall, name: str | None, size: int, *, is_marked: bool) -> None:
     """Let the chain of dead-letter queues that starts at `name` take a source's messages.
 
     Args:
@@ -84,7 +84,7 @@ async def prepare_targets(call: Call, name: str | None, size: int, *, is_marked:
         size: The source's `max_message_bytes`.
         is_marked: Whether the source may hold marked bodies.
     """
-    chain: dict[str, Queue] = {}
+    chain: dict[str, SqsQueue] = {}
     while name and name not in chain:
         try:
             target = chain[name] = await fetch(call.client, name)
@@ -99,7 +99,7 @@ async def prepare_targets(call: Call, name: str | None, size: int, *, is_marked:
             await call.client.update_queue(target.name, max_message_bytes=size)
 
 
-def require_sqs_queue(queue: Queue) -> None:
+def require_sqs_queue(queue: SqsQueue) -> None:
     """Native consumers look for marked bodies only on queues that a gateway created."""
     if not queue.is_from_gateway:
         raise bad_attribute(

@@ -16,7 +16,7 @@ _REPLAY_SECONDS: Final = 20
 _MAX_REPLAYS: Final = 2
 
 
-class History:
+class ReplayLimiter:
     """Limits the number and duration of replays."""
 
     def __init__(self, settings: Settings) -> None:

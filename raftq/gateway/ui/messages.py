@@ -11,7 +11,7 @@ from uuid import uuid4
 from raftq.client.browse import FINISHED, WAITING, Browser, Page, Peeked, Position
 from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument
-from raftq.gateway.sqs.call import Queue
+from raftq.gateway.sqs.call import SqsQueue
 from raftq.gateway.sqs.messages import message_id, original_id
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.forms import integer
@@ -41,7 +41,7 @@ _MESSAGE_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _Matcher = Callable[[Peeked], Awaitable[bool]]
 
 
-def _position(text: str, queue: Queue) -> Position:
+def _position(text: str, queue: SqsQueue) -> Position:
     if (match := _POSITION.fullmatch(text)) is None:
         raise InvalidArgument(
             f"{text!r:.60} is neither an SQS message id nor a partition and offset such as 0:42"
@@ -113,7 +113,7 @@ async def page(visit: Visit, params: Params) -> Context:
 
 
 async def _find(
-    visit: Visit, queue: Queue, subscription: str, wanted: str, start: Position
+    visit: Visit, queue: SqsQueue, subscription: str, wanted: str, start: Position
 ) -> Page:
     """The message with an SQS id, or at a position. A search for an id continues from `start`."""
     browser, everything = Browser(visit.client, queue.name, subscription), VIEWS["log"][1]
@@ -148,7 +148,7 @@ async def _find(
     return page
 
 
-async def _recent_position(visit: Visit, queue: Queue, wanted: str) -> Position | None:
+async def _recent_position(visit: Visit, queue: SqsQueue, wanted: str) -> Position | None:
     """An id is a hash of a position, so the newest messages can be tried without reading them."""
     [stats] = await visit.client.queue_stats(queue.name)
     if stats.unavailable_partitions:
@@ -196,7 +196,7 @@ def _attributes(text: str) -> dict[str, str]:
     return attributes
 
 
-def _sent_url(queue: Queue, sent: str, *, is_duplicate: bool) -> str:
+def _sent_url(queue: SqsQueue, sent: str, *, is_duplicate: bool) -> str:
     return queue_url(queue.name, "send", sent=sent) + "&duplicate=1" * is_duplicate
 
 

@@ -14,7 +14,7 @@ from raftq.errors import (
     UnsupportedVersion,
 )
 from raftq.gateway.settings import ANY_QUEUE
-from raftq.gateway.sqs.call import Queue
+from raftq.gateway.sqs.call import SqsQueue
 from raftq.gateway.ui.forms import require_confirmation
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.queue_settings import (
@@ -125,7 +125,7 @@ async def _limit_new_queue(visit: Visit, name: str, options: Options) -> None:
 
 async def _editable(visit: Visit, name: str) -> tuple[str, list[Setting], Options]:
     summary = await visit.client.get_queue(name)
-    queue = Queue(summary)
+    queue = SqsQueue(summary)
     can_switch = (
         queue.is_from_gateway and not queue.is_encrypted and visit.call.settings.has_key(name)
     )

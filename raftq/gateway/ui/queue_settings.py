@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.errors import InvalidArgument
-from raftq.gateway.sqs.call import RESERVED, Queue
+from raftq.gateway.sqs.call import RESERVED, SqsQueue
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.rates import exact_rate, parse_rate
 
@@ -161,7 +161,7 @@ SQS_DEFAULTS: Final[Options] = {"message_ttl": 4 * 86_400, "delivery_limit": Non
 TYPES: Final = {"standard": "SQS standard", "fifo": "SQS FIFO", "native": "Native"}
 
 
-def type_of(queue: Queue) -> str:
+def type_of(queue: SqsQueue) -> str:
     """One of `TYPES`, by how the queue was created."""
     if not queue.is_from_gateway:
         return "native"
@@ -183,7 +183,7 @@ def applicable(kind: str) -> list[Setting]:
 
 def values_of(summary: QueueSummary) -> Options:
     """The value of every setting, with the defaults."""
-    queue = Queue(summary)
+    queue = SqsQueue(summary)
     values: Options = {each.name: each.default for each in SETTINGS} | dict(summary.options)
     if type_of(queue) != "native":
         values["max_message_bytes"] = queue.max_message_bytes
@@ -195,7 +195,7 @@ def values_of(summary: QueueSummary) -> Options:
     return values
 
 
-class Described(NamedTuple):
+class DescribedSettings(NamedTuple):
     """A queue's settings for reading."""
 
     kind: str
@@ -203,16 +203,16 @@ class Described(NamedTuple):
     tags: dict[str, str]
 
 
-def describe(description: QueueDescription) -> Described:
+def describe(description: QueueDescription) -> DescribedSettings:
     """The basic settings, and the others that differ from their defaults."""
     count = len(description.partitions)
     summary = QueueSummary(description.name, description.id, description.config, count, "")
-    queue = Queue(summary)
+    queue = SqsQueue(summary)
     tags = {key: text for key, text in queue.labels.items() if not key.startswith(RESERVED)}
-    return Described(TYPES[type_of(queue)], list(_rows(queue, values_of(summary))), tags)
+    return DescribedSettings(TYPES[type_of(queue)], list(_rows(queue, values_of(summary))), tags)
 
 
-def _rows(queue: Queue, values: Options) -> Iterator[tuple[str, str]]:
+def _rows(queue: SqsQueue, values: Options) -> Iterator[tuple[str, str]]:
     basic = [each.name for each in applicable(type_of(queue)) if each.is_basic]
     for each in (*SETTINGS, *_SHOWN_ONLY):
         value = values.pop(each.name, each.default)

@@ -43,10 +43,10 @@ from raftq.gateway.ui.forms import (
     read_form,
     return_path,
 )
-from raftq.gateway.ui.history import History
+from raftq.gateway.ui.history import ReplayLimiter
 from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import Sampler
-from raftq.gateway.ui.sessions import SESSION_SECONDS, Sessions
+from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, Reveal, Visit, visit_of
 from raftq.tasks import cancel_all
 
@@ -103,7 +103,7 @@ class Dashboard:
         self._settings = settings
         self._prefix = settings.public_path
         self._clients = clients
-        self._sessions = Sessions(clients)
+        self._sessions = VisitorSessions(clients)
         self._keyring = Keyring(settings.encryption_keys, RealEntropy())
         self._sampler = Sampler(clients, shared_directory)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -118,11 +118,11 @@ class Dashboard:
                 await cancel_all(self._tasks)
 
     def routes(self) -> list[BaseRoute]:
-        history = History(self._settings)
+        history = ReplayLimiter(self._settings)
         roots = dict.fromkeys((f"{self._prefix}/ui", "/ui"))
         return [route for root in roots for route in self._routes(root, history)]
 
-    def _routes(self, root: str, history: History) -> list[BaseRoute]:
+    def _routes(self, root: str, history: ReplayLimiter) -> list[BaseRoute]:
         def route(method: str, path: str, handler: _Handler, limit: int = MAX_FORM_BYTES) -> Route:
             return Route(root + path, partial(self._handle, handler, limit), methods=[method])
 

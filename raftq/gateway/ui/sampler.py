@@ -15,7 +15,7 @@ from typing import IO, Final
 from raftq.client.administration.stats import QueueStats
 from raftq.errors import RaftqError
 from raftq.gateway.clients import Clients
-from raftq.gateway.ui.samples import COARSE_SECONDS, FINE_SECONDS, Point, Samples
+from raftq.gateway.ui.samples import COARSE_SECONDS, FINE_SECONDS, Point, SampleStore
 from raftq.observability.logs import logger
 
 _TIMEOUT_SECONDS: Final = 15.0
@@ -31,7 +31,7 @@ class Sampler:
     def __init__(self, clients: Clients, directory: Path | None) -> None:
         self._clients = clients
         self._directory = directory
-        self._samples: Samples
+        self._samples: SampleStore
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -40,7 +40,7 @@ class Sampler:
             if self._directory is not None:
                 lock = stack.enter_context((self._directory / "samples.lock").open("ab"))
                 path = self._directory / "samples.sqlite"
-            self._samples = Samples(path)
+            self._samples = SampleStore(path)
             stack.callback(self._samples.close)
             task = asyncio.create_task(self._run(lock))
             try:

@@ -68,7 +68,7 @@ WHERE step = :step AND time = :time AND queue = wanted.value
 """
 
 
-class Samples:
+class SampleStore:
     """The stored figures. Methods block, and may be called from any thread."""
 
     def __init__(self, path: Path | None = None) -> None:

@@ -28,7 +28,7 @@ _SUPPLIED: Final = "supplied."
 """Prefix of a cookie whose token the user typed in. Logging out does not revoke it."""
 
 
-class Session(NamedTuple):
+class VisitorSession(NamedTuple):
     """The visitor of one request. The token is empty on an open cluster."""
 
     client: AsyncClient
@@ -38,7 +38,7 @@ class Session(NamedTuple):
     """Whether the visitor typed the token in, so that it outlives the session."""
 
 
-class Sessions:
+class VisitorSessions:
     """Creates, opens and ends sessions."""
 
     def __init__(self, clients: Clients) -> None:
@@ -80,7 +80,9 @@ class Sessions:
                     await session.client.revoke_token(cookie)
 
     @asynccontextmanager
-    async def open(self, cookie: str, *, status_only: bool = False) -> AsyncIterator[Session]:
+    async def open(
+        self, cookie: str, *, status_only: bool = False
+    ) -> AsyncIterator[VisitorSession]:
         """Raises: AuthenticationFailed if the cluster has users and the cookie is not valid.
 
         Without a quorum, nodes serve the status but not `whoami`; `status_only` tolerates that.
@@ -98,7 +100,7 @@ class Sessions:
                 if not status_only:
                     raise
                 user = NOBODY if lacks_leader(await client.status()) else await client.whoami()
-            yield Session(client, user, token, bool(token) and cookie.startswith(_SUPPLIED))
+            yield VisitorSession(client, user, token, bool(token) and cookie.startswith(_SUPPLIED))
 
     async def _is_open(self) -> bool:
         try:

@@ -7,7 +7,7 @@ from starlette.exceptions import HTTPException
 
 from raftq.errors import InvalidArgument
 from raftq.gateway.ui.forms import integer, require_confirmation
-from raftq.gateway.ui.sessions import Sessions
+from raftq.gateway.ui.sessions import VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, Reveal, Visit
 from raftq.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS
 
@@ -115,7 +115,7 @@ async def account(visit: Visit, _params: Params) -> Context:
     return {}
 
 
-async def change_own_password(sessions: Sessions, visit: Visit, params: Params) -> str:
+async def change_own_password(sessions: VisitorSessions, visit: Visit, params: Params) -> str:
     """Needs the current password, so that a stolen session cannot take over the user."""
     name, current = visit.user.name or "", params.get("current", "")
     await sessions.change_password(name, current=current, new=_new_password(params))

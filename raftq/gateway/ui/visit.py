@@ -12,9 +12,9 @@ from raftq.client.encryption import Keyring
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.gateway.clients import Clients
 from raftq.gateway.settings import Settings
-from raftq.gateway.sqs.call import Call, Json, QueueCache
+from raftq.gateway.sqs.call import Json, QueueCache, SqsCall
 from raftq.gateway.sqs.requests import OPERATIONS
-from raftq.gateway.ui.sessions import Session
+from raftq.gateway.ui.sessions import VisitorSession
 from raftq.security.permissions import User
 
 Context = dict[str, Any]
@@ -35,7 +35,7 @@ class Visit:
     client: AsyncClient
     user: User
     token: str
-    call: Call
+    call: SqsCall
 
     def require(self, permission: str, queue: str | None = None) -> None:
         """Refuse a form that could not be submitted. Raises: AccessDenied."""
@@ -54,7 +54,7 @@ class Visit:
 
 
 def visit_of(
-    session: Session,
+    session: VisitorSession,
     settings: Settings,
     clients: Clients,
     keyring: Keyring,
@@ -72,7 +72,7 @@ def visit_of(
         tokens = await clients.own.list_tokens(session.user.name)
         return any(each.id == session.token.partition(".")[0] for each in tokens)
 
-    call = Call(
+    call = SqsCall(
         settings=settings,
         keyring=keyring,
         cache=QueueCache(),

@@ -24,7 +24,7 @@ from raftq.host.transport.peers import Handshake
 from raftq.limits import SECOND
 from raftq.storage import small_file
 from raftq.wire import cbor
-from raftq.wire.handshake import Expected, Generation, Lineage
+from raftq.wire.handshake import DirectoryGeneration, DirectoryLineage, ExpectedMember
 
 REFUSED: Final = "refused"
 
@@ -72,18 +72,20 @@ class CopyGuard:
         self.is_unused_rival = False
         """The node stopped as a rival cluster that holds nothing; it may start again at once."""
 
-    def lineage(self, node: str, *, is_probe: bool = False) -> Lineage | None:
+    def lineage(self, node: str, *, is_probe: bool = False) -> DirectoryLineage | None:
         """What this node adds to its handshake with `node`."""
         identity = self._links.identity
         if identity.state != "active" or not levels.LINEAGE.at(identity.level):
             return None
         member = identity.member(node)
-        expects = Expected(node, member.host, member.port, member.incarnation) if member else None
+        expects = (
+            ExpectedMember(node, member.host, member.port, member.incarnation) if member else None
+        )
         seen = self._seen(member.incarnation) if member else None
         linked = self._links.link(node).run if member else 0
-        return Lineage(self._run, self._store.history, expects, seen, linked, is_probe)
+        return DirectoryLineage(self._run, self._store.history, expects, seen, linked, is_probe)
 
-    def _seen(self, incarnation: int) -> Generation | None:
+    def _seen(self, incarnation: int) -> DirectoryGeneration | None:
         return self._store.seen(incarnation, len(self._links.identity.former))
 
     def warnings(self) -> list[str]:
@@ -119,7 +121,7 @@ class CopyGuard:
 
     # --- This node -----------------------------------------------------------------------------
 
-    def _about_this(self, peer: Handshake) -> Lineage | None:
+    def _about_this(self, peer: Handshake) -> DirectoryLineage | None:
         """The peer's lineage, if it refers to this data directory."""
         theirs, identity = peer.lineage, self._links.identity
         if theirs is None or theirs.expects is None or peer.cluster != identity.cluster:

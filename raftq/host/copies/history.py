@@ -6,9 +6,9 @@ enough would overtake its original.
 
 from typing import Final
 
-from raftq.wire.handshake import RUNS_MAX, Generation
+from raftq.wire.handshake import RUNS_MAX, DirectoryGeneration
 
-History = tuple[Generation, ...]
+History = tuple[DirectoryGeneration, ...]
 
 EMPTY: Final[History] = ()
 
@@ -17,10 +17,10 @@ def advanced(history: History, run: int) -> History:
     """The history after the next generation, which belongs to `run`."""
     number = history[-1].number + 1 if history else 1
     earlier = history[:-1] if history and history[-1].run == run else history
-    return (*earlier, Generation(run, number))[-RUNS_MAX:]
+    return (*earlier, DirectoryGeneration(run, number))[-RUNS_MAX:]
 
 
-def includes(history: History, seen: Generation | None) -> bool:
+def includes(history: History, seen: DirectoryGeneration | None) -> bool:
     """Whether the directory has everything that it had when a peer saw it at `seen`."""
     if seen is None:
         return True

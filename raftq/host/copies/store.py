@@ -16,7 +16,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.env import Disk, File
 from raftq.host.copies.history import EMPTY, History
-from raftq.wire.handshake import RUNS_MAX, Generation
+from raftq.wire.handshake import RUNS_MAX, DirectoryGeneration
 
 PATH: Final = "generations"
 
@@ -32,7 +32,7 @@ class _Peer(NamedTuple):
     slot: int
     recoveries: int
     """How often the cluster had been recovered from quorum loss. A recovery voids the record."""
-    generation: Generation
+    generation: DirectoryGeneration
 
 
 class GenerationStore:
@@ -52,14 +52,14 @@ class GenerationStore:
         for position in _HISTORY_POSITIONS:
             if values := _decode(_HISTORY, data, position):
                 pairs = zip(values[1::2], values[2::2], strict=True)
-                history = tuple(Generation(*pair) for pair in pairs)[: values[0]]
+                history = tuple(DirectoryGeneration(*pair) for pair in pairs)[: values[0]]
                 if history and (not self.history or history[-1].number > self.history[-1].number):
                     self.history = history
         for slot, position in enumerate(range(_PEERS_POSITION, len(data), _PEER_BYTES)):
             if values := _decode(_PEER, data, position):
-                self._peers[values[0]] = _Peer(slot, values[1], Generation(*values[2:]))
+                self._peers[values[0]] = _Peer(slot, values[1], DirectoryGeneration(*values[2:]))
 
-    def seen(self, incarnation: int, recoveries: int) -> Generation | None:
+    def seen(self, incarnation: int, recoveries: int) -> DirectoryGeneration | None:
         """The last generation that a peer's data directory announced."""
         peer = self._peers.get(incarnation)
         return peer.generation if peer and peer.recoveries == recoveries else None
@@ -72,7 +72,11 @@ class GenerationStore:
         self.history = history
 
     def write_seen(
-        self, incarnation: int, recoveries: int, generation: Generation, members: Collection[int]
+        self,
+        incarnation: int,
+        recoveries: int,
+        generation: DirectoryGeneration,
+        members: Collection[int],
     ) -> None:
         """`members` are the incarnations whose records must stay. Kept in memory in any case."""
         if incarnation in self._peers:

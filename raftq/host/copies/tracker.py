@@ -16,7 +16,7 @@ from raftq.host.copies.store import GenerationStore
 from raftq.host.transport.links import Links
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
-from raftq.wire.handshake import Generation, decode_generation
+from raftq.wire.handshake import DirectoryGeneration, decode_generation
 
 ANNOUNCEMENT: Final = "generation"
 """The `do` of its BOOTSTRAP frame."""
@@ -42,7 +42,7 @@ class GenerationTracker:
         self._loop = loop
         self._run = run
         self._failed = failed
-        self._durable: Generation | None = None
+        self._durable: DirectoryGeneration | None = None
         self._is_outdated = True
         """The node has started or written since the last generation."""
         self._is_unsynced = False

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from raftq.env import Clock
-from raftq.host.delays.samples import Samples
+from raftq.host.delays.samples import DelaySamples
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.limits import DELAY_MEASURED_MICROS_MAX, SECOND, SLOW_MICROS
 
@@ -36,9 +36,9 @@ class LinkDelays:
 
     def __init__(self) -> None:
         self.is_up = False
-        self.pauses = Samples()
+        self.pauses = DelaySamples()
         """How much later than due the peer's next frame came."""
-        self.round_trips = Samples()
+        self.round_trips = DelaySamples()
         self.unanswered = 0
         """For how long the peer has been sending without responding to the probe: one is backlogged."""
         self.rate = 0
@@ -63,8 +63,8 @@ class DelayMonitor:
         self.loop = loop
         self.timing = tuning.timing
         self.slowdown = tuning.slowdown
-        self.syncs = Samples()
-        self.commits = Samples()
+        self.syncs = DelaySamples()
+        self.commits = DelaySamples()
         """Of this node's proposals, and of its requests whose responses came too late."""
         self.links: dict[str, LinkDelays] = {}
         self.lateness = 0
@@ -85,8 +85,8 @@ class DelayMonitor:
     def link(self, node: str) -> LinkDelays:
         return self.links.setdefault(node, LinkDelays())
 
-    def record(self, samples: Samples, micros: int) -> None:
-        """Add a duration that has just ended to one of this monitor's `Samples`."""
+    def record(self, samples: DelaySamples, micros: int) -> None:
+        """Add a duration that has just ended to one of this monitor's `DelaySamples`."""
         if micros < SLOW_MICROS:
             samples.add(micros, 0)
         else:

@@ -18,7 +18,7 @@ _MANY: Final = 16
 """Among this many slow samples, even the longest is no exception."""
 
 
-class Samples:
+class DelaySamples:
     """All times are in microseconds. Durations below `SLOW_MICROS` count as 0."""
 
     __slots__ = ("_latest", "_recurring", "_slow")

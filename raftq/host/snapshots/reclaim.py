@@ -16,7 +16,7 @@ from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros
 from raftq.limits import SECOND
 from raftq.machine import Retaining
-from raftq.storage.compaction import Blocked, DeadRangeFinder
+from raftq.storage.compaction import BlockedBytes, DeadRangeFinder
 
 FULL_INTERVAL_MICROS: Final = 1 * SECOND
 LOW_INTERVAL_MICROS: Final = 5 * SECOND
@@ -63,7 +63,7 @@ class SpaceReclaimer:
         if self.lift(blocked):
             self.advance_log()
 
-    def lift(self, blocked: Blocked) -> bool:
+    def lift(self, blocked: BlockedBytes) -> bool:
         """Request the snapshot and segment that compaction waits for, if that is worthwhile."""
         if blocked.dead_bytes < self._tuning.sizes.segment_bytes_first:
             return False  # Less than a new segment would cost.

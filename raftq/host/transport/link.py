@@ -22,7 +22,7 @@ OnResponse = Callable[[int, Buffer | RaftqError], None]
 """Receives the result of a forwarded request: (reply kind, body), or (ERROR, the error)."""
 
 
-class Connection(Protocol):
+class LinkConnection(Protocol):
     """The part of `PeerConnection` that a link uses."""
 
     @property
@@ -59,7 +59,7 @@ class Link:
         self.is_full = False
         """Whether the backlog exceeded `FULL_BYTES` at the connection's last write."""
         self._loop = loop
-        self._connection: Connection | None = None
+        self._connection: LinkConnection | None = None
         self._out: list[Buffer] = []
         self._out_bytes = 0
         """Bytes that `send` has added to `_out`."""
@@ -148,7 +148,7 @@ class Link:
         if out and self._connection is not None:
             self._connection.write(out)
 
-    def attach(self, connection: Connection, run: int = 0) -> None:
+    def attach(self, connection: LinkConnection, run: int = 0) -> None:
         assert self._connection is None, "drop the older connection first"
         self._connection = connection
         self.run = run
@@ -162,7 +162,7 @@ class Link:
         connection.abort("replaced by a newer connection")
         return self.detach(connection)
 
-    def detach(self, connection: Connection) -> bool:
+    def detach(self, connection: LinkConnection) -> bool:
         """Fail the requests in flight. False if `connection` is not the current one."""
         if self._connection is not connection:
             return False

@@ -8,7 +8,7 @@ from raftq.errors import ClusterMismatch
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.identity import UNKNOWN, Identity
 from raftq.host.roster import removal_text
-from raftq.host.transport.link import Connection, Link
+from raftq.host.transport.link import Link, LinkConnection
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.ids import GroupId, Micros, NodeIncarnation
 from raftq.limits import FEATURE_LEVEL
@@ -60,7 +60,7 @@ class Events(Protocol):
         """A handshake with a member failed because of a cluster mismatch or TLS."""
         ...
 
-    def lineage(self, node: str, *, is_probe: bool = False) -> handshake.Lineage | None:
+    def lineage(self, node: str, *, is_probe: bool = False) -> handshake.DirectoryLineage | None:
         """The data directory's history, for a handshake with `node`."""
         ...
 
@@ -97,7 +97,7 @@ class Peers:
         self._incarnations: dict[str, NodeIncarnation] = {}
         self._candidates: dict[str, tuple[NodeIncarnation, Micros]] = {}
         self._unknown_peer_at = NEVER
-        self.pending: PendingConnections[Connection] = PendingConnections()
+        self.pending: PendingConnections[LinkConnection] = PendingConnections()
         self.pending_limit = SMALL_PORT_CONNECTIONS // 2
         self.is_open = False
         """Whether handshakes become links. Until then the node only answers probes."""

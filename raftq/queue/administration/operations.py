@@ -199,7 +199,7 @@ def _dead_letter_in_steps(state: State, partition: Partition, now: int) -> bool:
         and each.reach(0, end, scheduled, most) < end
     ]
     for subscription in large:
-        subscription.start_sweep(sweeps.Progress(sweeps.DEAD_LETTER, now, end))
+        subscription.start_sweep(sweeps.SweepProgress(sweeps.DEAD_LETTER, now, end))
     state.watch_sweeps(partition)
     return bool(large)
 
@@ -293,7 +293,7 @@ def _join_in_steps(
     subscription.start = start
     subscription.finished.add(start, end)
     subscription.note_discarded(start, end, SETTLED_BEFORE)
-    subscription.start_sweep(sweeps.Progress(sweeps.JOIN, meta.log_time, end, cursor=start))
+    subscription.start_sweep(sweeps.SweepProgress(sweeps.JOIN, meta.log_time, end, cursor=start))
     state.watch_sweeps(partition)
 
 
@@ -373,7 +373,9 @@ def remove_subscription(
         end_subscription(state, partition, subscription, reason)
         return True
     state.touch(partition)
-    subscription.start_sweep(sweeps.Progress(sweeps.REMOVE, now, partition.next_offset, reason))
+    subscription.start_sweep(
+        sweeps.SweepProgress(sweeps.REMOVE, now, partition.next_offset, reason)
+    )
     state.watch_sweeps(partition)
     return False
 

@@ -8,7 +8,7 @@ from raftq.ids import Micros, Offset, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.queue.commands.forward import Shipment
 from raftq.queue.ordering.fair import FairQueue, KeyStats
-from raftq.queue.ordering.per_key import Blocked, PerKeyQueue
+from raftq.queue.ordering.per_key import BlockedMessages, PerKeyQueue
 from raftq.queue.state.dead_letters import DeadLetter
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -65,7 +65,7 @@ class SubscriptionStatus(NamedTuple):
     """The earliest visibility deadline."""
     holders: tuple[Holder, ...]
     """The sessions with the most messages in flight."""
-    blocked: Blocked | None = None
+    blocked: BlockedMessages | None = None
     """Set if there are ready messages, but each waits for an earlier one of its key."""
     limit: str = ""
     """The option that holds deliveries back: "paused", or a limit that has been reached."""
@@ -177,7 +177,7 @@ def _status(partition: Partition, subscription: Subscription) -> SubscriptionSta
     )
 
 
-def _blocked(partition: Partition, subscription: Subscription) -> Blocked | None:
+def _blocked(partition: Partition, subscription: Subscription) -> BlockedMessages | None:
     ready_queue = subscription.ready_queue
     if (
         not isinstance(ready_queue, PerKeyQueue | FairQueue)

@@ -25,7 +25,7 @@ from raftq.limits import AUDIT_BYTES_PER_PARTITION
 from raftq.machine import Applied, Bound, Kept, Meta, Moved
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.packing import OFFSET_MAX
-from raftq.queue.commands.retention import Expire, Outcome, ReleasedRange, ReleaseHistory
+from raftq.queue.commands.retention import Expire, OutcomeCount, ReleasedRange, ReleaseHistory
 from raftq.queue.consuming.settle import RETENTION
 from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import HistoryReleased, HoldSet, LogsExpired, no_partition
@@ -153,9 +153,9 @@ def _range(state: State, bound: Bound) -> ReleasedRange:
     return ReleasedRange(bound.queue, bound.partition, Offset(before), offset, outcomes)
 
 
-def _outcomes(partition: Partition, bound: int) -> tuple[Outcome, ...]:
+def _outcomes(partition: Partition, bound: int) -> tuple[OutcomeCount, ...]:
     return tuple(
-        Outcome(subscription.name, *found)
+        OutcomeCount(subscription.name, *found)
         for subscription in partition.subscriptions.values()
         for found in subscription.outcomes(partition.released, bound)
     )
@@ -240,7 +240,7 @@ def _expire(state: State, partition: Partition, bound: int, now: int) -> int:
         if state.level >= 3:
             stop = subscription.reach(0, floor, partition.scheduled.waiting, sweeps.STEP_SPANS)
         if stop < floor:
-            subscription.start_sweep(sweeps.Progress(sweeps.TRUNCATE, now, floor, cursor=stop))
+            subscription.start_sweep(sweeps.SweepProgress(sweeps.TRUNCATE, now, floor, cursor=stop))
             state.watch_sweeps(partition)
         gone = state.withdraw(partition, subscription, 0, stop)
         messages += partition.discard_all(subscription, gone, RETENTION)

@@ -46,7 +46,7 @@ from raftq.queue.state.dead_letters import QUEUE_DELETED, DeadSpan
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import PURGED, Partition
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
-from raftq.queue.state.sweeps import DONE, MEASURING, RUNNING, UNDECIDED, Progress
+from raftq.queue.state.sweeps import DONE, MEASURING, RUNNING, UNDECIDED, SweepProgress
 from raftq.queue.structures.deadlines import Deadline
 from raftq.queue.structures.ranges import union
 from raftq.queue.structures.spans import BOUNDS, Span
@@ -70,7 +70,7 @@ class _Step:
         state: State,
         partition: Partition,
         subscription: Subscription,
-        progress: Progress,
+        progress: SweepProgress,
         now: int,
     ) -> None:
         self._state, self._now = state, now
@@ -258,15 +258,15 @@ def _is_limited(partition: Partition) -> bool:
     return bool(partition.config.max_messages or partition.config.max_bytes)
 
 
-def _needs_command(partition: Partition, progress: Progress) -> bool:
+def _needs_command(partition: Partition, progress: SweepProgress) -> bool:
     return progress.stage == RUNNING and progress.action == REDRIVE and _is_limited(partition)
 
 
-def _runs_by_ticks(partition: Partition, progress: Progress) -> bool:
+def _runs_by_ticks(partition: Partition, progress: SweepProgress) -> bool:
     return progress.stage == RUNNING and not _needs_command(partition, progress)
 
 
-def _current(partition: Partition, subscription: Subscription, now: int) -> Progress | None:
+def _current(partition: Partition, subscription: Subscription, now: int) -> SweepProgress | None:
     """The sweep whose turn it is. Rule 5."""
     for each in subscription.sweeps:
         if _runs_by_ticks(partition, each) or (
@@ -363,9 +363,11 @@ def _make_room(subscription: Subscription) -> bool:
     return bool(finished)
 
 
-def _start(partition: Partition, subscription: Subscription, command: Sweep, now: int) -> Progress:
+def _start(
+    partition: Partition, subscription: Subscription, command: Sweep, now: int
+) -> SweepProgress:
     ranges = array("Q", chain.from_iterable(union(command.ranges))).tobytes()
-    progress = Progress(command.action, now, partition.next_offset, command.reason, ranges)
+    progress = SweepProgress(command.action, now, partition.next_offset, command.reason, ranges)
     progress.request, progress.is_closed, progress.stage = command.request, False, UNDECIDED
     progress.is_anonymous = command.phase == START_ANONYMOUS
     subscription.sweeps.append(progress)
@@ -374,13 +376,15 @@ def _start(partition: Partition, subscription: Subscription, command: Sweep, now
     return progress
 
 
-def _rewind(partition: Partition, progress: Progress) -> None:
+def _rewind(partition: Partition, progress: SweepProgress) -> None:
     is_measured = progress.action == REDRIVE and _is_limited(partition)
     progress.stage = MEASURING if is_measured else RUNNING
     progress.cursor, progress.room = 0, (0, 0)
 
 
-def _decide(partition: Partition, subscription: Subscription, new: Progress, now: int) -> Progress:
+def _decide(
+    partition: Partition, subscription: Subscription, new: SweepProgress, now: int
+) -> SweepProgress:
     """Start `new`, unless it is too early to tell whether it takes over another sweep. Rule 3."""
     earlier = subscription.sweeps[: subscription.sweeps.index(new)] if new.is_anonymous else ()
     candidates = [

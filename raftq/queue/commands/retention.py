@@ -19,7 +19,7 @@ from raftq.queue.commands.packing import (
 )
 
 
-class Outcome(NamedTuple):
+class OutcomeCount(NamedTuple):
     """How many messages ended in the same way for one subscription."""
 
     subscription: str
@@ -35,7 +35,7 @@ class ReleasedRange(NamedTuple):
     partition: Partition
     before: Offset
     offset: Offset
-    outcomes: tuple[Outcome, ...]
+    outcomes: tuple[OutcomeCount, ...]
 
 
 class ReleaseHistory(NamedTuple):
@@ -106,7 +106,7 @@ def read_release_history(header: bytes) -> ReleaseHistory:
             subscription >= len(names) or name >= len(names) for subscription, name, _ in numbered
         ):
             raise InvalidArgument("an outcome of a release has no name")
-        outcomes = [Outcome(names[row[0]], names[row[1]], row[2]) for row in numbered]
+        outcomes = [OutcomeCount(names[row[0]], names[row[1]], row[2]) for row in numbered]
         where = (QueueId(queue), Partition(partition), Offset(before), Offset(offset))
         ranges.append(ReleasedRange(*where, tuple(outcomes)))
     _ascending([(row.queue, row.partition, row.offset) for row in ranges])

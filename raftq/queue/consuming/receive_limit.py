@@ -105,7 +105,7 @@ def return_dead_letters(partition: Partition, now: int) -> None:
     for subscription in partition.subscriptions.values():
         if len(subscription.dead) > sweeps.STEP_SPANS and not is_limited:
             end = partition.next_offset
-            subscription.start_sweep(sweeps.Progress(sweeps.RETURN, now, end, DELIVERY_LIMIT))
+            subscription.start_sweep(sweeps.SweepProgress(sweeps.RETURN, now, end, DELIVERY_LIMIT))
             continue
         dead, messages, message_bytes = [], 0, 0
         for span in subscription.dead.chosen(DELIVERY_LIMIT, (), 0):

@@ -8,7 +8,7 @@ from raftq.queue.moving.shift import Shift
 from raftq.queue.state import deliveries
 from raftq.queue.state.deliveries import Deliveries
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.producers import UNKNOWN_CHECKSUM, Producers, StoredBatch
+from raftq.queue.state.producers import UNKNOWN_CHECKSUM, AssignedBatch, Producers
 from raftq.queue.structures.chunks import Steps, batches
 
 
@@ -34,8 +34,8 @@ def rebase(
 
 
 def _rebase_producers(producers: Producers, index: int, *, keeps_owners: bool) -> Steps:
-    fields, column = len(StoredBatch._fields), StoredBatch._fields.index("index")
-    checksums = StoredBatch._fields.index("checksum")
+    fields, column = len(AssignedBatch._fields), AssignedBatch._fields.index("index")
+    checksums = AssignedBatch._fields.index("checksum")
     one, unknown = array("Q", [index]), array("Q", [UNKNOWN_CHECKSUM])
     for some in batches(producers.values()):
         for producer in some:

@@ -14,7 +14,7 @@ from xxhash import xxh3_64
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 from raftq.queue.snapshots import encoding
 from raftq.queue.snapshots.chunks import CHUNKED_LEVEL, FRAME, Captured, read_item
-from raftq.queue.snapshots.reader import Reader
+from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state.transit import Export
 
 _MAGIC: Final = b"rqps"
@@ -45,7 +45,7 @@ def decode(parts: Iterable[bytes]) -> Generator[None, None, Export]:
             last = data[-_CHECKSUM_BYTES:]
             yield part
 
-    reader = Reader(hashed())
+    reader = SliceReader(hashed())
     try:
         if reader.read(len(_MAGIC)) != _MAGIC:
             raise Corrupted("the data is not the state of a partition")

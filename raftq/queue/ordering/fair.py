@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple
 from raftq.queue.delivery_limits import DeliveryLimits, KeyLimits
 from raftq.queue.ordering.key_backlog import NOT_OFFERED, KeyBacklog
 from raftq.queue.ordering.key_rates import KeyRates
-from raftq.queue.ordering.per_key import Blocked
+from raftq.queue.ordering.per_key import BlockedMessages
 from raftq.queue.ordering.ready_queue import OFFSETS_END
 from raftq.queue.ordering.ready_spans import ReadySpans
 from raftq.queue.ordering.successors import Successors
@@ -490,7 +490,7 @@ class FairQueue:
 
     def blocked(
         self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
-    ) -> Blocked | None:
+    ) -> BlockedMessages | None:
         """See `PerKeyQueue.blocked`."""
         offset = self.oldest()
         backlog = None if offset is None else self._keys.get(key := self._key_of(offset))
@@ -501,7 +501,7 @@ class FairQueue:
             return None
         parts = outstanding(key, offset) if backlog.outstanding else ()
         before = [start for part in parts for start, _, of in self._column.runs(*part) if of == key]
-        return Blocked(offset, min(before, default=first), self.messages)
+        return BlockedMessages(offset, min(before, default=first), self.messages)
 
     def largest(self, count: int) -> list[KeyStats]:
         """The keys with the most waiting messages."""

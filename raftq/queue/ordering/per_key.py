@@ -51,7 +51,7 @@ _SEARCHED_PER_PROBE: Final = 8
 """Looking up one offset costs as much as reading the heads of this many FIFOs."""
 
 
-class Blocked(NamedTuple):
+class BlockedMessages(NamedTuple):
     """Ready messages that wait for others of their keys, or for room in the window."""
 
     offset: int
@@ -575,7 +575,7 @@ class PerKeyQueue:
 
     def blocked(
         self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
-    ) -> Blocked | None:
+    ) -> BlockedMessages | None:
         """The first ready message and what it waits for. Call it only if nothing is deliverable.
 
         `outstanding(key, offset)` has at least the outstanding ranges of the key that precede the offset.
@@ -585,7 +585,7 @@ class PerKeyQueue:
             # The window may be full of postponed messages.
             heads = [fifo[0].start for fifo in self._fifos.values()]
             heads += [span.start for span in islice(self._stored.overlapping(0, OFFSETS_END), 1)]
-            return Blocked(self.first, min(heads), self.messages) if heads else None
+            return BlockedMessages(self.first, min(heads), self.messages) if heads else None
         offset, key = first
         before = [
             start
@@ -596,7 +596,7 @@ class PerKeyQueue:
         # With nothing outstanding, it waits for a message that is not yet due.
         by = min(before) if before else self._first_of(key)
         assert by is not None, "a blocked message waits for another"
-        return Blocked(offset, by, self.messages)
+        return BlockedMessages(offset, by, self.messages)
 
     # --- Snapshots ----------------------------------------------------------------------------
 

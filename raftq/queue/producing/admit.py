@@ -64,7 +64,7 @@ from raftq.queue.replies import Published, no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import (
-    StoredBatch,
+    AssignedBatch,
     not_a_retry,
     out_of_order,
     possibly_evicted,
@@ -78,7 +78,7 @@ _NO_INDEX = Index(0)
 
 
 _Batch = tuple[int, int, Offset, Index, int, int]
-"""A producer's batch in flight: the fields of `StoredBatch`, then its epoch."""
+"""A producer's batch in flight: the fields of `AssignedBatch`, then its epoch."""
 
 
 class _Tail:
@@ -439,7 +439,7 @@ class QueueAdmission:
         original = None
         for entered in in_flight or ():
             if entered[0] == sequence:
-                original = StoredBatch(*entered[:5])
+                original = AssignedBatch(*entered[:5])
         if original is None and known is not None:
             original = known.find(sequence)
         if original is None or not original.is_repeated_by(batch):

@@ -50,7 +50,7 @@ def make_room(
         cursor = step_end(partition, 0)
         effects = evict(state, partition, now, cursor)
         if cursor < end and is_over(partition):
-            progress = sweeps.Progress(sweeps.EVICT, now, end, cursor=cursor)
+            progress = sweeps.SweepProgress(sweeps.EVICT, now, end, cursor=cursor)
             next(iter(subscriptions)).start_sweep(progress)
             state.watch_sweeps(partition)
     return effects + evict(state, partition, now, end, before)

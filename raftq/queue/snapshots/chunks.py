@@ -49,7 +49,7 @@ import cbor2
 from xxhash import xxh3_64_intdigest, xxh3_128, xxh3_128_hexdigest
 
 from raftq.errors import Corrupted, UnsupportedVersion
-from raftq.queue.snapshots.reader import Reader
+from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.structures.chunks import Chunks, array_head
 
 CHUNKED_LEVEL: Final = 3
@@ -148,7 +148,7 @@ def _frame(kind: int, payload: bytes) -> bytes:
     return FRAME.pack(kind, len(payload)) + checksum + payload
 
 
-def _payload(reader: Reader, kind: int, length: int) -> bytes:
+def _payload(reader: SliceReader, kind: int, length: int) -> bytes:
     (checksum,) = _CHECKSUM.unpack(reader.read(_CHECKSUM.size))
     payload = reader.read(length)
     if xxh3_64_intdigest(payload, kind) != checksum:
@@ -156,7 +156,7 @@ def _payload(reader: Reader, kind: int, length: int) -> bytes:
     return payload
 
 
-def read_item(reader: Reader, kind: int, length: int) -> Generator[None, None, Any]:
+def read_item(reader: SliceReader, kind: int, length: int) -> Generator[None, None, Any]:
     """Read the rest of a level 3 item, a chunk per step, and return its values.
 
     Raises: Corrupted, UnsupportedVersion.

@@ -30,7 +30,7 @@ from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import decode_stored, encode_stored
 from raftq.queue.snapshots import extensions, inline
 from raftq.queue.snapshots.chunks import CHUNKED_LEVEL, FRAME, Captured, read_item
-from raftq.queue.snapshots.reader import Reader
+from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state.group import Item, Shared, State
 from raftq.queue.state.origins import Origins
 from raftq.queue.state.partition import Partition
@@ -208,7 +208,7 @@ def load(slices: Iterable[bytes]) -> Generator[None, None, State]:
     """Decode a snapshot in steps. Raises: Corrupted, UnsupportedVersion."""
     state, is_complete = State(), False
     try:
-        yield from _read_state(state, Reader(slices))
+        yield from _read_state(state, SliceReader(slices))
         is_complete = True
     except RaftqError:
         raise
@@ -220,7 +220,7 @@ def load(slices: Iterable[bytes]) -> Generator[None, None, State]:
     return state
 
 
-def _read_state(state: State, reader: Reader) -> Steps:
+def _read_state(state: State, reader: SliceReader) -> Steps:
     if reader.read(len(_MAGIC)) != _MAGIC:
         raise Corrupted(f"a snapshot of a queue machine begins with {_MAGIC!r}")
     (level,) = reader.read(1)

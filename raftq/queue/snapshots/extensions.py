@@ -2,7 +2,7 @@
 
 A row of a snapshot may end with a map of named fields. Empty fields (0, None, an empty list) are left
 out, and so is an empty map, so level-1 state keeps its bytes and its digest. To store new state, add
-a `Field` to the table of its owner, and keep that state empty below the level that introduces it.
+a `SnapshotField` to the table of its owner, and keep that state empty below the level that introduces it.
 """
 
 from collections.abc import Callable
@@ -11,34 +11,34 @@ from typing import Any, Final, NamedTuple
 from raftq.errors import UnsupportedVersion
 from raftq.machine import NO_LEAD, Lead
 from raftq.queue.state.sessions import Guest, Releasing
-from raftq.queue.state.sweeps import Progress
+from raftq.queue.state.sweeps import SweepProgress
 from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.chunks import Steps
 
 
-class Field(NamedTuple):
+class SnapshotField(NamedTuple):
     """`encode(owner)` gives deterministic CBOR-ready values; `restore(owner, value)` reads them."""
 
     encode: Callable[[Any], Any]
     restore: Callable[[Any, Any], Steps | None]
 
 
-def attribute(name: str, default: object = 0) -> Field:
+def attribute(name: str, default: object = 0) -> SnapshotField:
     """An attribute that holds a plain value; stored unless it equals `default`."""
 
     def encode(owner: Any) -> Any:
         value = getattr(owner, name)
         return None if value == default else value
 
-    return Field(encode, lambda owner, value: setattr(owner, name, value))
+    return SnapshotField(encode, lambda owner, value: setattr(owner, name, value))
 
 
-SHARED: Final[dict[str, Field]] = {
-    "deleted": Field(
+SHARED: Final[dict[str, SnapshotField]] = {
+    "deleted": SnapshotField(
         lambda shared: [[queue, list(counts.items())] for queue, counts in shared.deleted.items()],
         lambda shared, rows: shared.deleted.update({queue: dict(counts) for queue, counts in rows}),
     ),
-    "lead": Field(
+    "lead": SnapshotField(
         lambda shared: None if shared.lead == NO_LEAD else list(shared.lead),
         lambda shared, lead: setattr(shared, "lead", Lead(*lead)),
     ),
@@ -47,20 +47,20 @@ SHARED: Final[dict[str, Field]] = {
     "unfinished_tick": attribute("unfinished_tick"),
 }
 
-PARTITION: Final[dict[str, Field]] = {
-    "owners": Field(
+PARTITION: Final[dict[str, SnapshotField]] = {
+    "owners": SnapshotField(
         lambda partition: partition.producers.encoded_owners(),
         lambda partition, rows: partition.producers.restore_owners(rows),
     ),
-    "evicted": Field(
+    "evicted": SnapshotField(
         lambda partition: partition.evicted.periods,
         lambda partition, periods: partition.evicted.periods.update(periods),
     ),
-    "holds": Field(
+    "holds": SnapshotField(
         lambda partition: [[name, *hold] for name, hold in partition.holds.items()],
         lambda partition, rows: partition.holds.update({name: tuple(row) for name, *row in rows}),
     ),
-    "arrivals": Field(
+    "arrivals": SnapshotField(
         lambda partition: None if partition.arrivals.is_unused else partition.arrivals.encoded(),
         lambda partition, values: partition.arrivals.restore(*values),
     ),
@@ -70,42 +70,42 @@ PARTITION: Final[dict[str, Field]] = {
     "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
     "missing_target": attribute("missing_target", default=""),
-    "origins": Field(
+    "origins": SnapshotField(
         lambda partition: partition.origins.encoded(),
         lambda partition, values: partition.origins.restore(values),
     ),
 }
 
-SUBSCRIPTION: Final[dict[str, Field]] = {
+SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "sweep_at": attribute("sweep_at"),
-    "throttle": Field(
+    "throttle": SnapshotField(
         lambda owner: owner.throttle and owner.throttle.encoded(),
         lambda owner, values: setattr(owner, "throttle", Throttle(*values)),
     ),
-    "sweeps": Field(
+    "sweeps": SnapshotField(
         lambda owner: [each.encoded() for each in owner.sweeps],
-        lambda owner, rows: owner.sweeps.extend(map(Progress.restored, rows)),
+        lambda owner, rows: owner.sweeps.extend(map(SweepProgress.restored, rows)),
     ),
-    "lease_requests": Field(
+    "lease_requests": SnapshotField(
         lambda owner: [[name, *row] for name, row in owner.lease_requests.items()],
         lambda owner, rows: owner.lease_requests.update({name: tuple(row) for name, *row in rows}),
     ),
 }
 
-SESSION: Final[dict[str, Field]] = {
+SESSION: Final[dict[str, SnapshotField]] = {
     "owner": attribute("owner"),
-    "guest": Field(
+    "guest": SnapshotField(
         lambda session: session.guest,
         lambda session, values: setattr(session, "guest", Guest(*values)),
     ),
-    "releasing": Field(
+    "releasing": SnapshotField(
         lambda session: session.releasing,
         lambda session, values: setattr(session, "releasing", Releasing(*values)),
     ),
 }
 
 
-def encode(fields: dict[str, Field], owner: object) -> list[dict[str, Any]]:
+def encode(fields: dict[str, SnapshotField], owner: object) -> list[dict[str, Any]]:
     """The values to append to the owner's row: one map, or none."""
     values = {name: value for name in sorted(fields) if (value := fields[name].encode(owner))}
     return [values] if values else []
@@ -116,7 +116,7 @@ def take(row: list[Any]) -> dict[str, Any]:
     return row.pop() if isinstance(row[-1], dict) else {}
 
 
-def restore(fields: dict[str, Field], owner: object, values: dict[str, Any]) -> Steps:
+def restore(fields: dict[str, SnapshotField], owner: object, values: dict[str, Any]) -> Steps:
     """Raises: UnsupportedVersion."""
     for name, value in values.items():
         if name not in fields:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import cbor2
 
 from raftq.errors import Corrupted
-from raftq.queue.snapshots.reader import Reader
+from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.structures import chunks
 from raftq.queue.structures.chunks import array_head
 
@@ -38,7 +38,7 @@ class LongArray(Sequence[Any]):
         return list(self)[at]
 
 
-def read_item(reader: Reader, length: int) -> Generator[None, None, Any]:
+def read_item(reader: SliceReader, length: int) -> Generator[None, None, Any]:
     """The values of the item in the next `length` bytes. Raises: Corrupted."""
     if length <= chunks.CHUNK_BYTES:
         return cbor2.loads(reader.read(length))
@@ -49,7 +49,7 @@ def read_item(reader: Reader, length: int) -> Generator[None, None, Any]:
     return values
 
 
-def _take_small(reader: Reader, count: int) -> tuple[list[Any], bytes] | None:
+def _take_small(reader: SliceReader, count: int) -> tuple[list[Any], bytes] | None:
     """The next `count` values, decoded and as a CBOR array; None if they exceed the window."""
     head = array_head(count)
     window = head + reader.peek(chunks.CHUNK_BYTES)
@@ -62,7 +62,7 @@ def _take_small(reader: Reader, count: int) -> tuple[list[Any], bytes] | None:
     return values, window[: stream.tell()]
 
 
-def _read_value(reader: Reader) -> Generator[None, None, Any]:
+def _read_value(reader: SliceReader) -> Generator[None, None, Any]:
     small = _take_small(reader, 1)
     yield
     if small is not None:
@@ -86,7 +86,7 @@ def _read_value(reader: Reader) -> Generator[None, None, Any]:
     return values if major == _ARRAY else dict(zip(values[::2], values[1::2], strict=True))
 
 
-def _read_long_array(reader: Reader, length: int) -> Generator[None, None, LongArray]:
+def _read_long_array(reader: SliceReader, length: int) -> Generator[None, None, LongArray]:
     runs: list[bytes | list[Any]] = []
     left, count = length, chunks.BATCH_ROWS
     while left:

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from raftq.errors import Corrupted
 
 
-class Reader:
+class SliceReader:
     """Takes slices only as they are needed."""
 
     def __init__(self, slices: Iterable[bytes]) -> None:

@@ -51,7 +51,7 @@ _CHUNK_ROWS: Final = 64
 """A row has up to 2.6 KB."""
 
 
-class StoredBatch(NamedTuple):
+class AssignedBatch(NamedTuple):
     """A batch that has been assigned offsets."""
 
     sequence: int
@@ -101,7 +101,7 @@ class Producer:
     def published(
         self, batch: tuple[int, int, int, int, int], epoch: int, now: int, max_time: int
     ) -> None:
-        """Record a stored batch. `batch` has the fields of `StoredBatch`."""
+        """Record a stored batch. `batch` has the fields of `AssignedBatch`."""
         self.epoch = epoch
         self.used = now
         if self.max_time is not None and max_time > self.max_time:
@@ -113,10 +113,10 @@ class Producer:
         if len(window) > _WINDOW:
             del window[:_FIELDS]
 
-    def find(self, sequence: int) -> StoredBatch | None:
+    def find(self, sequence: int) -> AssignedBatch | None:
         for at in range(0, len(self.window), _FIELDS):
             if self.window[at] == sequence:
-                return StoredBatch(*self.window[at : at + _FIELDS])  # type: ignore[arg-type]
+                return AssignedBatch(*self.window[at : at + _FIELDS])  # type: ignore[arg-type]
         return None
 
 
@@ -278,7 +278,7 @@ def out_of_order(header: Header, epoch: int | None, next_sequence: int) -> Raftq
     return None
 
 
-def not_a_retry(header: Header, known: StoredBatch | None) -> RaftqError:
+def not_a_retry(header: Header, known: AssignedBatch | None) -> RaftqError:
     """The error for a batch with an old sequence that matches no remembered batch."""
     where = f"on queue {header.queue}, partition {header.partition}"
     if known is None:

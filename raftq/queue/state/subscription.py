@@ -20,7 +20,7 @@ from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.deliveries import Deliveries
 from raftq.queue.state.retries import Retries
-from raftq.queue.state.sweeps import JOIN, RUNNING, Progress
+from raftq.queue.state.sweeps import JOIN, RUNNING, SweepProgress
 from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import START, Span
@@ -88,7 +88,7 @@ class Subscription:
         self.released: dict[str, int] = {}
         """The number of released messages, by outcome."""
         self.dead = DeadLetters()
-        self.sweeps: list[Progress] = []
+        self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
         self.sweep_at = 0
         """The log time of their next step; 0 is none."""
@@ -156,7 +156,7 @@ class Subscription:
         """Whether it is still getting its backlog. Until then it misses what the others settle."""
         return bool(self.sweeps) and self.is_running(JOIN)
 
-    def start_sweep(self, progress: Progress) -> None:
+    def start_sweep(self, progress: SweepProgress) -> None:
         """Add one of the state machine's own sweeps, unless it is running. Then call `State.watch_sweeps`."""
         if not self.is_running(progress.action):
             self.sweeps.append(progress)

@@ -18,7 +18,7 @@ STEP_SPANS = 500
 
 
 @dataclass(slots=True, eq=False)
-class Progress:
+class SweepProgress:
     """One sweep. It visits offsets in ascending order, so it takes no message twice."""
 
     action: int
@@ -51,7 +51,7 @@ class Progress:
         return list(astuple(self))
 
     @classmethod
-    def restored(cls, values: list[Any]) -> "Progress":
+    def restored(cls, values: list[Any]) -> "SweepProgress":
         progress = cls(*values)
         progress.room = (progress.room[0], progress.room[1])
         return progress

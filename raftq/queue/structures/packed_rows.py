@@ -52,7 +52,7 @@ _PLAIN: Final = (None, (b"",), None)
 """The lengths and texts of rows that have one width and no text."""
 
 
-class Chunk(NamedTuple):
+class RowChunk(NamedTuple):
     """The rows of `packed` whose keys are not in `removed`, and those of `added`."""
 
     size: int
@@ -61,7 +61,7 @@ class Chunk(NamedTuple):
     removed: tuple[bytes, ...] = ()
 
 
-def _pack(rows: list[Row]) -> Chunk:
+def _pack(rows: list[Row]) -> RowChunk:
     """A template row, the distinct columns that differ from it, and the lengths and texts."""
     numbers, texts = zip(*rows, strict=True)
     size, table, width = len(rows), b"".join(numbers), max(map(len, numbers))
@@ -88,7 +88,7 @@ def _pack(rows: list[Row]) -> Chunk:
         others, flags = zlib.compress(others, 1), flags | _REST_ZIPPED
     head = _HEAD.pack(size, width, len(places), len(varying), flags)
     parts = (head, table[:width], pack(f">{len(places)}H", *places), varying, others)
-    return Chunk(size, b"".join(parts))
+    return RowChunk(size, b"".join(parts))
 
 
 @lru_cache(maxsize=16)
@@ -164,7 +164,7 @@ class PackedRows:
 
     def __init__(self, key_bytes: int) -> None:
         self._key_bytes = key_bytes
-        self._chunks = [Chunk(0)]
+        self._chunks = [RowChunk(0)]
         """Only a sole chunk can be empty."""
         self._bounds: list[bytes] = []
         """Keys from bound n on belong after chunk n."""
@@ -282,7 +282,7 @@ class PackedRows:
                 added = (*added[:position], some[0], *added[position:])
             else:
                 added = tuple(sorted((*added, *some)))
-            self._store(at, Chunk(size + len(some), packed, added, removed))
+            self._store(at, RowChunk(size + len(some), packed, added, removed))
 
     def _discard(self, rows: list[Row]) -> None:
         self._digest -= _hash(rows)
@@ -296,7 +296,7 @@ class PackedRows:
                 removed += tuple([row[0][: self._key_bytes] for row in some if row not in listed])
                 added = tuple([row for row in added if row not in gone])
                 assert packed or not removed, "only members are removed"
-            self._store(at, Chunk(size - len(some), packed, added, removed))
+            self._store(at, RowChunk(size - len(some), packed, added, removed))
 
     def remove(self, most: int, low: bytes = b"", high: bytes | None = None) -> list[Row]:
         """Remove and return the first `most` rows in [low, high)."""
@@ -319,7 +319,7 @@ class PackedRows:
             yield at, ascending[start:stop]
             start = stop
 
-    def _rows(self, chunk: Chunk, key: bytes = b"") -> Iterator[Row]:
+    def _rows(self, chunk: RowChunk, key: bytes = b"") -> Iterator[Row]:
         added = chunk.added[bisect_left(chunk.added, (key,)) :] if key else chunk.added
         if not chunk.packed:
             return iter(added)
@@ -327,7 +327,7 @@ class PackedRows:
         rows = self._kept(chunk, range(unpacked.position(key) if key else 0, unpacked.size))
         return merge(rows, added) if added else rows
 
-    def _last(self, chunk: Chunk, key: bytes) -> Row | None:
+    def _last(self, chunk: RowChunk, key: bytes) -> Row | None:
         position = bisect_left(chunk.added, (key,))
         found = list(chunk.added[max(position - 1, 0) : position])
         if chunk.packed:
@@ -335,7 +335,7 @@ class PackedRows:
             found += islice(self._kept(chunk, below), 1)
         return max(found, default=None)
 
-    def _kept(self, chunk: Chunk, positions: range) -> Iterator[Row]:
+    def _kept(self, chunk: RowChunk, positions: range) -> Iterator[Row]:
         """The packed rows at these positions, except the removed ones."""
         rows = map(_unpacked(chunk.packed).row, positions)
         if not chunk.removed:
@@ -343,7 +343,7 @@ class PackedRows:
         removed, length = frozenset(chunk.removed), self._key_bytes
         return (row for row in rows if row[0][:length] not in removed)
 
-    def _all(self, chunk: Chunk) -> list[Row]:
+    def _all(self, chunk: RowChunk) -> list[Row]:
         rows = list(_unpacked(chunk.packed).all()) if chunk.packed else []
         for key in chunk.removed:
             del rows[bisect_left(rows, (key,))]
@@ -351,17 +351,17 @@ class PackedRows:
         rows.sort(key=_NUMBERS)
         return rows
 
-    def _store(self, at: int, chunk: Chunk) -> None:
+    def _store(self, at: int, chunk: RowChunk) -> None:
         """Replace a chunk, and pack, split or merge it if that is due."""
         chunks, bounds, most = self._chunks, self._bounds, CHUNK_ROWS + CHUNK_ROWS // 2
         if not chunk.size:
             if bounds:
                 del chunks[at], bounds[max(at - 1, 0)]
             else:
-                chunks[0] = Chunk(0)
+                chunks[0] = RowChunk(0)
             return
         if at == 0 and chunk.removed:
-            chunk = Chunk(chunk.size, added=tuple(self._all(chunk)))
+            chunk = RowChunk(chunk.size, added=tuple(self._all(chunk)))
         if at in {0, len(bounds)}:
             is_due = len(chunk.added) + len(chunk.removed) > most
         else:
@@ -409,6 +409,6 @@ class PackedRows:
         self._chunks = []
         for bound, (size, packed, added, removed) in values:
             self._bounds.append(bound)
-            self._chunks.append(Chunk(size, packed, tuple(map(tuple, added)), tuple(removed)))
+            self._chunks.append(RowChunk(size, packed, tuple(map(tuple, added)), tuple(removed)))
             yield
         del self._bounds[0]

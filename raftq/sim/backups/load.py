@@ -34,7 +34,7 @@ LIMITS: Final[dict[str, tuple[Any, ...]]] = {
 _KEYS: Final = (None, b"a", b"b", b"c")
 
 
-class Load:
+class BackupLoad:
     """Its tasks work until `is_ending`. `pace` stretches their pauses."""
 
     def __init__(self, twin: Twin, choose: random.Random, *, groups: int, pace: float) -> None:

@@ -36,7 +36,7 @@ OPERATIONS: Final = {
     "crash_standby": 1,
     "kill_backup": 0.1,
 }
-"""The methods of `Operator` that are drawn, and their weights."""
+"""The methods of `BackupOperator` that are drawn, and their weights."""
 
 _POLL_SECONDS: Final = 0.05
 _READ_SECONDS: Final = 600.0
@@ -44,7 +44,7 @@ _READ_SECONDS: Final = 600.0
 _STRAY: Final = b"stray"
 
 
-class Contents(NamedTuple):
+class QueueContents(NamedTuple):
     """All that clients can see of a queue. `messages` are by partition and offset."""
 
     options: dict[str, Any]
@@ -56,11 +56,11 @@ class Contents(NamedTuple):
         return [body for _, body in self.messages.values() if body != _STRAY]
 
 
-Copy = dict[str, Contents]
+Copy = dict[str, QueueContents]
 """By the names of the originals."""
 
 
-class Operator:
+class BackupOperator:
     """It has a store for each site."""
 
     def __init__(self, sites: Sites, twin: Twin, choose: random.Random) -> None:
@@ -260,7 +260,7 @@ async def take(client: AsyncClient, names: Mapping[str, str]) -> Copy:
     return copy
 
 
-async def read(client: AsyncClient, name: str) -> Contents:
+async def read(client: AsyncClient, name: str) -> QueueContents:
     """Waits for its dead letters to be forwarded, and lifts its limits. It acknowledges nothing."""
     client.timeout = _READ_SECONDS
     options = dict((await client.describe_queue(name)).options)
@@ -273,4 +273,4 @@ async def read(client: AsyncClient, name: str) -> Contents:
     while len(messages) < queue.depth:
         for each in await client.receive(name, max_messages=1_000, wait=1):
             messages[each.partition, each.offset] = (each.key, each.body)
-    return Contents(options, [each.next_offset for each in queue.partitions], messages)
+    return QueueContents(options, [each.next_offset for each in queue.partitions], messages)

@@ -16,8 +16,8 @@ from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.ids import Micros
 from raftq.limits import MIB
-from raftq.sim.backups.load import ARCHIVE, Load
-from raftq.sim.backups.operations import OPERATIONS, Copy, Operator, read
+from raftq.sim.backups.load import ARCHIVE, BackupLoad
+from raftq.sim.backups.operations import OPERATIONS, BackupOperator, Copy, read
 from raftq.sim.backups.sites import HOSTS, LOAD, MIRROR, OPERATOR, WEST, Sites, repeated
 from raftq.sim.backups.twin import QUEUES, Twin, Window
 from raftq.sim.checks.replication import ViolationError
@@ -25,7 +25,7 @@ from raftq.sim.deployment.cluster import SimCluster, draw_tuning
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
-from raftq.sim.environment.throttle import Throttle
+from raftq.sim.environment.throttle import CpuThrottle
 from raftq.sim.environment.trace import Trace
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import QUIET_SHARE, draw_plan
@@ -118,8 +118,8 @@ class _Run:
         self.sites = Sites(east, seed, tuning)
         self._twin = Twin(lambda: loop.now)
         pace = max(1.0, 4 * self._conditions.need(Cost()))
-        self._load = Load(self._twin, generator(seed, "load"), groups=groups, pace=pace)
-        self._operator = Operator(self.sites, self._twin, generator(seed, "operator"))
+        self._load = BackupLoad(self._twin, generator(seed, "load"), groups=groups, pace=pace)
+        self._operator = BackupOperator(self.sites, self._twin, generator(seed, "operator"))
         self._nemesis = Nemesis(loop, east, generator(seed, "nemesis"))
         self._size = self._conditions.message + self._conditions.backlog
         self._background: list[asyncio.Future[None]] = []
@@ -162,7 +162,7 @@ class _Run:
             self._testbed.slow_down()
             machine = self.sites.west.machine(WEST)
             delay = Micros(round(conditions.sync * MICROS))
-            machine.disk.slow_down(delay, Throttle(self._loop, machine).block)
+            machine.disk.slow_down(delay, CpuThrottle(self._loop, machine).block)
         mbit, round_trip = conditions.client_mbit, conditions.client_round_trip
         for host in (OPERATOR, MIRROR) if self._testbed or round_trip else ():
             up, down = (

@@ -35,7 +35,7 @@ class Window(NamedTuple):
 
 
 @dataclass
-class Step:
+class AttemptTimes:
     """When its first attempt began, and when one was confirmed."""
 
     began: int = NEVER
@@ -46,29 +46,29 @@ class Step:
 
 
 @dataclass
-class Job:
+class TrackedJob:
     """One message: its send, its departure from `jobs`, and its forwarding to `done`."""
 
     fate: str
-    sent: Step = field(default_factory=Step)
-    left: Step = field(default_factory=Step)
-    forwarded: Step = field(default_factory=Step)
+    sent: AttemptTimes = field(default_factory=AttemptTimes)
+    left: AttemptTimes = field(default_factory=AttemptTimes)
+    forwarded: AttemptTimes = field(default_factory=AttemptTimes)
 
 
 class Twin:
     """The jobs by their bodies."""
 
     def __init__(self, now: Callable[[], int]) -> None:
-        self.jobs: dict[bytes, Job] = {}
+        self.jobs: dict[bytes, TrackedJob] = {}
         self._now = now
 
     def new(self, fate: str) -> bytes:
         body = f"{len(self.jobs)} {fate}".encode()
-        self.jobs[body] = Job(fate)
+        self.jobs[body] = TrackedJob(fate)
         return body
 
     @contextmanager
-    def attempt(self, step: Step) -> Iterator[None]:
+    def attempt(self, step: AttemptTimes) -> Iterator[None]:
         """The block's end confirms the step, unless it raises."""
         step.began = min(step.began, self._now())
         yield
@@ -86,7 +86,7 @@ class Twin:
                 raise ViolationError(f"{what} has {body!r} in {places or 'no queue'}: {problem}")
 
 
-def _problem(job: Job, places: Mapping[str, int], window: Window, *, is_whole: bool) -> str:
+def _problem(job: TrackedJob, places: Mapping[str, int], window: Window, *, is_whole: bool) -> str:
     target, is_forwarded = FATES[job.fate], job.fate == "forward"
     waiting, arrived = places.get(JOBS, 0), places.get(target or "", 0)
     if places.keys() - {JOBS, target}:

@@ -10,36 +10,36 @@ from raftq.sim.checks.partition_model import NEVER
 _SECOND: Final = 1_000_000
 
 
-class Pace(NamedTuple):
+class RateLimit(NamedTuple):
     """Any window of log time holds at most `burst + per_second * seconds` deliveries."""
 
     per_second: Fraction
     burst: int
 
 
-class Allowance(NamedTuple):
+class DeliveryAllowance(NamedTuple):
     """The limits of a subscription, or of one of its keys."""
 
     in_flight: int
-    pace: Pace | None
+    pace: RateLimit | None
 
 
 class Allowances(NamedTuple):
     """Those of a subscription as a whole, of each key, and of the messages without a key."""
 
-    whole: Allowance
-    key: Allowance
-    keyless: Allowance
+    whole: DeliveryAllowance
+    key: DeliveryAllowance
+    keyless: DeliveryAllowance
 
 
 def allowances(config: QueueConfig, partition: int) -> Allowances:
-    def allowance(in_flight: int, rate: int | str, burst: int, parts: int) -> Allowance:
+    def allowance(in_flight: int, rate: int | str, burst: int, parts: int) -> DeliveryAllowance:
         def share(limit: int) -> int:
             return max(len(range(partition % parts, limit, parts)), 1)
 
         per_second = parse_rate(rate, "rate")
-        pace = Pace(per_second / parts, share(burst or int(per_second))) if rate else None
-        return Allowance(share(in_flight) if in_flight else NEVER, pace)
+        pace = RateLimit(per_second / parts, share(burst or int(per_second))) if rate else None
+        return DeliveryAllowance(share(in_flight) if in_flight else NEVER, pace)
 
     whole = config.max_in_flight, config.delivery_rate, config.delivery_burst
     key = config.max_in_flight_per_key, config.delivery_rate_per_key, config.delivery_burst_per_key
@@ -50,7 +50,7 @@ def allowances(config: QueueConfig, partition: int) -> Allowances:
 class Windows:
     """Checks all windows of log time at once, by keeping the one that is furthest above the rate."""
 
-    def __init__(self, pace: Pace) -> None:
+    def __init__(self, pace: RateLimit) -> None:
         self.pace = pace
         self.start = 0
         self.count = 0

@@ -19,7 +19,7 @@ from typing import Final
 from raftq.queue.config import BY_ARRIVAL, BY_KEY, BY_TIME, REJECT, QueueConfig
 from raftq.queue.consuming.fairness import CONVERTED_BACK
 from raftq.queue.machine import QueueMachine
-from raftq.sim.checks.allowances import Allowance, Pace, Windows, allowances
+from raftq.sim.checks.allowances import DeliveryAllowance, RateLimit, Windows, allowances
 from raftq.sim.checks.partition_model import NEVER, PartitionKey, PartitionModel, Subscription
 from raftq.sim.checks.replication import ViolationError
 
@@ -47,7 +47,7 @@ class _Usage:
         self.served: dict[int, None] = {}
         """The keys of the current receive."""
 
-    def pace(self, pace: Pace | None, now: int) -> None:
+    def pace(self, pace: RateLimit | None, now: int) -> None:
         if pace is None:
             self.whole = self.indebted = None
         elif self.whole is None or self.whole.pace != pace:
@@ -114,7 +114,7 @@ class LimitModel:
             return self._partition.keys[offset]
         return None if self._is_unsure else _NO_KEY
 
-    def _allowance(self, key: int) -> Allowance:
+    def _allowance(self, key: int) -> DeliveryAllowance:
         return self._allowed.key if key != _NO_KEY else self._allowed.keyless
 
     def shift(self, micros: int) -> None:

@@ -26,7 +26,7 @@ PAUSED = 1
 DEAD = 2
 
 
-class Scheduler(Protocol):
+class ProcessLoop(Protocol):
     """What a process needs from the loop."""
 
     def create_task(
@@ -41,7 +41,7 @@ class Scheduler(Protocol):
 class Process:
     """One simulated process, usually named after its host."""
 
-    def __init__(self, loop: Scheduler, name: str) -> None:
+    def __init__(self, loop: ProcessLoop, name: str) -> None:
         self.name = name
         self.state = RUNNING
         self.backlog: list[SimHandle] = []

@@ -56,14 +56,14 @@ KEEPALIVE_MICROS_MAX = 5_000_000
 """An idle endpoint learns from its next keepalive that its peer is gone."""
 
 
-class End(NamedTuple):
+class StreamEnd(NamedTuple):
     """The last item on a wire: an orderly end of stream, or a reset."""
 
     is_reset: bool
 
 
-ORDERLY: Final = End(is_reset=False)
-RESET: Final = End(is_reset=True)
+ORDERLY: Final = StreamEnd(is_reset=False)
+RESET: Final = StreamEnd(is_reset=True)
 
 
 class Medium(Protocol):
@@ -106,9 +106,9 @@ class SimTransport(asyncio.Transport):
         self._in_window = 0
         self._unacknowledged = 0
         self._hosts = (local[0], remote[0])
-        self._unsent: collections.deque[memoryview | End] = collections.deque()
+        self._unsent: collections.deque[memoryview | StreamEnd] = collections.deque()
         self._is_transmitting = False
-        self._wire: collections.deque[tuple[int, bytes | End]] = collections.deque()
+        self._wire: collections.deque[tuple[int, bytes | StreamEnd]] = collections.deque()
         self._wire_timer: SimHandle | None = None
         self._wire_free_at = 0
         self._received: collections.deque[bytes] = collections.deque()
@@ -259,7 +259,7 @@ class SimTransport(asyncio.Transport):
     def _silent_too_long(self) -> None:
         self.break_with(TimeoutError(errno.ETIMEDOUT, "Connection timed out"))
 
-    def _finish(self, end: End) -> None:
+    def _finish(self, end: StreamEnd) -> None:
         self.break_with(None)
         self._send(end)
 
@@ -292,14 +292,14 @@ class SimTransport(asyncio.Transport):
         if self._is_closing and not pending and not self.is_lost:
             self._finish(ORDERLY)
 
-    def _send(self, chunk: memoryview | End, length: int = 0) -> None:
+    def _send(self, chunk: memoryview | StreamEnd, length: int = 0) -> None:
         if self._hosts in self._fabric.lines:
             self._unsent.append(chunk)
             if not self._is_transmitting:
                 self._transmit()
             return
         arrival, self._wire_free_at = self._fabric.schedule(length, self._wire_free_at)
-        self._put_on_wire(chunk if isinstance(chunk, End) else bytes(chunk), arrival)
+        self._put_on_wire(chunk if isinstance(chunk, StreamEnd) else bytes(chunk), arrival)
 
     def _transmit(self) -> None:
         """Put the next segment on the line. The kernel does so even if the process has ended."""
@@ -308,7 +308,7 @@ class SimTransport(asyncio.Transport):
             unsent.clear()
         if unsent and self._wire_free_at <= loop.now:
             segment = _next_segment(unsent, line.segment_bytes)
-            length = 0 if isinstance(segment, End) else len(segment)
+            length = 0 if isinstance(segment, StreamEnd) else len(segment)
             self._wire_free_at = line.reserve(length, loop.now)
             arrival = self._wire_free_at + line.delay_micros + self._fabric.latency()
             self._put_on_wire(segment, arrival)
@@ -317,7 +317,7 @@ class SimTransport(asyncio.Transport):
             when = Micros(self._wire_free_at)
             loop.call_at_micros(when, self._transmit, context=contextvars.Context())
 
-    def _put_on_wire(self, chunk: bytes | End, arrival: int) -> None:
+    def _put_on_wire(self, chunk: bytes | StreamEnd, arrival: int) -> None:
         wire = self._wire
         if wire and wire[-1][0] > arrival:
             arrival = wire[-1][0]
@@ -351,9 +351,9 @@ class SimTransport(asyncio.Transport):
             chunk = wire.popleft()[1]
             if peer.is_lost:
                 # The peer's kernel responds to data with a reset, but not to an end marker.
-                if not self.is_lost and not isinstance(chunk, End):
+                if not self.is_lost and not isinstance(chunk, StreamEnd):
                     self._later(self._fabric.latency(), self.reset)
-            elif isinstance(chunk, End):
+            elif isinstance(chunk, StreamEnd):
                 if chunk.is_reset:
                     peer.reset()
                 else:
@@ -413,10 +413,12 @@ class SimTransport(asyncio.Transport):
             self._unacknowledged += count
 
 
-def _next_segment(unsent: collections.deque[memoryview | End], limit: int) -> bytes | End:
+def _next_segment(
+    unsent: collections.deque[memoryview | StreamEnd], limit: int
+) -> bytes | StreamEnd:
     """Remove and return up to `limit` bytes, or the end of the stream."""
     parts = []
-    while unsent and limit and not isinstance(part := unsent[0], End):
+    while unsent and limit and not isinstance(part := unsent[0], StreamEnd):
         unsent.popleft()
         if len(part) > limit:
             unsent.appendleft(part[limit:])
@@ -425,5 +427,5 @@ def _next_segment(unsent: collections.deque[memoryview | End], limit: int) -> by
     if parts:
         return b"".join(parts)
     end = unsent.popleft()
-    assert isinstance(end, End), "no chunk is empty"
+    assert isinstance(end, StreamEnd), "no chunk is empty"
     return end

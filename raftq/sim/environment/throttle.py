@@ -14,7 +14,7 @@ from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 
 
-class Throttle:
+class CpuThrottle:
     """Pauses whichever process runs on the machine."""
 
     def __init__(self, loop: SimLoop, machine: Hardware) -> None:

@@ -25,7 +25,7 @@ TIME_WIDTH = 10
 _NUMBERS = struct.Struct("<qqq")
 
 
-class Event(NamedTuple):
+class TraceEvent(NamedTuple):
     """One row of the table; a node of "" is an event of the whole cluster, such as a partition."""
 
     now: Micros
@@ -37,7 +37,7 @@ class Trace:
     """The record of one run."""
 
     def __init__(self, *, keeps_events: bool = False) -> None:
-        self.events: list[Event] = []
+        self.events: list[TraceEvent] = []
         self._keeps_events = keeps_events
         self._hash = xxhash.xxh3_64()
 
@@ -51,12 +51,12 @@ class Trace:
         """Add an event to the hash and the table."""
         self._hash.update(f"{now} {node} {text}\n".encode())
         if self._keeps_events and len(self.events) < ROWS_MAX:
-            self.events.append(Event(now, node, text))
+            self.events.append(TraceEvent(now, node, text))
 
     def note(self, now: Micros, node: str, text: str) -> None:
         """Add a row to the table only, so that keeping a table does not change the hash."""
         if self._keeps_events and len(self.events) < ROWS_MAX:
-            self.events.append(Event(now, node, text))
+            self.events.append(TraceEvent(now, node, text))
 
     @property
     def keeps_events(self) -> bool:
@@ -66,7 +66,7 @@ class Trace:
         return self._hash.hexdigest()
 
 
-def table(events: Sequence[Event], nodes: Sequence[str], *, width: int = 20) -> Iterator[str]:
+def table(events: Sequence[TraceEvent], nodes: Sequence[str], *, width: int = 20) -> Iterator[str]:
     """Format events as lines: the time in seconds, then one column of `width` characters per node.
 
     Text is cut to fit its column. Cluster events, and events of other hosts, span all columns.

@@ -15,7 +15,7 @@ from raftq.ids import Micros
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Latency
 from raftq.sim.faults.plan import Fault
-from raftq.sim.faults.target import Target
+from raftq.sim.faults.target import FaultTarget
 
 FLAP_MICROS_MIN = 50_000
 FLAP_MICROS_MAX = 500_000
@@ -31,7 +31,7 @@ SLOW_NETWORKS = {
 class LinkFaults:
     """Injects network faults into one cluster."""
 
-    def __init__(self, loop: SimLoop, cluster: Target, choose: random.Random) -> None:
+    def __init__(self, loop: SimLoop, cluster: FaultTarget, choose: random.Random) -> None:
         self._loop = loop
         self._cluster = cluster
         self._choose = choose

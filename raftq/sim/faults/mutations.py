@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
 from raftq.backup import locks, prune, restore
-from raftq.backup.cluster import Cluster
+from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import Cut
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.watchdog import Watchdog
@@ -307,12 +307,12 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A queue that is created or deleted during a cut costs a backup that cut.
     "churn_fails_backup": [
         Wrap(Cut, "_whole", _needs_all(of_standby=False)),
-        Wrap(Cluster, "has_deleted", _denies),
+        Wrap(ClusterRequests, "has_deleted", _denies),
     ],
     # It costs a standby that generation.
     "churn_stalls_standby": [
         Wrap(Cut, "_whole", _needs_all(of_standby=True)),
-        Wrap(Cluster, "has_deleted", _denies),
+        Wrap(ClusterRequests, "has_deleted", _denies),
     ],
     # A copy beside its original forwards to the live dead-letter queue.
     "copy_shares_dead_letters": [Wrap(restore._Run, "_is_shared", _denies)],

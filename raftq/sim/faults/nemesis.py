@@ -20,7 +20,7 @@ from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.faults.clock_jumps import jump_all_clocks
 from raftq.sim.faults.links import LinkFaults
 from raftq.sim.faults.plan import JUMP_ALL, SCALING_KINDS, Fault
-from raftq.sim.faults.target import Target
+from raftq.sim.faults.target import FaultTarget
 
 JUMP_MICROS_MAX = 365 * 24 * 3_600 * MICROS
 RATES = ((800_000, 1_200_000), (500_000, 2_000_000))
@@ -47,7 +47,7 @@ LEADER_ONE_IN = 2
 class Nemesis:
     """Executes a fault plan on a cluster."""
 
-    def __init__(self, loop: SimLoop, cluster: Target, choose: random.Random) -> None:
+    def __init__(self, loop: SimLoop, cluster: FaultTarget, choose: random.Random) -> None:
         self.healed_at = Micros(0)
         """When the last fault ended or will end."""
         self.begun: list[Fault] = []

@@ -29,7 +29,7 @@ class Fault(NamedTuple):
     kind: str
 
 
-class Shape(NamedTuple):
+class FaultShape(NamedTuple):
     """How often a kind is drawn, and how long it lasts."""
 
     weight: int
@@ -38,38 +38,38 @@ class Shape(NamedTuple):
 
 
 KINDS = {
-    "kill": Shape(4, 100_000, 5 * MICROS),
-    "power_loss": Shape(4, 500_000, 6 * MICROS),
-    "power_loss_of_all": Shape(1, 500_000, 3 * MICROS),
-    "crash_loop": Shape(2, 300_000, 4 * MICROS),
-    "pause": Shape(3, 100_000, 6 * MICROS),
-    "combination": Shape(2, 300_000, 5 * MICROS),
-    "partition": Shape(3, 300_000, 6 * MICROS),
-    "isolate_leader": Shape(3, 300_000, 6 * MICROS),
-    "one_way": Shape(2, 300_000, 6 * MICROS),
-    "bridge": Shape(2, 300_000, 6 * MICROS),
-    "flap": Shape(1, 1 * MICROS, 4 * MICROS),
-    "cut_client": Shape(1, 300_000, 4 * MICROS),
-    "reset": Shape(2, 1, 2),
-    "slow_network": Shape(2, 300_000, 6 * MICROS),
-    "stall": Shape(3, 50_000, STALL_MICROS_MAX),
-    "sync_error": Shape(2, 300_000, 5 * MICROS),
-    "sync_error_of_all": Shape(1, 500_000, 3 * MICROS),
-    "disk_full": Shape(2, 1 * MICROS, 6 * MICROS),
-    "jump": Shape(1, 1, 2),
-    "leap": Shape(1, 1 * MICROS, 5 * MICROS),
-    "rate": Shape(1, 1 * MICROS, 8 * MICROS),
-    "rot": Shape(2, 1, 2),
-    "lose_disk": Shape(2, 1 * MICROS, 6 * MICROS),
+    "kill": FaultShape(4, 100_000, 5 * MICROS),
+    "power_loss": FaultShape(4, 500_000, 6 * MICROS),
+    "power_loss_of_all": FaultShape(1, 500_000, 3 * MICROS),
+    "crash_loop": FaultShape(2, 300_000, 4 * MICROS),
+    "pause": FaultShape(3, 100_000, 6 * MICROS),
+    "combination": FaultShape(2, 300_000, 5 * MICROS),
+    "partition": FaultShape(3, 300_000, 6 * MICROS),
+    "isolate_leader": FaultShape(3, 300_000, 6 * MICROS),
+    "one_way": FaultShape(2, 300_000, 6 * MICROS),
+    "bridge": FaultShape(2, 300_000, 6 * MICROS),
+    "flap": FaultShape(1, 1 * MICROS, 4 * MICROS),
+    "cut_client": FaultShape(1, 300_000, 4 * MICROS),
+    "reset": FaultShape(2, 1, 2),
+    "slow_network": FaultShape(2, 300_000, 6 * MICROS),
+    "stall": FaultShape(3, 50_000, STALL_MICROS_MAX),
+    "sync_error": FaultShape(2, 300_000, 5 * MICROS),
+    "sync_error_of_all": FaultShape(1, 500_000, 3 * MICROS),
+    "disk_full": FaultShape(2, 1 * MICROS, 6 * MICROS),
+    "jump": FaultShape(1, 1, 2),
+    "leap": FaultShape(1, 1 * MICROS, 5 * MICROS),
+    "rate": FaultShape(1, 1 * MICROS, 8 * MICROS),
+    "rot": FaultShape(2, 1, 2),
+    "lose_disk": FaultShape(2, 1 * MICROS, 6 * MICROS),
 }
 
-SCALING_KINDS = dict.fromkeys(("join", "drain", "remove"), Shape(3, 3 * MICROS, 6 * MICROS))
+SCALING_KINDS = dict.fromkeys(("join", "drain", "remove"), FaultShape(3, 3 * MICROS, 6 * MICROS))
 """Executed by `operators/scaling.py`, for as long as they take."""
 
 JUMP_ALL = "jump_all"
 """All wall clocks jump together (`clock_jumps.py`). It also works on a single node."""
 
-ALL_KINDS = KINDS | SCALING_KINDS | {JUMP_ALL: Shape(2, 500_000, BRIEF_MICROS_MAX)}
+ALL_KINDS = KINDS | SCALING_KINDS | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_MICROS_MAX)}
 
 DESTRUCTIVE_KINDS = ("rot", "lose_disk")
 """A plan has at most one of these kinds and one lost disk, so that a copy of all data survives."""

@@ -8,7 +8,7 @@ from raftq.ids import Micros
 from raftq.sim.environment.network import Latency
 
 
-class Target(Protocol):
+class FaultTarget(Protocol):
     """The operations through which the nemesis injects faults."""
 
     @property

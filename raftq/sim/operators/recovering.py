@@ -44,7 +44,7 @@ class RecoverableCluster(Protocol):
         """Start a stopped node under its usual command line."""
 
 
-class Outcome(NamedTuple):
+class RecoveryReport(NamedTuple):
     """What the operator did."""
 
     is_whole: bool
@@ -62,7 +62,7 @@ async def recover_cluster(
     survivors: Sequence[str],
     lost: Sequence[str],
     replace_first: bool = True,
-) -> Outcome:
+) -> RecoveryReport:
     """Return once every group has a leader and all its replicas again.
 
     Args:
@@ -94,7 +94,7 @@ async def recover_cluster(
         result = await call(lambda client: client.cluster.abandon(all_lost=True))
         abandoned += result["groups"] if result else []
         await asyncio.sleep(10 * POLL_SECONDS)
-    return Outcome(is_whole, recovered, abandoned)
+    return RecoveryReport(is_whole, recovered, abandoned)
 
 
 async def offline(machine: Hardware, work: Callable[[Environment], _Result]) -> _Result:

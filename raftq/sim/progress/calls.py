@@ -24,7 +24,7 @@ from raftq.sim.workloads.workload import SEPARATOR, delivery_of, payload_of
 Outcome = TypeVar("Outcome")
 
 
-class Call(NamedTuple):
+class EndedCall(NamedTuple):
     """A call that has ended, even by a violation. Times are in seconds."""
 
     name: str
@@ -34,14 +34,14 @@ class Call(NamedTuple):
     bound: float
 
 
-class Calls:
+class CallHistory:
     """The calls of one run, on all client hosts."""
 
     def __init__(self, conditions: Conditions, clock: Callable[[], float]) -> None:
         self.conditions = conditions
         """The conditions from which bounds follow."""
         self.ledger = Ledger()
-        self.ended: list[Call] = []
+        self.ended: list[EndedCall] = []
         self.queues: list[str] = []
         """The queues that have been created."""
         self.clock = clock
@@ -86,7 +86,7 @@ class Calls:
         finally:
             task.cancel()
             bound += max(self._excused_until - began, 0)
-            self.ended.append(Call(name, began, self.clock() - began, need, bound))
+            self.ended.append(EndedCall(name, began, self.clock() - began, need, bound))
 
     def body(self, queue: str, size: int) -> bytes:
         """A unique body of `size` bytes, which the ledger expects in this queue."""

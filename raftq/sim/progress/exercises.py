@@ -12,7 +12,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.progress.calls import Calls
+from raftq.sim.progress.calls import CallHistory
 from raftq.sim.progress.conditions import BODY_BYTES_MIN, Cost
 
 CONNECT: Final = Cost(trips=3, commits=0)
@@ -37,7 +37,7 @@ class Exercise:
 
     queue: ClassVar[str]
 
-    def __init__(self, calls: Calls, new_client: Callable[[float], AsyncClient]) -> None:
+    def __init__(self, calls: CallHistory, new_client: Callable[[float], AsyncClient]) -> None:
         """`new_client` creates a client with the given timeout."""
         self.calls = calls
         self.new_client = new_client

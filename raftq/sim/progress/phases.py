@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from raftq.client.client import AsyncClient
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.progress.calls import Calls
+from raftq.sim.progress.calls import CallHistory
 from raftq.sim.progress.conditions import BODY_BYTES_MIN, Conditions, Cost
 from raftq.sim.progress.exercises import CONNECT, DESCRIBE, ONE_COMMIT, Exercise, Small, Ticker
 
@@ -73,7 +73,11 @@ class Phases:
     """Takes a testbed through one run. Bounds follow from `calls.conditions`."""
 
     def __init__(
-        self, testbed: Testbed, calls: Calls, choose: random.Random, kinds: Sequence[type[Exercise]]
+        self,
+        testbed: Testbed,
+        calls: CallHistory,
+        choose: random.Random,
+        kinds: Sequence[type[Exercise]],
     ) -> None:
         self.worst = Terms()
         """The most of each that a group had while it was slow, without its first election."""

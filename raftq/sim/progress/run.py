@@ -16,7 +16,7 @@ from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import SimulationError
 from raftq.sim.environment.trace import Trace
 from raftq.sim.final import compare, has_converged
-from raftq.sim.progress.calls import Call, Calls
+from raftq.sim.progress.calls import CallHistory, EndedCall
 from raftq.sim.progress.conditions import Conditions, draw_conditions
 from raftq.sim.progress.exercises import EXERCISES, Exercise
 from raftq.sim.progress.phases import Phases, until
@@ -31,7 +31,7 @@ class ProgressResult(Result):
     """The outcome of a run, up to its first violation."""
 
     conditions: Conditions = field(default_factory=Conditions)
-    calls: tuple[Call, ...] = field(default=(), repr=False)
+    calls: tuple[EndedCall, ...] = field(default=(), repr=False)
     """The calls that ended after the onset."""
     elections: int = 0
     """The most terms that a group began while it was slow, without transfers and its first."""
@@ -55,7 +55,7 @@ def run_progress(
     trace = Trace(keeps_events=table)
     violations: list[str] = []
     with simulation(seed, trace) as loop:
-        testbed, calls = SimTestbed(loop, seed, conditions), Calls(conditions, loop.time)
+        testbed, calls = SimTestbed(loop, seed, conditions), CallHistory(conditions, loop.time)
         phases = Phases(testbed, calls, generator(seed, "progress"), exercises)
         try:
             loop.run_until_complete(_run(phases, testbed.cluster, calls))
@@ -83,7 +83,7 @@ def run_progress(
     )
 
 
-async def _run(phases: Phases, cluster: SimCluster, calls: Calls) -> None:
+async def _run(phases: Phases, cluster: SimCluster, calls: CallHistory) -> None:
     async def are_equal() -> bool:
         return len(cluster.serving()) == len(cluster.nodes) and has_converged(cluster)
 

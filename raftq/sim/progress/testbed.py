@@ -12,7 +12,7 @@ from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import MICROS, SimLoop
-from raftq.sim.environment.throttle import Throttle
+from raftq.sim.environment.throttle import CpuThrottle
 from raftq.sim.progress.conditions import Conditions, bytes_per_second
 from raftq.sim.progress.phases import FAILURE_SECONDS, Outcome, Terms
 
@@ -28,7 +28,7 @@ class SimTestbed:
         )
         self._conditions = conditions
         self._choose = generator(seed, "slowness")
-        self._throttles = {node: Throttle(loop, cluster.machine(node)) for node in cluster.nodes}
+        self._throttles = {node: CpuThrottle(loop, cluster.machine(node)) for node in cluster.nodes}
         self._hosts = {host: cluster.start_client(host) for host in cluster.clients}
 
     def start(self) -> None:

@@ -12,7 +12,7 @@ from raftq.ids import Micros
 from raftq.sim.checks.prefetch import PrefetchLimit
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.queues import THROTTLES, QueuePlan
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 
 WAIT_SECONDS: Final = 1.0
 DRAIN_MESSAGES: Final = 200
@@ -25,7 +25,7 @@ LEFT_SECONDS_MAX: Final = 30
 """The time allowed for a subscription to expire. Faults and a new leader's grace period delay it."""
 
 
-class Receiver(Worker):
+class ReceivingWorker(WorkloadWorker):
     """Receives batches, then acks, nacks, rejects, extends or abandons them."""
 
     name = "receiver"
@@ -75,7 +75,7 @@ class Receiver(Worker):
             self.succeeded("ack")
 
 
-class Prefetcher(Worker):
+class Prefetcher(WorkloadWorker):
     """Iterates over a prefetching consumer, and sometimes changes or pauses its prefetch."""
 
     name = "iterator"
@@ -139,7 +139,7 @@ class Prefetcher(Worker):
             self.succeeded("flush")
 
 
-class TemporarySubscriber(Receiver):
+class TemporarySubscriber(ReceivingWorker):
     """Creates an expiring subscription, receives from it once, and abandons it."""
 
     name = "visitor"
@@ -174,7 +174,7 @@ class TemporarySubscriber(Receiver):
             )
 
 
-class Redriver(Worker):
+class Redriver(WorkloadWorker):
     """Lists dead letters, then redrives or purges them."""
 
     name = "undertaker"

@@ -4,13 +4,13 @@ from typing import Final
 
 from raftq.errors import OffsetOutOfRange, RaftqError, UnsupportedVersion
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.wire import operations as ops
 
 ADVANCES_MAX: Final = 3
 
 
-class HoldReader(Worker):
+class HoldReader(WorkloadWorker):
     """Sets a hold on one queue, reads behind the consumers a few times, and removes the hold."""
 
     name = "holder"

@@ -5,7 +5,7 @@ Add a worker for each new client feature, and a rule in `Ledger` or `QueueModel`
 
 from typing import Final
 
-from raftq.sim.workloads.consuming import Prefetcher, Receiver, Redriver, TemporarySubscriber
+from raftq.sim.workloads.consuming import Prefetcher, ReceivingWorker, Redriver, TemporarySubscriber
 from raftq.sim.workloads.holds import HoldReader
 from raftq.sim.workloads.leasing import LeaseConsumer
 from raftq.sim.workloads.limiting import EagerReceiver, LimitChanger
@@ -21,13 +21,13 @@ from raftq.sim.workloads.producing import (
 from raftq.sim.workloads.queue_names import QueueChurner
 from raftq.sim.workloads.reading import CursorReader, Describer, Replayer
 from raftq.sim.workloads.transactions import Mover
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 
-HOSTS: Final[dict[str, tuple[type[Worker], ...]]] = {
+HOSTS: Final[dict[str, tuple[type[WorkloadWorker], ...]]] = {
     "c1": (Synchronous, Bulk, DelayedSender, Describer, PartitionAdder, HoldReader),
     "c2": (Windowed, Parallel, DedupSender, QueueChurner),
-    "c3": (Receiver, Receiver, Mover, CursorReader, LeaseConsumer),
-    "c4": (Receiver, Prefetcher, Replayer, TemporarySubscriber, Redriver, QueueChurner),
+    "c3": (ReceivingWorker, ReceivingWorker, Mover, CursorReader, LeaseConsumer),
+    "c4": (ReceivingWorker, Prefetcher, Replayer, TemporarySubscriber, Redriver, QueueChurner),
 }
 
 WITH_LIMITS: Final = HOSTS | {

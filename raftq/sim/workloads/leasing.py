@@ -6,13 +6,13 @@ from typing import Any, Final
 from raftq.client.client import AsyncClient
 from raftq.errors import UnsupportedVersion
 from raftq.sim.workloads.queues import SQS, QueuePlan
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
 
 LEASE_WAIT_SECONDS: Final = 0.1
 
 
-class LeaseConsumer(Worker):
+class LeaseConsumer(WorkloadWorker):
     """Leases messages, changes their timeouts, and acks them in time, late or never."""
 
     name = "lessee"

@@ -3,12 +3,12 @@
 import asyncio
 from typing import Any
 
-from raftq.sim.workloads.consuming import WAIT_SECONDS, Receiver
+from raftq.sim.workloads.consuming import WAIT_SECONDS, ReceivingWorker
 from raftq.sim.workloads.queues import GENEROUS, THROTTLES, QueuePlan
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 
 
-class LimitChanger(Worker):
+class LimitChanger(WorkloadWorker):
     """At the end it resumes every queue and raises its limits, so that it can be drained in time."""
 
     name = "warden"
@@ -39,7 +39,7 @@ class LimitChanger(Worker):
         await self.call("limit", self.client.update_queue(plan.name, **options))
 
 
-class EagerReceiver(Receiver):
+class EagerReceiver(ReceivingWorker):
     """Receives from one queue without a rest, so that its token buckets are usually empty."""
 
     name = "glutton"

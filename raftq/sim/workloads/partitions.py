@@ -4,12 +4,12 @@ from typing import Final
 
 from raftq.errors import UnsupportedVersion
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 
 ADDED_MAX: Final = 3
 
 
-class PartitionAdder(Worker):
+class PartitionAdder(WorkloadWorker):
     """Adds one partition at a time to the plain queue."""
 
     name = "grower"

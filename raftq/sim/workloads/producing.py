@@ -9,13 +9,13 @@ from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
 from raftq.errors import ProducerFenced, RaftqError
 from raftq.sim.workloads.queues import QueuePlan
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
 
 ATTEMPTS_MAX: Final = 3
 
 
-class Synchronous(Worker):
+class Synchronous(WorkloadWorker):
     """Sends one message at a time."""
 
     name = "synchronous"
@@ -29,7 +29,7 @@ class Synchronous(Worker):
         await self.send("send", plan.name, body, sending, plan.refusals)
 
 
-class Windowed(Worker):
+class Windowed(WorkloadWorker):
     """A named producer with many messages in flight, which is reopened repeatedly.
 
     Its messages keep one order across reopenings and process restarts. Only a producer that a newer
@@ -85,7 +85,7 @@ class Windowed(Worker):
         return self.producer is not None
 
 
-class Bulk(Worker):
+class Bulk(WorkloadWorker):
     """Sends batches with `send_many`."""
 
     name = "bulk"
@@ -109,7 +109,7 @@ class Bulk(Worker):
         return list(receipts or ())
 
 
-class Parallel(Worker):
+class Parallel(WorkloadWorker):
     """Sends many messages concurrently through one client, in about one loop iteration."""
 
     name = "parallel"
@@ -155,7 +155,7 @@ class DelayedSender(Bulk):
                 self.workload.cancelled(plan.name, receipts)
 
 
-class DedupSender(Worker):
+class DedupSender(WorkloadWorker):
     """Sends messages with dedup ids, retries failed sends, and also repeats successful ones."""
 
     name = "insistent"

@@ -4,12 +4,12 @@ from typing import Final
 
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.sim.checks.register import NEVER_COMPLETED, Created, Deleted
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 
 NAMES: Final = ("passing-1", "passing-2")
 
 
-class QueueChurner(Worker):
+class QueueChurner(WorkloadWorker):
     """Makes one random call at a time, on one of `NAMES`."""
 
     name = "clerk"

@@ -9,14 +9,14 @@ from raftq.errors import OffsetOutOfRange, RaftqError
 from raftq.ids import Offset, Partition
 from raftq.sim.checks.ledger import Position
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import SUBSCRIPTION, Workload, position_of
 
 EMPTY_TIMES: Final = 2
 """All queues must be found empty this many times in a row, because a retry may still arrive."""
 
 
-class Replayer(Worker):
+class Replayer(WorkloadWorker):
     """Rereads partitions to their end. A message must stay readable until its retention ends."""
 
     name = "replayer"
@@ -62,7 +62,7 @@ class Replayer(Worker):
         return expected
 
 
-class CursorReader(Worker):
+class CursorReader(WorkloadWorker):
     """Resumes from a cursor that survives process restarts, reads some messages, and commits."""
 
     name = "follower"
@@ -94,7 +94,7 @@ class CursorReader(Worker):
             ledger.committed(self.name, position)
 
 
-class Describer(Worker):
+class Describer(WorkloadWorker):
     """Describes the queues, and detects when they are drained."""
 
     name = "describer"

@@ -10,14 +10,14 @@ from raftq.client.message import Message
 from raftq.errors import RaftqError, TransactionAborted
 from raftq.sim.checks.ledger import ATTEMPT_SEPARATOR
 from raftq.sim.workloads.consuming import WAIT_SECONDS
-from raftq.sim.workloads.worker import Worker
+from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import SEPARATOR, payload_of
 
 MOVED: Final = "/moved"
 """The suffix is not a number, so the ledger does not check the order of moved messages."""
 
 
-class Mover(Worker):
+class Mover(WorkloadWorker):
     """Moves messages from a queue to the one colocated with it."""
 
     name = "mover"

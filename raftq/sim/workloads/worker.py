@@ -22,7 +22,7 @@ REST_SECONDS_MAX: Final = 1.0
 """An idle worker checks this often whether the workload is ending."""
 
 
-class Worker:
+class WorkloadWorker:
     """Calls `work` until the workload ends. Every completed client call counts as an operation."""
 
     name = "worker"

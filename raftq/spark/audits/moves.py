@@ -23,7 +23,7 @@ from raftq.ids import QueueId
 from raftq.metadata.records import PastMove
 from raftq.past.catalog import Catalog
 from raftq.past.moves import Transitions, standings, state_of
-from raftq.past.replay import Step
+from raftq.past.replay import AppliedCommand
 from raftq.queue.administration.queries import DELAYED, Standing
 from raftq.queue.commands import layout
 from raftq.queue.commands.move import (
@@ -164,7 +164,9 @@ def _replay(
     return found
 
 
-def _checked(steps: Iterable[Step], log: GroupCopies, found: _Replayed) -> Iterator[Step]:
+def _checked(
+    steps: Iterable[AppliedCommand], log: GroupCopies, found: _Replayed
+) -> Iterator[AppliedCommand]:
     """Report a switch to a copy that the state machine, as installed here, does not accept."""
     refusals: dict[_Key, RaftqError] = {}
     for step in steps:

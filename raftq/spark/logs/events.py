@@ -11,7 +11,7 @@ from raftq.errors import Corrupted
 from raftq.past import directory as directories
 from raftq.past.events import KINDS, Entry, Event, events_of_steps
 from raftq.past.record import BEGINNING, Start
-from raftq.past.replay import Replay, Step
+from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.plan import Planned, distinct_chunks, most_recent
 from raftq.spark.logs.rows import entry_rows
@@ -28,7 +28,9 @@ def group_events(members: Sequence[Planned]) -> tuple[int, Iterator[Event]]:
     return replay.index, events_of_steps(replay, steps)
 
 
-def group_replay(members: Sequence[Planned]) -> tuple[Replay[QueueMachine], Iterator[Step]]:
+def group_replay(
+    members: Sequence[Planned],
+) -> tuple[Replay[QueueMachine], Iterator[AppliedCommand]]:
     """A replay at the earliest possible start, and the steps that advance it to the end of the log.
 
     Raises: Corrupted, also while iterating.
@@ -36,7 +38,7 @@ def group_replay(members: Sequence[Planned]) -> tuple[Replay[QueueMachine], Iter
     source, start = _earliest_start(members)
     replay = directories.begin(source.directory, source.replica, QueueMachine(), start)
 
-    def steps() -> Iterator[Step]:
+    def steps() -> Iterator[AppliedCommand]:
         try:
             for entry in _entries(members, start.index):
                 yield from replay.steps(entry)
