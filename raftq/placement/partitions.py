@@ -286,13 +286,3 @@ class PartitionPlanner:
 def _shuffled(bundle: Bundle) -> tuple[int, Part]:
     """An order in which neighbours belong to different queues."""
     return xxh3_64_intdigest(b"%d/%d" % bundle.parts[0]), bundle.parts[0]
-
-
-def plan_partitions(
-    bundles: Sequence[Bundle], groups: Mapping[GroupId, Sequence[str]], room: Mapping[str, int]
-) -> list[Relocation]:
-    """The whole plan at once; see `PartitionPlanner`."""
-    planner = PartitionPlanner(bundles, groups, room)
-    for _ in planner.steps():
-        pass
-    return planner.moves()

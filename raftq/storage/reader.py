@@ -46,8 +46,6 @@ from raftq.storage.patch import Patch, range_of
 from raftq.storage.patch import read as read_patch
 from raftq.storage.replay import LogContents, UnitReplay
 from raftq.storage.segment import (
-    SEGMENT_HEADER_BYTES,
-    FoundUnit,
     Scanner,
     is_segment,
     is_spare,
@@ -445,9 +443,3 @@ def _entries_of_patch(file: OfflineFile, live: LiveRange) -> Iterator[FoundEntry
     for entry, position in zip(patch.entries, run.positions, strict=True):
         if live.first_index <= entry.index <= live.last_index:
             yield FoundEntry(entry, live.segment, position, proved=True)
-
-
-def units_in(file: OfflineFile, *, incarnation: int, segment: int) -> Iterator[FoundUnit]:
-    """Every unit with a valid header in a segment, including superseded ones; for inspection."""
-    seed = seed_of(incarnation, segment)
-    yield from Scanner(file, seed, start=SEGMENT_HEADER_BYTES, stop=None)

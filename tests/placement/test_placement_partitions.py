@@ -6,11 +6,18 @@ from collections import Counter
 import pytest
 
 from raftq.placement import Ring
-from raftq.placement.partitions import Bundle, plan_partitions
+from raftq.placement.partitions import Bundle, PartitionPlanner
 
 GB = 10**9
 ROOM = {f"n{number}": 10**6 * GB for number in range(1, 20)}
 KINDS = ("idle", "even", "skewed")
+
+
+def plan_partitions(bundles, groups, room):
+    planner = PartitionPlanner(bundles, groups, room)
+    for _ in planner.steps():
+        pass
+    return planner.moves()
 
 
 def groups(count):

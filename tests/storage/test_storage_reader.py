@@ -7,7 +7,7 @@ from test_storage_safety import find_unit
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.group_log import Condition, Sizes
 from raftq.storage.offline import open_directory
-from raftq.storage.reader import entries_in, read_replica, units_in
+from raftq.storage.reader import entries_in, read_replica
 from raftq.storage.unit import UNIT_HEADER_BYTES
 
 SMALL = Sizes(2_048, 4_096, 0)
@@ -136,13 +136,3 @@ def test_snapshots_are_listed_with_what_is_wrong_with_them(world, tmp_path):
     path.write_bytes(path.read_bytes()[:-1])
     (found,) = read_replica(*open_directory(tmp_path)).snapshots
     assert (found.meta, "checksum" in found.problem) == (None, True)
-
-
-def test_units_are_listed_dead_ones_included(world, tmp_path):
-    names, open_file = directory_of(world, tmp_path)
-    replica = read_replica(names, open_file)
-    first = open_file(replica.segments[0])
-    units = list(units_in(first, incarnation=replica.incarnation, segment=1))
-    first.close()
-    assert [found.header.number for found in units] == list(range(1, len(units) + 1))
-    assert all(found.body is not None for found in units)
