@@ -4,6 +4,7 @@ The target assigns its own offsets and delivery state. For a copy that keeps bot
 
 - `partition`: the copy itself.
 - `duplicates`, `cancellations`: the stored messages that the source does not deliver.
+- `paging`: reads their offsets from the source, page by page.
 - `publish_options`: the queue options under which a message was published.
 - `origin`: the identity of a source, which survives exact moves.
 """

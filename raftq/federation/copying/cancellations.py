@@ -1,6 +1,9 @@
 """Tracks the scheduled messages that were cancelled on the source of a copy."""
 
+from operator import itemgetter
+
 from raftq.client.partitions import PartitionClient
+from raftq.federation.copying.paging import PagedRanges
 from raftq.wire import operations as ops
 
 
@@ -15,7 +18,7 @@ class Cancellations:
     def __init__(self, source: PartitionClient, queue: str, partition: int) -> None:
         self.pending: set[int] = set()
         self._source = source
-        self._place: ops.OfPartition = {"name": queue, "partition": partition}
+        self._request = ops.UNSETTLED(start=0, name=queue, partition=partition)
         self._known: set[range] = set()
 
     async def find(self, start: int, stop: int) -> None:
@@ -35,9 +38,5 @@ class Cancellations:
         self._known = current
 
     async def _fetch(self, start: int, stop: int) -> set[range]:
-        found: set[range] = set()
-        while start < stop:
-            page = (await self._source.call(ops.UNSETTLED(start=start, **self._place)))["cancelled"]
-            found.update(range(low, min(high, stop)) for low, high in page)
-            start = max((high for _, high in page), default=stop)
-        return found
+        pages = PagedRanges(itemgetter("cancelled"), start, stop)
+        return set((await pages.fetch(self._source, self._request)).ranges)

@@ -8,6 +8,7 @@ from collections import OrderedDict
 from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
 from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.wire import operations as ops
 
@@ -18,7 +19,7 @@ class DuplicateFinder:
     def __init__(self, source: PartitionClient, queue: QueueInfo, partition: int) -> None:
         self.holds: list[str] = []
         self._source = source
-        self._place: ops.OfPartition = {"name": queue.name, "partition": partition}
+        self._request = ops.UNSETTLED(start=0, name=queue.name, partition=partition)
         self._drops = "overflow" in queue.config
         self._first_seen: OrderedDict[bytes, int] = OrderedDict()
 
@@ -38,13 +39,9 @@ class DuplicateFinder:
         if not messages:
             return set()
         start, stop = messages[0][0], messages[-1][0] + 1
-        discarded: set[int] = set()
-        while start < stop:
-            page = await self._source.call(ops.UNSETTLED(start=start, **self._place))
-            ranges = page.get("repeated", page["discarded"])
-            for low, high in ranges:
-                discarded.update(range(low, min(high, stop)))
-            start = max((high for _, high in ranges), default=stop)
+        listed = PagedRanges(lambda page: page.get("repeated", page["discarded"]), start, stop)
+        page = (await listed.fetch(self._source, self._request)).pages[-1]
+        discarded = set[int]().union(*listed.ranges)
         recorded_from = page.get("recorded_from")
         if recorded_from is None:
             # Release 0.2.0 forgets what lies below `earliest`. A held message gets there only if it

@@ -7,6 +7,7 @@ and then the source messages that it claims to be.
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import aclosing
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.batch import Batch, read_header
@@ -14,6 +15,7 @@ from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.duplicates import DuplicateFinder
+from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.mirrors.holds import partition_state
 from raftq.limits import DELAY_MICROS_MAX, SECOND
@@ -117,15 +119,11 @@ class Comparison:
         """The target offsets of the copies that no consumer gets."""
         offsets = [each.offset for each in copies.values()]
         start, stop = min(offsets), max(offsets) + 1
-        place: ops.OfPartition = {"name": self._copy.name, "partition": self._partition}
         if not is_reported:
             return await self._marked_as_discarded(range(start, stop))
-        found: set[int] = set()
-        while start < stop:
-            ranges = (await self._target.call(ops.UNDELIVERED(start=start, **place)))["ranges"]
-            found.update(*(range(low, min(high, stop)) for low, high in ranges))
-            start = ranges[-1][1] if ranges else stop
-        return found
+        request = ops.UNDELIVERED(start=start, name=self._copy.name, partition=self._partition)
+        listed = await PagedRanges(itemgetter("ranges"), start, stop).fetch(self._target, request)
+        return set[int]().union(*listed.ranges)
 
     async def _marked_as_discarded(self, offsets: range) -> set[int]:
         """Release 0.2.0 does not report outcomes, so derive them from what is stored."""

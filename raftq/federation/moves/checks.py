@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
+from operator import itemgetter
 from typing import Any, Final, Literal
 
 from raftq.batch import Batch, encode
@@ -15,6 +16,7 @@ from raftq.client.partitions import StoredBatch
 from raftq.client.results import QueueDescription
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueExists
+from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.partition import copied_columns
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import MemberClient
@@ -162,15 +164,9 @@ class _PartitionCheck:
         self, field: Literal["ranges", "discarded"] = "ranges"
     ) -> tuple[list[range], ops.Unsettled]:
         """Every page of one field of `unsettled`, and the first response."""
-        place: ops.OfPartition = {"name": self._queue.name, "partition": self._partition}
-        found: list[range] = []
-        first = page = await self._source.call(ops.UNSETTLED(start=0, **place))
-        while page[field]:
-            found += [range(low, min(high, first["end"])) for low, high in page[field]]
-            if found[-1].stop >= first["end"]:
-                break
-            page = await self._source.call(ops.UNSETTLED(start=found[-1].stop, **place))
-        return [each for each in found if each], first
+        request = ops.UNSETTLED(start=0, name=self._queue.name, partition=self._partition)
+        listed = await PagedRanges(itemgetter(field)).fetch(self._source, request)
+        return listed.ranges, listed.pages[0]
 
     async def _batches(
         self, ranges: list[range]

@@ -1,6 +1,7 @@
 """The requests that only the pipeline makes."""
 
 from collections.abc import AsyncIterator
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -8,6 +9,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
+from raftq.federation.copying.paging import PagedRanges
 from raftq.ids import ProducerId
 from raftq.wire import operations as ops
 
@@ -72,17 +74,10 @@ class PipelineClient(PartitionClient):
 
         return await self._router.with_retries(attempt, self.timeout, group=group)
 
-    async def unsettled(self, queue: QueueInfo, partition: int, start: int) -> AsyncIterator[range]:
+    async def unsettled(self, queue: QueueInfo, partition: int, start: int) -> list[range]:
         """The offsets from `start` on that a subscription still needs, dead letters included."""
-        while True:
-            page = await self._call(
-                ops.UNSETTLED(name=queue.name, partition=partition, start=start)
-            )
-            for low, high in page["ranges"]:
-                yield range(low, high)
-            if not page["more"]:
-                return
-            start = page["ranges"][-1][1]
+        request = ops.UNSETTLED(name=queue.name, partition=partition, start=start)
+        return (await PagedRanges(itemgetter("ranges"), start).fetch(self, request)).ranges
 
     async def dead_offsets(
         self, queue: QueueInfo, partition: int, subscription: str, start: int

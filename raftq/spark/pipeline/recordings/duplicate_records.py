@@ -5,11 +5,12 @@ Applying `dedup_window` to the recorded times cannot tell, because the window ma
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from functools import partial
+from typing import NamedTuple
 
 from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
+from raftq.federation.copying.paging import PagedRanges
 from raftq.ids import Partition, QueueId
 from raftq.queue.administration.unsettled import unsettled
 from raftq.queue.machine import QueueMachine
@@ -47,19 +48,15 @@ def _contains(ranges: Ranges, offset: int) -> bool:
     return at < len(ranges) and ranges[at][0] <= offset
 
 
-def _next_start(pages: list[Any]) -> int | None:
-    """Where the next response to `unsettled` starts, or None if `pages` are all."""
-    if not pages:
-        return 0
-    last = pages[-1]["repeated"]
-    return last[-1][1] if last and last[-1][1] < pages[0]["end"] else None
+def _repeated() -> PagedRanges:
+    return PagedRanges(lambda page: page.get("repeated", ()))
 
 
-def _record_of(pages: Sequence[Mapping[str, Any]], released: int) -> DuplicateRecord:
+def _record_of(listed: PagedRanges, released: int) -> DuplicateRecord:
     """A partition forgets its records below `released`."""
-    start = max(released, *(page["recorded_from"] for page in pages))
-    repeated = (each for page in pages for each in page["repeated"])
-    return DuplicateRecord(list(union([(start, pages[0]["end"])])), list(union(repeated)))
+    start = max(released, *(page["recorded_from"] for page in listed.pages))
+    repeated = ((each.start, each.stop) for each in listed.ranges)
+    return DuplicateRecord(list(union([(start, listed.pages[0]["end"])])), list(union(repeated)))
 
 
 async def read_cluster(
@@ -67,17 +64,13 @@ async def read_cluster(
 ) -> dict[int, DuplicateRecord]:
     """By partition, where the cluster reports them. Nodes of release 0.2.0 do not."""
 
-    async def pages_of(partition: int) -> list[ops.Unsettled]:
-        pages: list[ops.Unsettled] = []
-        while (start := _next_start(pages)) is not None:
-            try:
-                page = await client.call(ops.UNSETTLED(name=name, partition=partition, start=start))
-            except (UnsupportedVersion, AccessDenied):
-                return []
-            if "repeated" not in page:
-                return []
-            pages.append(page)
-        return pages
+    async def pages_of(partition: int) -> PagedRanges | None:
+        request = ops.UNSETTLED(name=name, partition=partition, start=0)
+        try:
+            listed = await _repeated().fetch(client, request)
+        except (UnsupportedVersion, AccessDenied):
+            return None
+        return listed if all("repeated" in page for page in listed.pages) else None
 
     found = dict(enumerate(await together(map(pages_of, range(partitions)))))
     described = await client.call(ops.DESCRIBE_QUEUE(name=name))
@@ -106,15 +99,11 @@ def read_partition(partition: PartitionState) -> DuplicateRecord:
     """From the state that a backup has saved."""
     shared = State().shared
     shared.level = CHUNKED_LEVEL
-    pages: list[Any] = []
-    while (start := _next_start(pages)) is not None:
-        pages.append(unsettled(partition, start, shared))
-    return _record_of(pages, partition.released)
+    listed = _repeated().read(lambda start: unsettled(partition, start, shared))
+    return _record_of(listed, partition.released)
 
 
 def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> DuplicateRecord:
-    pages: list[Any] = []
-    while (start := _next_start(pages)) is not None:
-        pages.append(machine.unsettled(queue, partition, start))
+    listed = _repeated().read(partial(machine.unsettled, queue, partition))
     [state] = (each for each in machine.partitions_of(queue) if each.number == partition)
-    return _record_of(pages, state.released)
+    return _record_of(listed, state.released)

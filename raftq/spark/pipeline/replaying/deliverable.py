@@ -78,7 +78,7 @@ async def find_problem(
                 f"without delivering them ({', '.join(sorted(reasons))})"
             )
         if unexplained > 0 and len(after) == 1:
-            pending = [ours.count(each) async for each in client.unsettled(queue, partition, start)]
+            pending = map(ours.count, await client.unsettled(queue, partition, start))
             unexplained = min(unexplained, sum(map(len, replayed)) - repeats - sum(pending))
         if unexplained > 0:
             return (

@@ -1,0 +1,50 @@
+"""Collects a list of offset ranges from the pages of `unsettled` or `undelivered`."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Self
+
+from raftq.client.partitions import PartitionClient
+from raftq.wire import operations as ops
+
+
+class PagedRanges:
+    """The `ranges` from `start` to `stop`, or without one to the `end` of the first page.
+
+    `listed` takes the list from a page. Its ranges ascend and may overlap. A page has only the first
+    ones, so the next request starts where they end, and an empty list means that there are no more.
+    """
+
+    def __init__(
+        self,
+        listed: Callable[[Any], Sequence[Sequence[int]]],
+        start: int = 0,
+        stop: int | None = None,
+    ) -> None:
+        self.ranges: list[range] = []
+        self.pages: list[Any] = []
+        self._listed = listed
+        self._start, self._stop = start, stop
+
+    async def fetch(self, client: PartitionClient, request: ops.Call[Any]) -> Self:
+        """Request the pages from a cluster. Each request gets its own `start`."""
+        while self._has_more():
+            self._add(await client.call(ops.Call(request, start=self._start)))
+        return self
+
+    def read(self, page_at: Callable[[int], Any]) -> Self:
+        """Take the pages from a state machine in this process."""
+        while self._has_more():
+            self._add(page_at(self._start))
+        return self
+
+    def _has_more(self) -> bool:
+        return self._stop is None or self._start < self._stop
+
+    def _add(self, page: Any) -> None:
+        stop = self._stop = page["end"] if self._stop is None else self._stop
+        listed = self._listed(page)
+        self.pages.append(page)
+        self.ranges += [
+            range(low, min(high, stop)) for low, high in listed if low < min(high, stop)
+        ]
+        self._start = max((high for _, high in listed), default=stop)
