@@ -1,13 +1,13 @@
 """Takes one consistent cut: all groups hold, then all capture, then all release."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from raftq.backup.cluster import ClusterRequests
 from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired
-from raftq.ids import GroupId
+from raftq.ids import GroupId, QueueId
 from raftq.limits import SECOND
 from raftq.tasks import together
 from raftq.wire import operations as ops
@@ -35,6 +35,36 @@ class CutPartition:
     end: int
     revision: int = 0
     arrived: list[str] = field(default_factory=list)
+
+
+async def read_batches(
+    cluster: ClusterRequests, key: Key, offsets: range, *, group: GroupId, cut: int
+) -> ops.BackedUpBatches:
+    """The first batches in `offsets`, up to the cut; with a `cut` of 0, up to the present end."""
+    request = ops.BACKUP_BATCHES(
+        group=group,
+        cut=cut,
+        queue=QueueId(key[0]),
+        partition=key[1],
+        start=offsets.start,
+        stop=offsets.stop,
+    )
+    return await cluster.call(request)
+
+
+async def read_state(
+    cluster: ClusterRequests, key: Key, *, group: GroupId, cut: int
+) -> AsyncGenerator[bytes, None]:
+    """The state that the cut has captured of a partition, one response at a time."""
+    size, is_done = 0, False
+    while not is_done:
+        request = ops.BACKUP_STATE(
+            group=group, cut=cut, queue=QueueId(key[0]), partition=key[1], position=size
+        )
+        reply = await cluster.call(request)
+        size, is_done = size + len(reply["data"]), reply["done"]
+        if reply["data"]:
+            yield reply["data"]
 
 
 def partitions_by_group(catalog: ops.Catalog) -> dict[GroupId, list[Key]]:

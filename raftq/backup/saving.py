@@ -1,10 +1,11 @@
 """Stores one partition's batches and state, and decides which earlier pieces it can keep."""
 
 from collections.abc import Callable
+from contextlib import aclosing
 from typing import Final
 
 from raftq.backup.cluster import ClusterRequests
-from raftq.backup.cut import CutPartition, Key
+from raftq.backup.cut import CutPartition, Key, read_batches, read_state
 from raftq.backup.manifest import Piece, SavedPartition
 from raftq.backup.transfers import Uploads
 from raftq.backup.verify import importable_parts, ranges_of
@@ -31,10 +32,8 @@ class PartitionSaver:
         """The group and term whose log the pieces are known to agree with."""
 
     async def _read(self, group: GroupId, cut: int, start: int, stop: int) -> ops.BackedUpBatches:
-        request = ops.BACKUP_BATCHES(
-            group=group, cut=cut, queue=self._queue, partition=self._number, start=start, stop=stop
-        )
-        return await self._cluster.call(request)
+        key = self._queue, self._number
+        return await read_batches(self._cluster, key, range(start, stop), group=group, cut=cut)
 
     @property
     def _stop(self) -> int:
@@ -99,24 +98,19 @@ class PartitionSaver:
                 await self.copy(at.group, cut, lambda: None)
             else:
                 self._pieces = []
-        parts, state, size, is_done = [], [], 0, False
-        while not is_done:
-            request = ops.BACKUP_STATE(
-                group=at.group, cut=cut, queue=self._queue, partition=self._number, position=size
-            )
-            reply = await self._cluster.call(request)
-            if reply["data"]:
-                parts.append(reply["data"])
-                state.append(await self._uploads.put(reply["data"]))
-            size, is_done = size + len(reply["data"]), reply["done"]
+        key, parts, state = (self._queue, self._number), [], []
+        async with aclosing(read_state(self._cluster, key, group=at.group, cut=cut)) as responses:
+            async for part in responses:
+                parts.append(part)
+                state.append(await self._uploads.put(part))
         needed = [each for each in self._pieces if each.stop > at.released]
-        saved = SavedPartition(at.log_time, needed, state, size, at.arrived)
+        saved = SavedPartition(at.log_time, needed, state, sum(map(len, parts)), at.arrived)
         try:
-            await offload(importable_parts, list(parts), (self._queue, self._number), saved)
+            await offload(importable_parts, list(parts), key, saved)
         except Corrupted:
             # A recovery has undone acks, so messages that earlier pieces left out are needed again.
             self._pieces = []
             await self.copy(at.group, cut, lambda: None)
             saved.pieces = list(self._pieces)
-            await offload(importable_parts, parts, (self._queue, self._number), saved)
+            await offload(importable_parts, parts, key, saved)
         return saved

@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from raftq.backup.cluster import ClusterRequests
-from raftq.backup.cut import Cut, Key
+from raftq.backup.cut import Cut, Key, read_batches, read_state
 from raftq.errors import Corrupted, InvalidArgument, ProducerFenced, QueueNotEmpty
 from raftq.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
 from raftq.limits import SECOND
@@ -121,16 +121,8 @@ class FollowedPartition:
         return {"data": data, "stop": reply["stop"], "end": reply["end"], "log_time": log_time}
 
     async def _read(self, start: int, stop: int) -> ops.BackedUpBatches:
-        queue, number = self.key
-        request = ops.BACKUP_BATCHES(
-            group=self._group,
-            cut=self._cut,
-            queue=QueueId(queue),
-            partition=number,
-            start=start,
-            stop=stop,
-        )
-        return await self._source.call(request)
+        offsets = range(start, stop)
+        return await read_batches(self._source, self.key, offsets, group=self._group, cut=self._cut)
 
     def _known_term(self) -> int | None:
         return self._leader[1] if self._leader and self._leader[0] == self._group else None
@@ -160,7 +152,8 @@ class FollowedPartition:
             await self._compare(at.term)
         self._check_end(at.end, is_current=True)
         await self.copy_batches(at.end, self._cut)
-        state = await self._read_state()
+        parts = read_state(self._source, self.key, group=self._group, cut=self._cut)
+        state = b"".join([part async for part in parts])
         (base, earlier), self._base, self.revision = self._base, (0, b""), 0
         for part, data in enumerate(delta.encode(state, earlier)):
             position = part * delta.PART_BYTES
@@ -190,18 +183,3 @@ class FollowedPartition:
         self._base, self.revision, self._end = (generation, state), at.revision, at.end
         self._compares = False
         return len(state)
-
-    async def _read_state(self) -> bytes:
-        state, is_done = bytearray(), False
-        while not is_done:
-            request = ops.BACKUP_STATE(
-                group=self._group,
-                cut=self._cut,
-                queue=QueueId(self.key[0]),
-                partition=self.key[1],
-                position=len(state),
-            )
-            reply = await self._source.call(request)
-            state += reply["data"]
-            is_done = reply["done"]
-        return bytes(state)
