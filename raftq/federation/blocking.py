@@ -8,14 +8,16 @@ from raftq.client.blocking.client import BaseBlockingClient
 from raftq.client.blocking.consumer import BlockingConsumer
 from raftq.client.blocking.message import requeue_missed
 from raftq.client.blocking.producer import BlockingPendingReceipt, BlockingProducer
-from raftq.client.blocking.wrappers import blocking, blocking_factory, documented_by
-from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.blocking.wrappers import (
+    blocking,
+    blocking_factory,
+    blocking_receive,
+)
 from raftq.federation.client import AsyncFederatedClient, BaseFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage
 from raftq.federation.producer import FederatedProducer
 from raftq.federation.sending import FederatedReceipt
-from raftq.parsing import Duration
 
 
 class BlockingFederatedPendingReceipt(BlockingPendingReceipt):
@@ -63,27 +65,9 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
             partial(BaseFederatedClient, url, kind, cluster_options=cluster_options, **options)
         )
 
-    @documented_by(AsyncFederatedClient.receive)
-    def receive(
-        self,
-        queue: str,
-        *,
-        max_messages: int = 1,
-        wait: Duration = 0.0,
-        subscription: str = DEFAULT_SUBSCRIPTION,
-        visibility_timeout: Duration | None = None,
-    ) -> list[BlockingFederatedMessage]:
-        return self._bridge.run(
-            self._inner.receive(
-                queue,
-                max_messages=max_messages,
-                wait=wait,
-                subscription=subscription,
-                visibility_timeout=visibility_timeout,
-            ),
-            requeue_missed,
-        )
-
+    receive = blocking_receive(
+        AsyncFederatedClient.receive, BlockingFederatedMessage, requeue_missed
+    )
     producer = blocking_factory(AsyncFederatedClient.producer, BlockingFederatedProducer)
     consumer = blocking_factory(AsyncFederatedClient.consumer, BlockingFederatedConsumer)
 

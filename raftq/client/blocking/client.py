@@ -21,15 +21,14 @@ from raftq.client.blocking.wrappers import (
     Blocking,
     blocking,
     blocking_factory,
+    blocking_receive,
     documented_by,
     with_signature,
 )
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.client.lifetime import ManagedClient, close_options
 from raftq.client.message import WrapSettler
-from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, InvalidArgument
-from raftq.parsing import Duration
 
 AnyClient = TypeVar("AnyClient", bound=ManagedClient)
 
@@ -118,27 +117,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
         """Rebalance the cluster, and drain or remove nodes."""
         return BlockingClusterAdmin(self._bridge, self._inner.cluster)
 
-    @documented_by(AsyncClient.receive)
-    def receive(
-        self,
-        queue: str,
-        *,
-        max_messages: int = 1,
-        wait: Duration = 0.0,
-        subscription: str = DEFAULT_SUBSCRIPTION,
-        visibility_timeout: Duration | None = None,
-    ) -> list[BlockingMessage]:
-        return self._bridge.run(
-            self._inner.receive(
-                queue,
-                max_messages=max_messages,
-                wait=wait,
-                subscription=subscription,
-                visibility_timeout=visibility_timeout,
-            ),
-            requeue_missed,
-        )
-
+    receive = blocking_receive(AsyncClient.receive, BlockingMessage, requeue_missed)
     producer = blocking_factory(AsyncClient.producer, BlockingProducer)
     consumer = blocking_factory(AsyncClient.consumer, BlockingConsumer)
     reader = blocking_factory(AsyncClient.reader, BlockingReader)

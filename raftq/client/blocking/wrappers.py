@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import partial
-from types import TracebackType
+from types import GenericAlias, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from raftq.client.api import AsyncBlock
@@ -75,6 +75,22 @@ def blocking_factory(
         return kind(bridge, bridge.call(partial(bound, *args, **kwargs)))
 
     return _described(call, method, inspect.signature(method).replace(return_annotation=kind))
+
+
+def blocking_receive(
+    method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, object]],
+    kind: type[Result],
+    on_missed: Callable[[Any], Coroutine[Any, Any, None]],
+) -> Callable[Concatenate[_Wrapper, Arguments], list[Result]]:
+    """As `blocking`, for messages of the class `kind`. `on_missed` gets those of an interrupted call."""
+
+    def call(self: _Wrapper, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> list[Result]:
+        work = getattr(self._inner, method.__name__)(*args, **kwargs)
+        result: list[Result] = self._bridge.run(work, on_missed)
+        return result
+
+    shown = inspect.signature(method).replace(return_annotation=GenericAlias(list, kind))
+    return _described(call, method, shown)
 
 
 def documented_by(original: object) -> Callable[[Function], Function]:
