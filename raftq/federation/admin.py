@@ -193,7 +193,7 @@ class FederationAdministration:
         """
         registry = self._registry
         target, before = await registry.registered(to), await registry.fetch(name)
-        queue = await self._without_ending(before)
+        queue = await ending.finish_decided(registry, before)
         was_last_step = source and before.layout.move == Move(source, to, "switching")
         if was_last_step and source not in queue.layout.parts:
             return MovedMessages(await held_messages(registry.member(to), name))
@@ -220,9 +220,8 @@ class FederationAdministration:
             except (Busy, QueueExists, QueueNotFound):
                 if (await registry.fetch(name)).revision == queue.revision:
                     raise
-            if (
-                now := await registry.fetch(name)
-            ).revision != queue.revision:  # Another mover runs.
+            now = await registry.fetch(name)
+            if now.revision != queue.revision:  # Another mover runs.
                 if source and source not in now.layout.parts and not now.layout.move:
                     break
                 more = await self.move_queue(
@@ -238,14 +237,6 @@ class FederationAdministration:
                 queue = await move_exactly(registry, queue, part, to, progress)
                 copied += await held_messages(members[1], name)
         return MovedMessages(copied, is_exact=is_exact)
-
-    async def _without_ending(self, queue: QueueRecord) -> QueueRecord:
-        """The record after finishing an exact move that is decided or cancelled."""
-        if queue.layout.is_switching_exactly:
-            return await ending.finish(self._registry, queue)
-        if queue.layout.is_cancelling:
-            return await ending.finish_cancelling(self._registry, queue)
-        return queue
 
     async def _prepare_move(
         self, queue: QueueRecord, parts: list[str], to: str, *, is_exact: bool, redrive: bool
@@ -340,10 +331,8 @@ class FederationAdministration:
             await member.reach()
             fed = [each.config.get("dead_letter_queue") for each in await member.list_queues()]
             queue = min(queues, key=lambda each: each.name in fed)
-            if (move := queue.layout.move) and (
-                queue.layout.is_cancelling or queue.layout.is_switching_exactly
-            ):
-                await self._without_ending(queue)
+            if (move := queue.layout.move) and ending.is_decided(queue):
+                await ending.finish_decided(registry, queue)
                 moved |= {queue.name: move.target} if queue.layout.is_switching_exactly else {}
                 continue
             to = move.target if move else await least_utilized(registry, avoid=queue.layout.slots)

@@ -32,6 +32,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.batch import key_hash
 from raftq.errors import Corrupted, InvalidArgument
+from raftq.past.inventory import data_directories
 from raftq.spark.logs import plan
 from raftq.spark.source import RaftqDataSource, RaftqReader
 from raftq.spark.tables import TABLES, columns_of, schema_of, signed
@@ -371,9 +372,9 @@ def test_small_segments_are_packed_and_large_ones_are_not(tmp_path, monkeypatch)
 def test_nodes_are_found_in_what_is_given(tmp_path, author):
     for place in ("a/data", "b/data", "c/n7"):
         write_replica(tmp_path / place, author.entries)
-    found = plan.data_directories([tmp_path])
+    found = data_directories([tmp_path])
     assert sorted(found) == [str(tmp_path / "a/data"), str(tmp_path / "b/data"), "n7"]
-    assert list(plan.data_directories([tmp_path / "c" / "n7", tmp_path / "c"])) == ["n7"]
+    assert list(data_directories([tmp_path / "c" / "n7", tmp_path / "c"])) == ["n7"]
 
 
 def test_a_running_node_is_recognised(tmp_path, author):

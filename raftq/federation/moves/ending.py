@@ -91,6 +91,18 @@ async def _end(member: MemberClient, move: int, *, switch: bool) -> bool:
     return is_switched
 
 
+def is_decided(queue: QueueRecord) -> bool:
+    """Whether the registry has committed or cancelled an exact move that is not finished yet."""
+    return queue.layout.is_switching_exactly or queue.layout.is_cancelling
+
+
+async def finish_decided(registry: Registry, queue: QueueRecord) -> QueueRecord:
+    """Returns the record after finishing such a move; without one, `queue`."""
+    if queue.layout.is_switching_exactly:
+        return await finish(registry, queue)
+    return await finish_cancelling(registry, queue) if queue.layout.is_cancelling else queue
+
+
 async def give_up(registry: Registry, attempt: QueueRecord) -> QueueRecord:
     """Cancel an attempt, or finish it if it was decided. Returns the record as it is then."""
     move = attempt.layout.move
@@ -100,10 +112,8 @@ async def give_up(registry: Registry, attempt: QueueRecord) -> QueueRecord:
         with suppress(Busy):
             await registry.update(queue, move=Move(move.source, move.source, "preparing"))
         queue = await registry.fetch(attempt.name)
-    if queue.layout.is_switching_exactly:
-        return await finish(registry, queue)
-    if queue.layout.is_cancelling:
-        return await finish_cancelling(registry, queue)
+    if is_decided(queue):
+        return await finish_decided(registry, queue)
     if move.source in queue.layout.parts:
         await clean_source(queue, registry.member(move.source))
     return queue

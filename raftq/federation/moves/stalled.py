@@ -23,7 +23,7 @@ _WARN_SECONDS: Final = 60.0
 async def is_paused(registry: Registry, queue: QueueRecord) -> bool:
     """Whether an exact move may be keeping clients of this queue waiting. Raises: RaftqError."""
     layout, move = queue.layout, queue.layout.move
-    if layout.is_switching_exactly or layout.is_cancelling:
+    if ending.is_decided(queue):
         return True
     if move is None or move.phase == "switching" or move.target in layout.parts:
         return False
@@ -60,9 +60,7 @@ async def _take_over(registry: Registry, queue: QueueRecord) -> None:
         await asyncio.sleep(_WARN_SECONDS)
         return
     log.warning("finishing the interrupted move of queue %r", queue.name)
-    if queue.layout.is_switching_exactly:
-        await ending.finish(registry, queue)
-    elif queue.layout.is_cancelling:
-        await ending.finish_cancelling(registry, queue)
+    if ending.is_decided(queue):
+        await ending.finish_decided(registry, queue)
     else:
         await ExactMove(registry, queue, None).run()

@@ -260,22 +260,11 @@ def _collected(name: str, answer: QueryResult) -> AuditSummary:
     first = answer.findings.limit(FINDINGS_MAX + 1)
     *rows, total = first.unionByName(answer.summary, allowMissingColumns=True).collect()
     found = [Finding(*row[: len(Finding._fields)]) for row in rows]
-    notes = sum(finding.is_note for finding in found)
-    violations = len(found) - notes
-    if len(found) > FINDINGS_MAX:
-        counts = {row[0]: row[1] for row in answer.findings.groupBy("is_note").count().collect()}
-        notes, violations = counts.get(True, 0), counts.get(False, 0)
-    return AuditSummary(
-        name=name,
-        question=AUDITS[name].text,
-        checked=total.checked,
-        unit=AUDITS[name].unit,
-        violations=violations,
-        notes=notes,
-        seconds=0.0,
-        figures=total.figures,
-        findings=tuple(sorted(found[:FINDINGS_MAX], key=_severity)),
-    )
+    summary = _listed(name, found[:FINDINGS_MAX], total.checked, total.figures)
+    if len(found) <= FINDINGS_MAX:
+        return summary
+    counts = {row[0]: row[1] for row in answer.findings.groupBy("is_note").count().collect()}
+    return replace(summary, notes=counts.get(True, 0), violations=counts.get(False, 0))
 
 
 def _severity(finding: Finding) -> tuple[bool, str, int]:

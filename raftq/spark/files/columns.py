@@ -13,9 +13,9 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.limits import MIB
 from raftq.spark.logs.plan import Planned
-from raftq.spark.logs.rows import KINDS, BatchRow, EntryRow, bodies_of, commands
+from raftq.spark.logs.rows import KINDS, BatchRow, EntryRow, bodies_of
 from raftq.spark.tables import signed
-from raftq.storage.reader import replaced
+from raftq.storage.reader import commands, replaced
 
 Extracts = dict[str, Callable[[Any], object]]
 
@@ -105,26 +105,30 @@ def replica_columns(planned: Iterable[Planned], schema: pa.Schema) -> pa.RecordB
 def entry_columns(
     rows: Iterable[EntryRow], schema: pa.Schema, rows_at_once: int
 ) -> Iterator[pa.RecordBatch]:
-    for some in _portions(rows, rows_at_once):
+    for some in record_batch_rows(rows, rows_at_once):
         yield _listed(some, schema, _ENTRY)
 
 
 def batch_columns(
     rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int
 ) -> Iterator[pa.RecordBatch]:
-    for some in _portions(rows, rows_at_once):
+    for some in record_batch_rows(rows, rows_at_once):
         yield _listed(some, schema, BATCH)
 
 
-def _portions(rows: Iterable[Any], rows_at_once: int) -> Iterator[list[Any]]:
+def record_batch_rows(
+    rows: Iterable[Any], rows_at_once: int, count_of: Callable[[Any], int] = lambda _: 1
+) -> Iterator[list[Any]]:
+    """The rows of each record batch. `count_of` tells how many output rows one of them makes."""
     waiting: list[Any] = []
-    size = 0
+    count = size = 0
     for row in rows:
         waiting.append(row)
+        count += count_of(row)
         size += row.size
-        if len(waiting) >= rows_at_once or size >= PORTION_BYTES:
+        if count >= rows_at_once or size >= PORTION_BYTES:
             yield waiting
-            waiting, size = [], 0
+            waiting, count, size = [], 0, 0
     if waiting:
         yield waiting
 

@@ -13,12 +13,11 @@ from xxhash import xxh3_64_intdigest
 
 from raftq import batch
 from raftq.batch import Batch, Header
-from raftq.spark.files.columns import BATCH, PORTION_BYTES
+from raftq.spark.files.columns import BATCH, record_batch_rows
 from raftq.spark.logs.rows import BatchRow, blobs_start
-from raftq.spark.pipeline.blocks import header_text
+from raftq.spark.pipeline.blocks import binary_array, header_text
 
 _Make = Callable[[memoryview, Header, int], pa.Array]
-_INT32_MAX: Final = 2**31 - 1
 
 
 def _numbers(view: memoryview, kind: str) -> np.ndarray:
@@ -56,20 +55,8 @@ def _key_hash(data: memoryview, header: Header, _: int) -> pa.Array:
 
 
 def _blobs(data: memoryview, lengths: memoryview, start: int, *, zero_is_null: bool) -> pa.Array:
-    sizes = _numbers(lengths, "<u4")
-    ends = np.zeros(len(sizes) + 1, dtype=np.int64)
-    np.cumsum(sizes, out=ends[1:])
-    assert ends[-1] <= _INT32_MAX, "a batch is shorter than 2 GiB"
-    present = np.packbits(sizes > 0, bitorder="little") if zero_is_null else None
-    return pa.BinaryArray.from_buffers(
-        pa.binary(),
-        len(sizes),
-        [
-            None if present is None else pa.py_buffer(present),
-            pa.py_buffer(ends.astype(np.int32)),
-            pa.py_buffer(data[start : start + int(ends[-1])]),
-        ],
-    )
+    sizes = _numbers(lengths, "<i4")
+    return binary_array(sizes, data[start : start + int(sizes.sum())], empty_is_null=zero_is_null)
 
 
 def _key(data: memoryview, header: Header, _: int) -> pa.Array:
@@ -118,17 +105,8 @@ def message_columns(
     rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int
 ) -> Iterator[pa.RecordBatch]:
     """The messages of the batches, some whole batches at once."""
-    waiting: list[BatchRow] = []
-    count = size = 0
-    for row in rows:
-        waiting.append(row)
-        count += _messages_in(row)
-        size += row.size
-        if count >= rows_at_once or size >= PORTION_BYTES:
-            yield _joined(waiting, schema)
-            waiting, count, size = [], 0, 0
-    if waiting:
-        yield _joined(waiting, schema)
+    for some in record_batch_rows(rows, rows_at_once, _messages_in):
+        yield _joined(some, schema)
 
 
 def _joined(rows: list[BatchRow], schema: pa.Schema) -> pa.RecordBatch:

@@ -25,24 +25,6 @@ from raftq.past.inventory import NodeFiles, ReplicaFiles, data_directories, loca
 from raftq.past.location import Location
 from raftq.storage.reader import LiveRange, Replica
 
-__all__ = [
-    "LogPortion",
-    "Planned",
-    "SegmentChunk",
-    "by_group",
-    "catalog_of",
-    "data_directories",
-    "distinct_chunks",
-    "most_recent",
-    "pack",
-    "plan",
-    "plan_group",
-    "plan_nodes",
-    "portions",
-    "refuse_damage",
-    "refuse_gaps",
-]
-
 PORTION_BYTES: Final = 128 * MIB
 PORTION_ENTRIES: Final = 200_000
 """Limits of one task. A log of small entries costs time per entry, not per byte."""

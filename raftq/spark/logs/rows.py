@@ -21,21 +21,6 @@ from raftq.past.location import open_file
 from raftq.spark.logs.plan import SegmentChunk
 from raftq.storage.reader import FoundEntry, commands, entries_in, replaced
 
-__all__ = [
-    "KINDS",
-    "NO_STAMP",
-    "BatchRow",
-    "BatchRun",
-    "EntryRow",
-    "batch_rows",
-    "blobs_start",
-    "bodies_of",
-    "commands",
-    "entry_rows",
-    "publishes",
-    "with_runs",
-]
-
 KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
 
 

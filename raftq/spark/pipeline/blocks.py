@@ -94,15 +94,19 @@ def _block(run: list[tuple[memoryview, Header, int]], start: int) -> pa.RecordBa
         "priority", batch.PRIORITIES, "u1", spread([each[1].priority for each in run])
     )
     hash_lengths = np.repeat((flags & batch.DEDUP > 0) * len(batch.NO_DEDUP), counts)
+    key_lengths = column("key_length", batch.KEYS, "<i4", np.zeros(total, np.int32))
+    header_lengths = column("header_length", batch.HEADERS, "<i4", np.zeros(total, np.int32))
     arrays = [
         _fixed(np.arange(start, start + total), pa.int64()),
-        _binary(column("key_length", batch.KEYS, "<i4", np.zeros(total, np.int32)), keys),
-        _binary(np.frombuffer(b"".join(lengths), "<i4"), bodies, empty_is_null=False),
-        _binary(column("header_length", batch.HEADERS, "<i4", np.zeros(total, np.int32)), headers),
+        binary_array(key_lengths, b"".join(keys)),
+        binary_array(
+            np.frombuffer(b"".join(lengths), "<i4"), b"".join(bodies), empty_is_null=False
+        ),
+        binary_array(header_lengths, b"".join(headers)),
         _fixed(np.where(times == 0, log_times, times), TIMESTAMP),
         _fixed(log_times, TIMESTAMP),
         _fixed(priorities.astype(np.int32), pa.int32()),
-        _binary(hash_lengths, [joined("dedup_hash", batch.DEDUP)]),
+        binary_array(hash_lengths, joined("dedup_hash", batch.DEDUP)),
     ]
     return pa.RecordBatch.from_arrays(arrays, schema=BLOCK)
 
@@ -111,11 +115,14 @@ def _fixed(values: np.ndarray, kind: pa.DataType) -> pa.Array:
     return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(values)])
 
 
-def _binary(lengths: np.ndarray, parts: list[Any], *, empty_is_null: bool = True) -> pa.Array:
+def binary_array(
+    lengths: np.ndarray, data: bytes | memoryview, *, empty_is_null: bool = True
+) -> pa.Array:
+    """The values of these lengths that lie back to back in `data`, without a copy."""
     ends = np.zeros(len(lengths) + 1, np.int32)
     np.cumsum(lengths, out=ends[1:])
     valid = pa.py_buffer(np.packbits(lengths > 0, bitorder="little")) if empty_is_null else None
-    buffers = [valid, pa.py_buffer(ends), pa.py_buffer(b"".join(parts))]
+    buffers = [valid, pa.py_buffer(ends), pa.py_buffer(data)]
     return pa.Array.from_buffers(pa.binary(), len(lengths), buffers)
 
 

@@ -6,12 +6,12 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from pyspark.sql import SparkSession
-from xxhash import xxh3_64_intdigest
 
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.mirrors.comparison import Comparison, dropped_copies
 from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
+from raftq.spark.pipeline.client import producer_id
 from raftq.spark.pipeline.connection import Connection
 
 _TASK_MESSAGES: Final = 1_000_000
@@ -78,7 +78,7 @@ def audit_mirror(
     copy = target.call(lambda client: client.queue_info(target_queue or queue))
     name = source.call(lambda client: producer_name(client, original))
     held = dict(enumerate(source.call(lambda client: client.bounds(original))))
-    sides = _Sides(source, target, original, copy, xxh3_64_intdigest(name.encode()))
+    sides = _Sides(source, target, original, copy, producer_id(name))
     with spark_tasks.executors(spark, master, "raftq mirror audit") as executors:
         copied = dict(enumerate(target.call(lambda client: client.bounds(copy))))
         tasks = [

@@ -11,14 +11,13 @@ from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Micros
 from raftq.limits import MIB
-from raftq.past.inventory import NodeFiles, local_nodes
+from raftq.past.inventory import NodeFiles, data_directories, local_nodes
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, find_copies
 from raftq.spark.logs.plan import (
     Planned,
     SegmentChunk,
     catalog_of,
-    data_directories,
     distinct_chunks,
     most_recent,
     plan_nodes,

@@ -42,7 +42,6 @@ from raftq.spark.pipeline.writing.write_history import (
     ROWS_PER_VERSION,
     WriteHistory,
     WriteRun,
-    opened_bodies,
 )
 from raftq.tasks import together
 
@@ -216,7 +215,7 @@ async def _publish_surplus(
                 wanted = np.repeat(shared[low:high] - first, surplus[low:high])
                 for at in range(0, len(wanted), len(block)):
                     rows = block.take(wanted[at : at + len(block)])
-                    await attempt.write(opened_bodies(client, queue, rows))
+                    await attempt.write(blocks.decrypt(rows, client.keyring, queue))
     written = await attempt.finish()
     if written.published + written.skipped < surplus.sum():
         raise OffsetOutOfRange(

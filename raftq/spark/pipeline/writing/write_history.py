@@ -197,7 +197,7 @@ class WriteHistory:
                     for block in blocks.decode(each for ahead, each in ours if not ahead):
                         if len(block := blocks.trim(block, offsets)):
                             found += len(block)
-                            yield opened_bodies(self._client, self._queue, block)
+                            yield blocks.decrypt(block, self._client.keyring, self._queue)
             if found == count or (is_passed and count is None):
                 return
             stop, step = offsets.start, 2 * step
@@ -209,10 +209,3 @@ def _producers(prefixes: tuple[str, ...]) -> frozenset[int]:
     """The ids of all producers that the tasks of a write can have had."""
     tasks = range(DRIVER, MAX_PRODUCERS)
     return frozenset(producer_id(f"{prefix}/{task}") for prefix in prefixes for task in tasks)
-
-
-def opened_bodies(
-    client: PipelineClient, queue: QueueInfo, block: pa.RecordBatch
-) -> pa.RecordBatch:
-    """A block with its encrypted bodies decrypted."""
-    return blocks.decrypt(block, client.keyring, queue)
