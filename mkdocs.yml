@@ -91,6 +91,7 @@ nav:
       - Chaos testing: operating/chaos.md
   - Reference:
       - Commands: reference/commands.md
+      - Queue options: reference/queue-options.md
       - Node settings and environment variables: reference/settings.md
       - Limits: reference/limits.md
       - Metrics: reference/metrics.md

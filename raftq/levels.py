@@ -36,6 +36,8 @@ SCALING: Final = Rule(2, "changing the cluster")
 """Members join, move and leave, and the metadata group records the member list."""
 GROWTH: Final = Rule(2, "adding partitions")
 """A queue can grow, and every node reports the old clients that would not notice."""
+PARTITION_SIZE: Final = Rule(2, "partition_size")
+"""An elastic queue can open partitions by its backlog."""
 LEADER_ANNOUNCEMENTS: Final = Rule(2, "announcing leaders")
 """A leader announces itself to the nodes that have no vote in its group."""
 PREFETCH: Final = Rule(2, "prefetching")

@@ -17,6 +17,7 @@ PAGES = {
     "logs": "docs/reference/logs.md",
     "metrics": "docs/reference/metrics.md",
     "protocol": "docs/PROTOCOL.md",
+    "queue_options": "docs/reference/queue-options.md",
     "settings": "docs/reference/settings.md",
 }
 """The page that each module of `reference` renders."""

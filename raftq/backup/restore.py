@@ -30,8 +30,8 @@ from raftq.errors import (
     QueueNotFound,
     Timeout,
 )
-from raftq.federation.copying.partition import options_of
 from raftq.partition_copy import PartitionCopy, copy_partitions
+from raftq.queue_options import LINK_OPTIONS, exported_options
 from raftq.tasks import together
 from raftq.wire import operations as ops
 
@@ -39,7 +39,6 @@ _QUEUES_AT_ONCE: Final = 500
 """A cluster runs at most 1,000 moves."""
 _POLL_SECONDS: Final = 0.05
 _FORWARDING: Final = "dead_letter_queue"
-_LINKS: Final = ("colocate_with", _FORWARDING)
 _LABEL: Final = f"label:{ops.RESTORE_LABEL}"
 _SHARED: Final = (
     "queue {!r} exists, and a copy would put its messages into the live {!r} when they expire or the "
@@ -277,8 +276,12 @@ class _Run:
 
     async def _create(self, target: _Target) -> ops.QueueDefinition:
         """Until it is complete it can be deleted, and needs no dead-letter queue."""
-        config = {k: v for k, v in target.saved.config.items() if k not in (*_LINKS, "protected")}
-        options: dict[str, Any] = options_of(config) | {"labels": {ops.RESTORE_LABEL: target.note}}
+        config = {
+            k: v for k, v in target.saved.config.items() if k not in (*LINK_OPTIONS, "protected")
+        }
+        options: dict[str, Any] = exported_options(config) | {
+            "labels": {ops.RESTORE_LABEL: target.note}
+        }
         colocation: dict[str, Any] = self._link(target, "colocate_with")
         if colocation and await self._is_shared(target, "colocate_with"):
             reason = f"a copy would keep the live {colocation['colocate_with']!r} from growing"
@@ -340,7 +343,7 @@ class _Run:
     async def _configure(self, target: _Target, forwarding: dict[str, str]) -> None:
         assert target.queue is not None, "it was created"
         number, config = target.queue["id"], dict(target.saved.config)
-        for option in (*_LINKS, _LABEL):
+        for option in (*LINK_OPTIONS, _LABEL):
             config.pop(option, None)
         if base := target.queue["config"].get("colocate_with"):
             config["colocate_with"] = base

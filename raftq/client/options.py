@@ -6,22 +6,16 @@ aware `datetime`.
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from inspect import cleandoc
 from math import isfinite
 from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
 
 from raftq.client.ports import SECOND_US
 from raftq.env.clock import mocked_offset
 from raftq.errors import InvalidArgument
-from raftq.limits import (
-    BACKOFF_MICROS_MAX,
-    DEDUP_MICROS_MAX,
-    DELAY_MICROS_MAX,
-    REORDER_MICROS_MAX,
-    RETENTION_MICROS_MAX,
-    TIMESTAMP_MICROS_MAX,
-    VISIBILITY_MICROS_MAX,
-)
+from raftq.limits import DELAY_MICROS_MAX, TIMESTAMP_MICROS_MAX, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration, Size, normalize_choice, parse_choice, parse_duration, parse_size
+from raftq.queue_options import OPTIONS, options_of
 from raftq.rates import Rate, parse_rate
 from raftq.wire import operations as ops
 from raftq.wire.requests import ACKS_NAMES, ACKS_QUEUE
@@ -35,30 +29,6 @@ OFFSET_MAX: Final = (1 << 63) - 1
 
 _REFUSABLE: Final = ("delay", "deliver_at", "priority", "dedup_id")
 """Options that a queue may refuse, depending on its configuration."""
-
-_SECONDS_MAX: Final = {
-    "visibility_timeout": VISIBILITY_MICROS_MAX // SECOND_US,
-    "max_handling_time": VISIBILITY_MICROS_MAX // SECOND_US,
-    "audit_retention": RETENTION_MICROS_MAX // SECOND_US,
-    "retain_seconds": RETENTION_MICROS_MAX // SECOND_US,
-    "message_ttl": DELAY_MICROS_MAX // SECOND_US,
-    "delay": DELAY_MICROS_MAX // SECOND_US,
-    "reorder_window": REORDER_MICROS_MAX // SECOND_US,
-    "dedup_window": DEDUP_MICROS_MAX // SECOND_US,
-    "backoff": BACKOFF_MICROS_MAX // SECOND_US,
-}
-"""The limits of the queue options that are durations."""
-
-_SIZES: Final = ("retain_bytes", "max_message_bytes", "max_bytes", "partition_size")
-_CHOICES: Final = (
-    "retain",
-    "on_expiry",
-    "ordering",
-    "overflow",
-    "compression",
-    "acks",
-    "semantics",
-)
 
 
 class Extras(NamedTuple):
@@ -131,49 +101,7 @@ class ManyOptions(TypedDict, total=False):
 class QueueOptions(TypedDict, total=False):
     """Keyword options of `create_queue` and `update_queue`. For a limit, None means unlimited.
 
-    docs/guide/queues.md gives the defaults, and says which options can be changed later.
-
-    Attributes:
-        partitions: The number of partitions, 1 to 1,024.
-        min_partitions: The fewest open partitions of an elastic queue.
-        max_partitions: The most; use it instead of `partitions` for an elastic queue.
-        partition_size: An elastic queue opens another partition at 80% of this backlog, in bytes.
-        retain: "until_settled", or "log" to keep settled messages.
-        retain_seconds: A log's retention in seconds.
-        retain_bytes: A log's retention in bytes.
-        audit_retention: Seconds that settled messages stay on disk for audits.
-        visibility_timeout: Seconds until an unsettled message is redelivered; at most a day.
-        max_handling_time: Seconds that a consumer lets a handler keep one message.
-        delivery_limit: Failed deliveries before a message is dead-lettered, up to 1,000.
-        dead_letter_queue: The queue to forward dead letters to.
-        message_ttl: Seconds until an unsettled message expires.
-        on_expiry: "dead_letter" or "discard".
-        delay: The default delivery delay, in seconds.
-        priorities: The number of priorities, up to 10.
-        ordering: "arrival", "key" or "timestamp".
-        reorder_window: With "timestamp", seconds that messages are held for sorting.
-        dedup_window: Seconds that a `dedup_id` is remembered.
-        max_message_bytes: The largest body in bytes, up to 16 MiB.
-        max_messages: The backlog limit in messages.
-        max_bytes: The backlog limit in bytes.
-        overflow: What a full queue does: "reject", "drop_oldest" or "dead_letter".
-        compression: "none", "lz4" or "zstd".
-        encrypted: Clients encrypt bodies with their `encryption_keys`.
-        backoff: Seconds before the first retry, doubled with each failure.
-        colocate_with: Use the groups of this queue, to allow transactions across both.
-        acks: The default acknowledgement mode: "quorum", "leader" or "none".
-        dedicated: Give each partition its own Raft group.
-        protected: Refuse `delete_queue`.
-        semantics: "native", or "sqs" to follow Amazon SQS on retention, retries and message groups.
-        fair: Deliver next from the key with the fewest messages in flight.
-        paused: Deliver nothing; sends go on. See `pause_queue`.
-        max_in_flight: The most unsettled messages of each subscription.
-        max_in_flight_per_key: The same for each key.
-        delivery_rate: The most deliveries of each subscription: a number per second, or like "600/m".
-        delivery_rate_per_key: The same for each key.
-        delivery_burst: Deliveries that `delivery_rate` allows at once; by default one second's worth.
-        delivery_burst_per_key: The same for `delivery_rate_per_key`.
-        labels: Up to 64 names and values for your own use.
+    docs/reference/queue-options.md gives their units, bounds and defaults.
     """
 
     partitions: int
@@ -216,6 +144,15 @@ class QueueOptions(TypedDict, total=False):
     delivery_burst: int | None
     delivery_burst_per_key: int | None
     labels: dict[str, str]
+
+
+QueueOptions.__doc__ = "\n    ".join(
+    (
+        f"{cleandoc(QueueOptions.__doc__ or '')}\n\nAttributes:",
+        *(f"{each.name}: {each.description}" for each in OPTIONS.values()),
+        "labels: Up to 64 names and values for your own use.",
+    )
+)
 
 
 def duration_us(seconds: Duration, name: str, *, high_us: int = DELAY_MICROS_MAX) -> int:
@@ -316,33 +253,31 @@ def read_queue_options(options: Mapping[str, object]) -> dict[str, object]:
     check_names(options, QueueOptions)
     config: dict[str, object] = {}
     for name, value in options.items():
-        high = _SECONDS_MAX.get(name)
-        if high is not None and value is not None:
+        kind = "labels" if name == "labels" else OPTIONS[name].values.kind
+        bounds = "a finite number"
+        if kind == "duration" and value is not None:
             value = parse_duration(value, name)
-        elif name in _SIZES and isinstance(value, str):
+            bounds = f"at most {OPTIONS[name].values.high // SECOND_US} seconds"
+        elif kind == "size" and isinstance(value, str):
             value = parse_size(value, name)
-        elif name in _CHOICES and isinstance(value, str):
+        elif kind == "choice" and isinstance(value, str):
             value = normalize_choice(value)
         if isinstance(value, float) and not isfinite(value):
-            bounds = f"at most {high} seconds" if high else "a finite number"
             raise InvalidArgument(f"{name} must be {bounds}, not {value!r}")
         config[name] = value
     return config
 
 
-def options_of(config: ops.StoredConfig) -> QueueOptions:
-    """The arguments of `create_queue` that give this stored configuration."""
-    options: dict[str, Any] = {}
-    for name, value in config.items():
-        if name.startswith("label:"):
-            options.setdefault("labels", {})[name.removeprefix("label:")] = value
-        elif name.endswith("_us") and isinstance(value, int):
-            options[name.removesuffix("_us")] = value / SECOND_US
-        elif name in ("delivery_rate", "delivery_rate_per_key") and isinstance(value, str):
+def public_options(config: ops.StoredConfig) -> QueueOptions:
+    """`options_of` as programs get it: rates are numbers per second, and no limit is None."""
+    options = options_of(config)
+    for name in options.keys() & OPTIONS.keys():
+        value, allowed = options[name], OPTIONS[name].values
+        if allowed.kind == "rate" and isinstance(value, str):
             rate = parse_rate(value, name)
             options[name] = float(rate) if parse_rate(float(rate), name) == rate else value
-        else:
-            options[name] = None if (name, value) == ("delivery_limit", 0) else value
+        elif allowed.or_none and allowed.default and value == 0:
+            options[name] = None
     return cast("QueueOptions", options)
 
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from raftq.batch import HeaderValue
 from raftq.client.moved import added_fields
-from raftq.client.options import QueueOptions, options_of
+from raftq.client.options import QueueOptions, public_options
 from raftq.client.ports import SECOND_US
 from raftq.wire.operations import StoredConfig
 
@@ -129,7 +129,7 @@ class QueueDescription:
     @property
     def options(self) -> QueueOptions:
         """`config` as arguments: `create_queue(name, **queue.options)` creates an equal queue."""
-        return options_of(self.config)
+        return public_options(self.config)
 
     @property
     def subscriptions(self) -> dict[str, SubscriptionCounts]:
@@ -202,7 +202,7 @@ class QueueSummary:
     @property
     def options(self) -> QueueOptions:
         """`config` as arguments: `create_queue(name, **queue.options)` creates an equal queue."""
-        return options_of(self.config)
+        return public_options(self.config)
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,12 +29,12 @@ from raftq.errors import (
 from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
-from raftq.federation.copying.partition import options_of
 from raftq.federation.member import MemberClient
 from raftq.federation.sending import moving_error
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
+from raftq.queue_options import exported_options
 from raftq.tasks import together
 from raftq.wire import operations as ops
 
@@ -110,7 +110,7 @@ async def extend_dead_letter_queue(
         first = registry.member(queue.layout.slots[0])
         model = await first.describe_queue(name)
         await extend_dead_letter_queue(registry, model.config, [member.name])
-        part = await member.run(create_part(first, member, name, options_of(model.config)))
+        part = await member.run(create_part(first, member, name, exported_options(model.config)))
         await together(member.subscribe(name, each) for each in model.subscriptions)
         queue = await registry.update(queue, parts=queue.layout.parts | {member.name: part})
 

@@ -20,6 +20,7 @@ from raftq.machine import Buffer
 from raftq.metadata import plain
 from raftq.metadata.records import Departure, QueueHistory
 from raftq.placement.federation import ClusterName, Destination, Layout, PublicUrl
+from raftq.queue_options import needed_level
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
 KIND: Final = b"\x01"
@@ -294,25 +295,6 @@ class Ties(Struct, frozen=True, forbid_unknown_fields=True):
     """0 if only `colocate_with` ties it to a family."""
 
 
-_DELIVERY_OPTIONS: Final = frozenset(
-    (
-        "fair",
-        "paused",
-        "max_in_flight",
-        "max_in_flight_per_key",
-        "delivery_rate",
-        "delivery_rate_per_key",
-    )
-)
-
-
-def _level_of(config: dict[str, Any]) -> int:
-    """The feature level that a queue's options need."""
-    if "semantics" in config or not _DELIVERY_OPTIONS.isdisjoint(config):
-        return 3
-    return 2 if "partition_size" in config else 1
-
-
 class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True):
     """Create a queue."""
 
@@ -332,7 +314,7 @@ class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True)
             return 3
         if isinstance(self.avoid, Avoid) or isinstance(self.forwarding_user, int) or self.creator:
             return 3
-        return _level_of(self.config)
+        return needed_level(self.config)
 
 
 class UpdateQueue(_Command, frozen=True, tag="update_queue"):
@@ -347,7 +329,7 @@ class UpdateQueue(_Command, frozen=True, tag="update_queue"):
     def required_level(self) -> int:
         if isinstance(self.forwarding_user, int):
             return 3
-        return _level_of(self.config)
+        return needed_level(self.config)
 
 
 class GrowQueue(_Command, frozen=True, tag="grow_queue"):
@@ -366,7 +348,9 @@ class GrowQueue(_Command, frozen=True, tag="grow_queue"):
 
     def required_level(self) -> int:
         added = (self.avoid, self.forwarding_user, self.ignored)
-        return max(2 if all(each is msgspec.UNSET for each in added) else 3, _level_of(self.config))
+        return max(
+            2 if all(each is msgspec.UNSET for each in added) else 3, needed_level(self.config)
+        )
 
 
 class PartitionsAdded(_Command, frozen=True, tag="partitions_added"):

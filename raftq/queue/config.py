@@ -1,43 +1,34 @@
-"""Queue options: their ranges, defaults and valid combinations.
+"""A queue's configuration: validation of the options in `queue_options.py`, alone and combined.
 
 Rules:
-1. `_OPTIONS` lists every option. An unknown or out-of-range option is rejected, never ignored.
+1. An unknown or out-of-range option is rejected, never ignored.
 2. Users give seconds and None. Fields hold whole microseconds (suffix `_us`), and 0 for "none".
 3. A limit is split over the partitions exactly: the shares add up to the limit.
 """
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from numbers import Real
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from raftq.batch import CODECS
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.ids import Partition
-from raftq.limits import (
-    BACKOFF_MICROS_MAX,
-    DEDUP_MICROS_MAX,
-    DEFAULT_MESSAGE_BYTES,
-    DELAY_MICROS_MAX,
-    MAX_DELIVERY_BURST,
-    MAX_DELIVERY_LIMIT,
-    MAX_DELIVERY_RATE,
-    MAX_IN_FLIGHT_MESSAGES,
-    MAX_MESSAGE_BYTES,
-    MAX_PARTITIONS,
-    MAX_PRIORITIES,
-    MAX_QUEUE_NAME,
-    REORDER_MICROS_MAX,
-    RETENTION_MICROS_MAX,
-    SECOND,
-    VISIBILITY_MICROS_MAX,
+from raftq.limits import MAX_QUEUE_NAME, SECOND
+from raftq.queue_options import (
+    DEFAULTS,
+    ENCODING_OPTIONS,
+    KEY_OPTIONS,
+    LABEL_PREFIX,
+    OPTIONS,
+    ORDER_OPTIONS,
+    STORED,
+    Option,
+    Values,
 )
 from raftq.rates import exact_rate, parse_rate
 
 DEFAULT_SUBSCRIPTION: Final = "default"
-COUNT_MAX: Final = 1 << 50
-"""Largest max_messages and max_bytes: sums of them stay within 64 bits."""
 MAX_LABELS: Final = 64
 MAX_LABEL_CHARACTERS: Final = 256
 UNTIL_SETTLED: Final = "until_settled"
@@ -55,16 +46,8 @@ DISCARD: Final = "discard"
 NATIVE: Final = "native"
 SQS: Final = "sqs"
 """Values of `semantics`. SQS needs feature level 3."""
-DELIVERY_OPTIONS: Final = frozenset(
-    {
-        "fair", "paused", "max_in_flight", "max_in_flight_per_key", "delivery_rate",
-        "delivery_rate_per_key", "delivery_burst", "delivery_burst_per_key",
-    }
-)  # fmt: skip
-"""They need feature level 3."""
 DEFAULT_REORDER_MICROS: Final = SECOND
 _NAME: Final = re.compile(rf"(?!\.|__)[A-Za-z0-9._-]{{1,{MAX_QUEUE_NAME}}}", re.ASCII)
-_LABEL_PREFIX: Final = "label:"
 
 
 def check_queue_name(name: object) -> str:
@@ -84,120 +67,49 @@ def check_subscription_name(name: object) -> str:
     return name
 
 
-class _Duration(NamedTuple):
-    low: int
-    high: int
-
-
-class _Count(NamedTuple):
-    low: int
-    high: int
-    or_none: bool = True
-
-
-class _Flag(NamedTuple):
-    pass
-
-
-class _Choice(NamedTuple):
-    values: tuple[str, ...]
-    """None selects the first."""
-
-
-class _Rate(NamedTuple):
-    """Stored as `exact_rate` writes it, or 0 for none."""
-
-
-class _Queue(NamedTuple):
-    """The name of another queue, or none."""
-
-
-_OPTIONS: Final[dict[str, _Duration | _Count | _Flag | _Choice | _Rate | _Queue]] = {
-    "partitions": _Count(1, MAX_PARTITIONS, or_none=False),
-    "min_partitions": _Count(1, MAX_PARTITIONS),
-    "max_partitions": _Count(1, MAX_PARTITIONS),
-    "partition_size": _Count(1, COUNT_MAX),
-    "retain": _Choice((UNTIL_SETTLED, LOG)),
-    "retain_seconds": _Duration(0, RETENTION_MICROS_MAX),
-    "retain_bytes": _Count(1, COUNT_MAX),
-    "audit_retention": _Duration(0, RETENTION_MICROS_MAX),
-    "visibility_timeout": _Duration(SECOND // 1000, VISIBILITY_MICROS_MAX),
-    "max_handling_time": _Duration(0, VISIBILITY_MICROS_MAX),
-    "delivery_limit": _Count(1, MAX_DELIVERY_LIMIT),
-    "dead_letter_queue": _Queue(),
-    "message_ttl": _Duration(0, DELAY_MICROS_MAX),
-    "on_expiry": _Choice((DEAD_LETTER, DISCARD)),
-    "delay": _Duration(0, DELAY_MICROS_MAX),
-    "priorities": _Count(1, MAX_PRIORITIES, or_none=False),
-    "ordering": _Choice((BY_ARRIVAL, BY_KEY, BY_TIME)),
-    "reorder_window": _Duration(0, REORDER_MICROS_MAX),
-    "dedup_window": _Duration(0, DEDUP_MICROS_MAX),
-    "max_message_bytes": _Count(1, MAX_MESSAGE_BYTES, or_none=False),
-    "max_messages": _Count(1, COUNT_MAX),
-    "max_bytes": _Count(1, COUNT_MAX),
-    "overflow": _Choice((REJECT, DROP_OLDEST, DEAD_LETTER)),
-    "compression": _Choice(tuple(CODECS)),
-    "encrypted": _Flag(),
-    "backoff": _Duration(0, BACKOFF_MICROS_MAX),
-    "colocate_with": _Queue(),
-    "acks": _Choice(("quorum", "leader", "none")),
-    "dedicated": _Flag(),
-    "protected": _Flag(),
-    "semantics": _Choice((NATIVE, SQS)),
-    "fair": _Flag(),
-    "paused": _Flag(),
-    "max_in_flight": _Count(1, MAX_IN_FLIGHT_MESSAGES),
-    "max_in_flight_per_key": _Count(1, MAX_IN_FLIGHT_MESSAGES),
-    "delivery_rate": _Rate(),
-    "delivery_rate_per_key": _Rate(),
-    "delivery_burst": _Count(1, MAX_DELIVERY_BURST),
-    "delivery_burst_per_key": _Count(1, MAX_DELIVERY_BURST),
-}
-
-
 @dataclass(slots=True, frozen=True, kw_only=True)
 class QueueConfig:
     """A queue's configuration. Create it with `from_user` or `from_map`, which validate it."""
 
-    partitions: int = 1
-    min_partitions: int = 0
-    max_partitions: int = 0
-    partition_size: int = 0
-    retain: str = UNTIL_SETTLED
-    retain_seconds_us: int = 0
-    retain_bytes: int = 0
-    audit_retention_us: int = 24 * 3_600 * SECOND
-    visibility_timeout_us: int = 30 * SECOND
-    max_handling_time_us: int = 0
-    delivery_limit: int = 5
-    dead_letter_queue: str = ""
-    message_ttl_us: int = 0
-    on_expiry: str = DEAD_LETTER
-    delay_us: int = 0
-    priorities: int = 1
-    ordering: str = BY_ARRIVAL
-    reorder_window_us: int = 0
-    dedup_window_us: int = 0
-    max_message_bytes: int = DEFAULT_MESSAGE_BYTES
-    max_messages: int = 0
-    max_bytes: int = 0
-    overflow: str = REJECT
-    compression: str = "none"
-    encrypted: bool = False
-    backoff_us: int = 0
-    colocate_with: str = ""
-    acks: str = "quorum"
-    dedicated: bool = False
-    protected: bool = False
-    semantics: str = NATIVE
-    fair: bool = False
-    paused: bool = False
-    max_in_flight: int = 0
-    max_in_flight_per_key: int = 0
-    delivery_rate: int | str = 0
-    delivery_rate_per_key: int | str = 0
-    delivery_burst: int = 0
-    delivery_burst_per_key: int = 0
+    partitions: int = DEFAULTS["partitions"]
+    min_partitions: int = DEFAULTS["min_partitions"]
+    max_partitions: int = DEFAULTS["max_partitions"]
+    partition_size: int = DEFAULTS["partition_size"]
+    retain: str = DEFAULTS["retain"]
+    retain_seconds_us: int = DEFAULTS["retain_seconds_us"]
+    retain_bytes: int = DEFAULTS["retain_bytes"]
+    audit_retention_us: int = DEFAULTS["audit_retention_us"]
+    visibility_timeout_us: int = DEFAULTS["visibility_timeout_us"]
+    max_handling_time_us: int = DEFAULTS["max_handling_time_us"]
+    delivery_limit: int = DEFAULTS["delivery_limit"]
+    dead_letter_queue: str = DEFAULTS["dead_letter_queue"]
+    message_ttl_us: int = DEFAULTS["message_ttl_us"]
+    on_expiry: str = DEFAULTS["on_expiry"]
+    delay_us: int = DEFAULTS["delay_us"]
+    priorities: int = DEFAULTS["priorities"]
+    ordering: str = DEFAULTS["ordering"]
+    reorder_window_us: int = DEFAULTS["reorder_window_us"]
+    dedup_window_us: int = DEFAULTS["dedup_window_us"]
+    max_message_bytes: int = DEFAULTS["max_message_bytes"]
+    max_messages: int = DEFAULTS["max_messages"]
+    max_bytes: int = DEFAULTS["max_bytes"]
+    overflow: str = DEFAULTS["overflow"]
+    compression: str = DEFAULTS["compression"]
+    encrypted: bool = DEFAULTS["encrypted"]
+    backoff_us: int = DEFAULTS["backoff_us"]
+    colocate_with: str = DEFAULTS["colocate_with"]
+    acks: str = DEFAULTS["acks"]
+    dedicated: bool = DEFAULTS["dedicated"]
+    protected: bool = DEFAULTS["protected"]
+    semantics: str = DEFAULTS["semantics"]
+    fair: bool = DEFAULTS["fair"]
+    paused: bool = DEFAULTS["paused"]
+    max_in_flight: int = DEFAULTS["max_in_flight"]
+    max_in_flight_per_key: int = DEFAULTS["max_in_flight_per_key"]
+    delivery_rate: int | str = DEFAULTS["delivery_rate"]
+    delivery_rate_per_key: int | str = DEFAULTS["delivery_rate_per_key"]
+    delivery_burst: int = DEFAULTS["delivery_burst"]
+    delivery_burst_per_key: int = DEFAULTS["delivery_burst_per_key"]
     labels: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -224,16 +136,17 @@ class QueueConfig:
                 changed["max_partitions"] = counts[1] or counts[0]
                 changed.setdefault("min_partitions", self.min_partitions or self.partitions)
             _check_growth(self, replace(self, **changed))
-        for name in _FIXED:
+        for name in ORDER_OPTIONS:
             if name in changed and changed[name] != getattr(self, name):
                 raise InvalidArgument(
                     f"{name} cannot be changed: it determines the order of stored messages; "
                     "create another queue"
                 )
-        if changed.get("encrypted", self.encrypted) != self.encrypted:
-            raise InvalidArgument(
-                "encrypted cannot be changed after a queue is created; create another queue"
-            )
+        for name in ENCODING_OPTIONS:
+            if name in changed and changed[name] != getattr(self, name):
+                raise InvalidArgument(
+                    f"{name} cannot be changed after a queue is created; create another queue"
+                )
         window = changed.get("reorder_window_us", self.reorder_window_us)
         if self.ordering == BY_TIME and (window or DEFAULT_REORDER_MICROS) < self.reorder_window_us:
             raise InvalidArgument(
@@ -249,11 +162,11 @@ class QueueConfig:
     def to_map(self) -> dict[str, str | int | bool]:
         """The flat map that the log stores: the fields that differ from their defaults."""
         result: dict[str, str | int | bool] = {}
-        for name, default in _DEFAULTS.items():
+        for name, default in DEFAULTS.items():
             value = getattr(self, name)
             if value != default:
                 result[name] = value
-        result |= {_LABEL_PREFIX + name: self.labels[name] for name in sorted(self.labels)}
+        result |= {LABEL_PREFIX + name: self.labels[name] for name in sorted(self.labels)}
         return result
 
     @classmethod
@@ -262,17 +175,17 @@ class QueueConfig:
         values: dict[str, Any] = {}
         labels: dict[str, str] = {}
         for name, value in encoded.items():
-            if name.startswith(_LABEL_PREFIX):
-                labels[name.removeprefix(_LABEL_PREFIX)] = value
-            elif name in _DEFAULTS:
-                values[name] = _checked(name, value)
+            if name.startswith(LABEL_PREFIX):
+                labels[name.removeprefix(LABEL_PREFIX)] = value
+            elif name in STORED:
+                values[name] = _checked(STORED[name], value)
             else:
                 raise InvalidArgument(f"a queue has no option {name!r}; upgrade raftq")
         return _consistent(cls(**values, labels=_checked_labels(labels)))
 
     def differs_in_order(self, other: "QueueConfig") -> bool:
         """Whether the two configurations order messages differently."""
-        return any(getattr(self, name) != getattr(other, name) for name in _FIXED)
+        return any(getattr(self, name) != getattr(other, name) for name in ORDER_OPTIONS)
 
     @property
     def is_plain(self) -> bool:
@@ -324,16 +237,9 @@ class QueueConfig:
         return share(self.max_bytes, self.partitions, partition)
 
 
-_DEFAULTS: Final[dict[str, Any]] = {
-    option.name: option.default for option in fields(QueueConfig) if option.name != "labels"
-}
-
-
-_FIXED: Final = ("ordering", "priorities")
 _LOG_BOUNDS: Final = ("retain_seconds_us", "retain_bytes")
 _SHARED_LIMITS: Final = ("max_messages", "max_bytes", "retain_bytes")
 _SHARED_DELIVERY_LIMITS: Final = ("max_in_flight", "delivery_burst")
-_BY_KEY: Final = ("fair", "max_in_flight_per_key", "delivery_rate_per_key")
 _BURSTS: Final = {
     "delivery_rate": "delivery_burst",
     "delivery_rate_per_key": "delivery_burst_per_key",
@@ -348,13 +254,12 @@ def _read(options: Mapping[str, Any]) -> dict[str, Any]:
         if name == "labels":
             values["labels"] = _checked_labels(value)
             continue
-        option = _OPTIONS.get(name)
+        option = OPTIONS.get(name)
         if option is None:
             raise InvalidArgument(f"a queue has no option {name!r}")
-        if isinstance(option, _Duration):
-            value = _microseconds(name, value)
-            name += "_us"
-        values[name] = _checked(name, value)
+        if option.values.kind == "duration":
+            value = _microseconds(option, value)
+        values[option.stored_name] = _checked(option, value)
     if "retain" not in values and any(values.get(name) for name in _LOG_BOUNDS):
         values["retain"] = LOG
     return values
@@ -411,7 +316,7 @@ def _consistent(config: QueueConfig) -> QueueConfig:
 
 
 def _check_delivery_limits(config: QueueConfig) -> None:
-    for name in [name for name in _BY_KEY if getattr(config, name)]:
+    for name in [name for name in KEY_OPTIONS if getattr(config, name)]:
         if config.priorities > 1 or config.ordering == BY_TIME:
             other = "priorities" if config.priorities > 1 else "ordering='timestamp'"
             raise InvalidArgument(
@@ -478,21 +383,21 @@ def share(limit: int, partitions: int, partition: Partition) -> int:
     return limit // partitions + (partition < limit % partitions)
 
 
-def _microseconds(name: str, value: object) -> int:
+def _microseconds(option: Option, value: object) -> int:
     if value is None:
         return 0
     if type(value) is bool or not isinstance(value, Real):
-        raise InvalidArgument(f"{name} must be a number of seconds, not {value!r}")
+        raise InvalidArgument(f"{option.name} must be a number of seconds, not {value!r}")
     try:
         return round(value * SECOND)  # type: ignore[call-overload, no-any-return]
     except (ValueError, OverflowError) as error:
-        raise InvalidArgument(f"{name} must be {_seconds_range(name)}, not {value!r}") from error
+        raise InvalidArgument(
+            f"{option.name} must be {_seconds_range(option.values)}, not {value!r}"
+        ) from error
 
 
-def _seconds_range(name: str) -> str:
-    option = _OPTIONS[name]
-    assert isinstance(option, _Duration)
-    return f"{_seconds(option.low)} to {_seconds(option.high)} seconds"
+def _seconds_range(allowed: Values) -> str:
+    return f"{_seconds(allowed.low)} to {_seconds(allowed.high)} seconds"
 
 
 def _seconds(micros: int) -> str:
@@ -501,45 +406,44 @@ def _seconds(micros: int) -> str:
     return sign + f"{rest // SECOND}.{rest % SECOND:06}".rstrip("0").rstrip(".")
 
 
-def _checked(name: str, value: object) -> object:
+def _checked(option: Option, value: object) -> object:
     """Validate one field's value, given in the field's units. Raises: InvalidArgument."""
-    shown = name.removesuffix("_us")
-    option = _OPTIONS[shown]
-    if isinstance(option, _Flag):
+    name, allowed = option.name, option.values
+    if allowed.kind == "flag":
         if type(value) is not bool:
-            raise InvalidArgument(f"{shown} must be true or false, not {value!r}")
+            raise InvalidArgument(f"{name} must be true or false, not {value!r}")
         return value
-    if isinstance(option, _Queue):
+    if allowed.kind == "queue":
         if value is None or value == "" or (isinstance(value, str) and _NAME.fullmatch(value)):
             return value or ""
-        raise InvalidArgument(f"{shown} must be the name of another queue, not {value!r:.100}")
-    if isinstance(option, _Rate):
-        rate = parse_rate(0 if value is None else value, shown)
-        if rate and not 1 <= rate * _DAY_SECONDS <= MAX_DELIVERY_RATE * _DAY_SECONDS:
-            raise InvalidArgument(f"{shown} must be 1/d to {MAX_DELIVERY_RATE}/s, or 0 for none")
+        raise InvalidArgument(f"{name} must be the name of another queue, not {value!r:.100}")
+    if allowed.kind == "rate":
+        rate = parse_rate(0 if value is None else value, name)
+        if rate and not 1 <= rate * _DAY_SECONDS <= allowed.high * _DAY_SECONDS:
+            raise InvalidArgument(f"{name} must be 1/d to {allowed.high}/s, or 0 for none")
         return exact_rate(rate)
-    if isinstance(option, _Choice):
-        value = option.values[0] if value is None else value
-        if value in option.values:
+    if allowed.kind == "choice":
+        value = allowed.default if value is None else value
+        if isinstance(value, str) and value in allowed.choices:
             return value
-        raise InvalidArgument(f"{shown} must be one of {', '.join(option.values)}, not {value!r}")
-    if value is None and isinstance(option, _Count) and option.or_none:
+        raise InvalidArgument(f"{name} must be one of {', '.join(allowed.choices)}, not {value!r}")
+    if value is None and allowed.or_none:
         return 0
     if type(value) is not int:
-        raise InvalidArgument(f"{shown} must be a whole number, not {value!r}")
+        raise InvalidArgument(f"{name} must be a whole number, not {value!r}")
     # Python refuses to format very large integers.
     is_long = abs(value) >> 64
-    if isinstance(option, _Duration):
-        if option.low <= value <= option.high:
+    if allowed.kind == "duration":
+        if allowed.low <= value <= allowed.high:
             return value
         written = "a number of more than 64 bits" if is_long else _seconds(value)
-        raise InvalidArgument(f"{shown} must be {_seconds_range(shown)}, not {written}")
+        raise InvalidArgument(f"{name} must be {_seconds_range(allowed)}, not {written}")
     if is_long:
-        raise InvalidArgument(f"{shown} is a number of more than 64 bits")
-    if option.low <= value <= option.high or (not value and option.or_none):
+        raise InvalidArgument(f"{name} is a number of more than 64 bits")
+    if allowed.low <= value <= allowed.high or (not value and allowed.or_none):
         return value
-    none = ", or 0 for none" if option.or_none else ""
-    raise InvalidArgument(f"{shown} must be {option.low} to {option.high}{none}, not {value}")
+    none = ", or 0 for none" if allowed.or_none else ""
+    raise InvalidArgument(f"{name} must be {allowed.low} to {allowed.high}{none}, not {value}")
 
 
 def _checked_labels(labels: object) -> dict[str, str]:

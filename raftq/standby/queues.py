@@ -8,6 +8,7 @@ from raftq.backup.manifest import SavedQueue
 from raftq.backup.placement import Placement
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
 from raftq.ids import KEPT_RUN
+from raftq.queue_options import LINK_OPTIONS
 from raftq.standby.selection import Selection
 from raftq.tasks import at_most
 from raftq.wire import operations as ops
@@ -213,5 +214,5 @@ def _was_deleted(catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
 
 
 def _config(queue: ops.CatalogQueue, links: dict[str, Any]) -> ops.StoredConfig:
-    own = {k: v for k, v in queue["config"].items() if k not in {_COLOCATION, _FORWARDING}}
+    own = {k: v for k, v in queue["config"].items() if k not in LINK_OPTIONS}
     return cast("ops.StoredConfig", own | links)

@@ -3,10 +3,9 @@
 import pytest
 from fake_server import run
 
-from raftq.client.options import _SECONDS_MAX, MessageOptions, QueueOptions, check_names
+from raftq.client.options import MessageOptions, check_names
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.queue.commands.core import encode_subscribe
-from raftq.queue.config import _OPTIONS, _Duration
 
 
 @pytest.mark.parametrize(
@@ -80,12 +79,6 @@ def test_a_wrong_argument_is_an_error_with_a_type_and_says_what_is_right(call, e
 def test_a_misspelt_option_is_answered_with_those_there_are():
     with pytest.raises(InvalidArgument, match=r"no option 'prio'; choose from delay, .*priority, "):
         check_names({"prio": 1}, MessageOptions)
-    assert QueueOptions.__annotations__.keys() == _OPTIONS.keys() | {"labels"}
-
-
-def test_the_longest_durations_are_those_that_the_cluster_takes():
-    durations = {name: each for name, each in _OPTIONS.items() if isinstance(each, _Duration)}
-    assert {name: each.high // 1_000_000 for name, each in durations.items()} == _SECONDS_MAX
 
 
 def test_a_misspelt_subscription_is_no_queue_without_work():

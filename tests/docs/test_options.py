@@ -1,4 +1,4 @@
-"""Goal: the tables of options on the page about queues are whole, and their defaults are true.
+"""Goal: the tables of options for queues and messages are whole, and their defaults are true.
 
 Method: their rows are read as code and compared with what the code takes.
 """
@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from raftq.client.options import MessageOptions
+from raftq.client.options import MessageOptions, QueueOptions
 from raftq.client.producing.producer import DEFAULT_WINDOW, WINDOW_MAX
-from raftq.queue import config
+from raftq.queue.config import QueueConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "guide" / "queues.md"
@@ -24,16 +24,18 @@ def table(heading):
     return {name: cell for names, cell in rows for name in re.findall(r"`(\w+)`", names)}
 
 
+def documented_defaults():
+    page = (ROOT / "docs" / "reference" / "queue-options.md").read_text("utf-8")
+    return dict(re.findall(r"^\| `(\w+)` \| .+? \| `(.+?)` \|", page, re.MULTILINE))
+
+
 def test_every_option_of_a_queue_is_there():
-    assert set(table("Create a queue")) == config._OPTIONS.keys() | {"labels"}
+    assert documented_defaults().keys() == QueueOptions.__annotations__.keys()
 
 
-@pytest.mark.parametrize(("name", "default"), table("Create a queue").items())
+@pytest.mark.parametrize(("name", "default"), documented_defaults().items())
 def test_the_defaults_are_true(name, default):
-    value = ast.literal_eval(default.strip("`").replace(",", ""))
-    others = {"ordering": "timestamp"} if name == "reorder_window" else {}
-    from_user = config.QueueConfig.from_user
-    assert from_user({name: value, **others}) == from_user(others)
+    assert QueueConfig.from_user({name: ast.literal_eval(default)}) == QueueConfig()
 
 
 def test_the_window_of_a_producer_is_true():

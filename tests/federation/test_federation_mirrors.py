@@ -191,7 +191,7 @@ async def test_every_option_is_followed_and_reset(world, a, b):
         "semantics": "sqs",
         "labels": {"team": "a"},
     }
-    others = {*_NOT_MIRRORED, *_FIXED, *_PARTITIONING, "colocate_with", "retain"}
+    others = {*_NOT_MIRRORED, *_FIXED, *_PARTITIONING, "retain"}
     assert changed.keys() | others == QueueOptions.__annotations__.keys()
     await a.create_queue("q")
     await a.create_queue("changed", **changed)

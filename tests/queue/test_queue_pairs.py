@@ -19,6 +19,7 @@ from raftq.errors import InvalidArgument, QueueFull
 from raftq.queue import commands, config
 from raftq.queue.commands.forward import Shipment, encode_forward
 from raftq.queue.commands.offsets import encode_cancel
+from raftq.queue_options import OPTIONS
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "GUARANTEES.md"
 SEND = {
@@ -92,14 +93,15 @@ def test_what_is_said_to_be_refused_is_refused(row):
 
 def samples():
     """Each option with values that mean something: (name, value)."""
-    for name, option in config._OPTIONS.items():
-        if isinstance(option, config._Choice):
-            yield from ((name, value) for value in option.values)
-        elif isinstance(option, config._Duration):
-            yield name, max(option.low, 5 * SECOND) / SECOND
-        elif isinstance(option, config._Count):
-            yield name, option.high
-        elif isinstance(option, config._Flag):
+    for name, option in OPTIONS.items():
+        allowed = option.values
+        if allowed.kind == "choice":
+            yield from ((name, value) for value in allowed.choices)
+        elif allowed.kind == "duration":
+            yield name, max(allowed.low, 5 * SECOND) / SECOND
+        elif allowed.kind in ("count", "size"):
+            yield name, allowed.high
+        elif allowed.kind == "flag":
             yield name, True
 
 

@@ -19,7 +19,7 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import iso, print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues import deliveries, moves, past, standby, subscriptions
-from raftq.cli.queues.queue_options import CHANGEABLE, FIXED, given
+from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
 from raftq.client.results import Outlook, QueueDescription, QueueSummary
 from raftq.errors import QueueExists, QueueNotEmpty
@@ -42,7 +42,7 @@ app.command()(standby.promote)
 
 
 @app.command()
-@takes(FIXED | CHANGEABLE)
+@takes(CREATE_FLAGS)
 def create(
     name: QueueArgument,
     servers: Servers = DEFAULT_SERVERS,
@@ -70,7 +70,7 @@ def create(
 
 
 @app.command()
-@takes(CHANGEABLE)
+@takes(UPDATE_FLAGS)
 def update(
     name: QueueArgument,
     servers: Servers = DEFAULT_SERVERS,

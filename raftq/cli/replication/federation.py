@@ -14,7 +14,7 @@ from raftq.cli.framework.output import print_json, print_note, print_result, pri
 from raftq.cli.framework.progress import Progress
 from raftq.cli.framework.spark_jobs import steps
 from raftq.cli.framework.tables import print_table
-from raftq.cli.queues.queue_options import CHANGEABLE, FIXED, given
+from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
 from raftq.errors import InvalidArgument
@@ -207,7 +207,7 @@ def move(
 
 
 @app.command()
-@takes(FIXED | CHANGEABLE)
+@takes(CREATE_FLAGS)
 def create(
     name: QueueArgument,
     cluster: Annotated[

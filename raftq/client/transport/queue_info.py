@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.queue_options import DEFAULTS
 from raftq.wire import operations as ops
 
 
@@ -43,7 +44,7 @@ class QueueInfo(NamedTuple):
 
     @property
     def visibility_us(self) -> int:
-        return int(self.config.get("visibility_timeout_us") or 30_000_000)
+        return int(self.config.get("visibility_timeout_us") or DEFAULTS["visibility_timeout_us"])
 
     @property
     def max_handling_us(self) -> int:

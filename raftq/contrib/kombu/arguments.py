@@ -14,6 +14,7 @@ from amqp.exceptions import PreconditionFailed
 from raftq.client.options import QueueOptions
 from raftq.contrib.kombu import limits
 from raftq.limits import MAX_DELIVERY_LIMIT, MAX_PRIORITIES, MIB, SECOND
+from raftq.queue_options import DEFAULTS
 
 QUORUM_DELIVERY_LIMIT: Final = 20
 """RabbitMQ's default for quorum queues."""
@@ -61,7 +62,7 @@ class QueueSettings:
         """Read the configuration of the queue `name`. It omits options that have their default."""
         labels = _labels_in(config)
         numbers = {key: int(value) for key, value in labels.items() if value.isdecimal()}
-        limit = config.get("delivery_limit", 5) or None
+        limit = config.get("delivery_limit", DEFAULTS["delivery_limit"]) or None
         return cls(
             name=labels.get(_NAME, name),
             has_priorities=config.get("priorities", 1) > 1,

@@ -5,17 +5,12 @@ changes the option, so restarting a worker does not undo what an operator has se
 """
 
 from collections.abc import Mapping
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from amqp.exceptions import PreconditionFailed
 
 from raftq.client.options import QueueOptions
-
-_BY_KEY: Final = ("fair", "max_in_flight_per_key", "delivery_rate_per_key")
-_OPTIONS: Final = (
-    *_BY_KEY,
-    *("paused", "max_in_flight", "delivery_rate", "delivery_burst", "delivery_burst_per_key"),
-)
+from raftq.queue_options import DELIVERY_OPTIONS, KEY_OPTIONS
 
 
 def _argument(option: str) -> str:
@@ -27,7 +22,7 @@ def changes(
 ) -> tuple[QueueOptions, dict[str, str]]:
     """The options that differ from the declaration that `labels` record, and their new labels."""
     options, changed = {}, {}
-    for option in _OPTIONS:
+    for option in DELIVERY_OPTIONS:
         argument = _argument(option)
         for name in (option, argument):
             if name in arguments and labels.get(argument) != str(arguments[name]):
@@ -36,12 +31,12 @@ def changes(
 
 
 def needs_keys(options: Mapping[str, Any]) -> bool:
-    return any(options.get(option) for option in _BY_KEY)
+    return any(options.get(option) for option in KEY_OPTIONS)
 
 
 def refuse_with_priorities(options: Mapping[str, Any], remedy: str) -> None:
     """Raises: PreconditionFailed if an option cannot be combined with priorities."""
-    for option in _BY_KEY:
+    for option in KEY_OPTIONS:
         if options.get(option):
             raise PreconditionFailed(
                 f"{_argument(option)} cannot be combined with priorities: {remedy}"

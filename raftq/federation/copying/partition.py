@@ -6,10 +6,10 @@ earlier copier and says where to continue. Bodies are copied as stored, without 
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from raftq.batch import (
     ALWAYS_REPEATED,
@@ -24,7 +24,6 @@ from raftq.batch import (
     read_header,
 )
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch
-from raftq.client.ports import SECOND_US
 from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import Busy, OffsetOutOfRange
@@ -38,19 +37,6 @@ Side = tuple[ClusterClient, QueueInfo]
 
 _LONG_AGO: Final = DELAY_MICROS_MAX + 1
 """The earliest value of a due column that is a time and not a delay."""
-
-
-def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A stored configuration as arguments of `create_queue` on another cluster."""
-    options: dict[str, Any] = {"labels": {}}
-    for name, value in config.items():
-        if name.startswith("label:"):
-            options["labels"][name.removeprefix("label:")] = value
-        elif name.endswith("_us"):
-            options[name.removesuffix("_us")] = value / SECOND_US
-        elif name != "colocate_with":
-            options[name] = value
-    return options
 
 
 class RepublishingCopy:

@@ -4,31 +4,23 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.federation.copying.partition import options_of
 from raftq.federation.member import ClusterClient
-from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.queue_options import OPTIONS, exported_options
 
-_NOT_MIRRORED: Final = (
-    *("dead_letter_queue", "max_messages", "max_bytes", "overflow", "dedicated"),
-    # The target has its own consumers, and may be below feature level 3.
-    *("fair", "paused", "max_in_flight", "max_in_flight_per_key"),
-    *("delivery_rate", "delivery_rate_per_key", "delivery_burst", "delivery_burst_per_key"),
-)
-_FIXED: Final = ("ordering", "reorder_window", "priorities", "encrypted")
+_NOT_MIRRORED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "never")
+_FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "at creation")
 _PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
-_DEFAULTS: Final[dict[str, Any]] = {
-    "audit_retention": 86_400,
-    "visibility_timeout": 30,
-    "delivery_limit": 5,
-    "max_message_bytes": DEFAULT_MESSAGE_BYTES,
-    "protected": False,
+_DEFAULTS: Final = {
+    name: each.default
+    for name, each in OPTIONS.items()
+    if each.values.kind == "flag" or (each.default and each.values.kind != "choice")
 }
 """A stored configuration leaves defaults out. None resets the options that are not listed here."""
 
 
 def target_options(config: Mapping[str, Any]) -> dict[str, Any]:
     """The options to create a target with."""
-    options = {k: v for k, v in options_of(config).items() if k not in _NOT_MIRRORED}
+    options = {k: v for k, v in exported_options(config).items() if k not in _NOT_MIRRORED}
     if options.get("ordering") == "timestamp":  # Every copy would arrive too late.
         del options["ordering"], options["reorder_window"]
     return options
@@ -37,7 +29,7 @@ def target_options(config: Mapping[str, Any]) -> dict[str, Any]:
 def _changeable(config: Mapping[str, Any]) -> dict[str, Any]:
     """The options that a target follows, except `_PARTITIONING`."""
     skipped = (*_NOT_MIRRORED, *_FIXED, *_PARTITIONING)
-    options = _DEFAULTS | options_of(config)
+    options = _DEFAULTS | exported_options(config)
     return {name: value for name, value in options.items() if name not in skipped}
 
 

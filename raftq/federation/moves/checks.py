@@ -23,6 +23,7 @@ from raftq.federation.member import MemberClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.lineage import CURSOR_PREFIX
 from raftq.ids import Partition
+from raftq.queue_options import ENCODING_OPTIONS, ORDER_OPTIONS
 from raftq.wire import operations as ops
 
 Load = Counter[tuple[int, str]]
@@ -30,7 +31,7 @@ Load = Counter[tuple[int, str]]
 
 _TICK_SECONDS: Final = 1.0
 """Long enough for the source to notice that a message has expired."""
-_SAME_IN_A_MERGE: Final = ("ordering", "priorities", "encrypted")
+_SAME_IN_A_MERGE: Final = (*ORDER_OPTIONS, *ENCODING_OPTIONS)
 _LENGTHS: Final = ("body_length", "key_length", "header_length")
 
 

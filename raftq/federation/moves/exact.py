@@ -30,7 +30,6 @@ from raftq.errors import (
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.copying.origin import record_origin
-from raftq.federation.copying.partition import options_of
 from raftq.federation.member import MemberClient, log
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.moves import ending
@@ -40,6 +39,7 @@ from raftq.federation.queues import extend_dead_letter_queue
 from raftq.ids import QueueId
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.placement.federation import Move, QueueRecord
+from raftq.queue_options import exported_options
 from raftq.redaction import printable
 from raftq.wire import operations as ops
 
@@ -244,7 +244,7 @@ class ExactMove:
     async def _create_target(self, old: QueueInfo) -> QueueInfo:
         target, name = self._target, self._name
         await extend_dead_letter_queue(self._registry, old.config, [target.name])
-        options = options_of(marked(old.config, self._queue.revision))
+        options = exported_options(marked(old.config, self._queue.revision))
         with suppress(QueueExists):  # The configuration may have changed since an earlier run.
             await create_part(self._source, target, name, options)
         new = await target.current_queue(name)

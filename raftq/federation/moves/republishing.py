@@ -30,11 +30,12 @@ from raftq.federation.clusters.registry import STALE_SECONDS, Registry
 from raftq.federation.clusters.tenancy import copy_quota, create_part
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.origin import ORIGIN_PREFIX
-from raftq.federation.copying.partition import RepublishingCopy, options_of
+from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
+from raftq.queue_options import exported_options
 from raftq.tasks import together
 from raftq.wire import operations as ops
 
@@ -138,7 +139,7 @@ class RepublishingMove:
     async def _create_target(self) -> None:
         """With only a placeholder subscription: the real ones start where the copy reaches them."""
         config = (await self._source.get_queue(self._name)).config
-        await create_part(self._source, self._target, self._name, options_of(config))
+        await create_part(self._source, self._target, self._name, exported_options(config))
         await self._target.subscribe(self._name, _GUARD)
         await self._target.unsubscribe(self._name, DEFAULT_SUBSCRIPTION)
 

@@ -16,6 +16,7 @@ from raftq.gateway.sqs.call import (
 )
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
 from raftq.limits import SECOND
+from raftq.queue_options import DEFAULTS
 
 MAX_DELAY: Final = 900
 MAX_VISIBILITY: Final = 43_200
@@ -98,7 +99,7 @@ def check_combination(values: Mapping[str, str]) -> None:
 
 def visibility_timeout(queue: SqsQueue) -> float:
     """In seconds. raftq's minimum of one millisecond stands for 0."""
-    micros: int = queue.config.get("visibility_timeout_us", 30 * SECOND)
+    micros: int = queue.config.get("visibility_timeout_us", DEFAULTS["visibility_timeout_us"])
     return micros / SECOND if micros > 1000 else 0
 
 

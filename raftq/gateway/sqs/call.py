@@ -12,7 +12,6 @@ import msgspec
 from async_lru import alru_cache
 
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES, Keyring
-from raftq.client.options import options_of
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidQueueName, MessageTooLarge, QueueNotFound
@@ -20,6 +19,7 @@ from raftq.gateway.federation import GatewayClient
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError, invalid
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MIB
+from raftq.queue_options import options_of
 
 Json = dict[str, Any]
 
@@ -60,7 +60,8 @@ class SqsQueue:
 
     @cached_property
     def labels(self) -> dict[str, str]:
-        return options_of(self.config).get("labels", {})
+        labels: dict[str, str] = options_of(self.config).get("labels", {})
+        return labels
 
     @property
     def is_from_gateway(self) -> bool:

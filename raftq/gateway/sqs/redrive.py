@@ -15,6 +15,7 @@ from raftq.errors import QueueNotFound
 from raftq.gateway.sqs import documents
 from raftq.gateway.sqs.call import RESERVED, SqsCall, SqsQueue, fetch
 from raftq.gateway.sqs.errors import SqsError, invalid_value
+from raftq.queue_options import DEFAULTS
 
 POLICY: Final = "RedrivePolicy"
 ALLOW: Final = "RedriveAllowPolicy"
@@ -75,7 +76,7 @@ def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
     values = {}
     if queue.dead_letter_queue:
         arn = (queue.setting(_ARN_PREFIX) or call.arn("")) + queue.dead_letter_queue
-        policy = _Redrive(arn, queue.config.get("delivery_limit", 5))
+        policy = _Redrive(arn, queue.config.get("delivery_limit", DEFAULTS["delivery_limit"]))
         values[POLICY] = msgspec.json.encode(policy).decode()
     if words := _stored_words(queue):
         values[ALLOW] = _given_text(call, queue, words) or _allow_text(call, words)

@@ -15,13 +15,14 @@ from raftq.gateway.ui.health import lacks_leader, problems
 from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.queue_options import KEY_OPTIONS
 from raftq.security.permissions import NOBODY
 from raftq.wire.operations import Status
 
 QUEUES_PER_PAGE: Final = 50
 MESSAGES_PER_PAGE: Final = 20
 _STATS_SECONDS: Final = 6.0
-_BY_KEY: Final = frozenset(("fair", "max_in_flight_per_key", "delivery_rate_per_key", "semantics"))
+_BY_KEY: Final = frozenset((*KEY_OPTIONS, "semantics"))
 """A queue counts messages by key only with one of these options."""
 _SUMMED: Final = ("depth", "ready", "in_flight", "delayed", "dead", "deliver_rate", "settle_rate")
 

@@ -4,15 +4,15 @@ import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from math import isfinite
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.call import RESERVED, SqsQueue
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
+from raftq.queue_options import BY_GROUP, OPTIONS, Kind, Option
 from raftq.rates import exact_rate, parse_rate
 
-Kind = Literal["duration", "size", "count", "rate", "flag", "choice", "queue"]
 Options = dict[str, Any]
 
 
@@ -29,7 +29,11 @@ class Setting(NamedTuple):
     attribute: str = ""
     """The SQS attribute that stands for it."""
     is_fixed: bool = False
-    is_basic: bool = False
+
+    @property
+    def is_basic(self) -> bool:
+        """Whether a form shows it before "More settings" is opened."""
+        return bool(self.attribute)
 
     def text(self, value: Any) -> str:
         """The value in a form field."""
@@ -77,83 +81,56 @@ class Setting(NamedTuple):
         return text
 
 
-# fmt: off
-SETTINGS: Final = (
-    Setting("visibility_timeout", "Visibility timeout", "duration", 30,
-            "How long a consumer has before a message is delivered again.",
-            attribute="VisibilityTimeout", is_basic=True),
-    Setting("message_ttl", "Message retention", "duration", None,
-            "How long a message may wait before it expires.", "Unlimited",
-            attribute="MessageRetentionPeriod", is_basic=True),
-    Setting("delay", "Delivery delay", "duration", 0, "How long a new message stays hidden.",
-            attribute="DelaySeconds", is_basic=True),
-    Setting("max_message_bytes", "Maximum message size", "size", 1 << 20, "Such as 256 KiB.",
-            attribute="MaximumMessageSize", is_basic=True),
-    Setting("dead_letter_queue", "Dead-letter queue", "queue", None,
-            "The queue that gets the messages that keep failing.", "None",
-            attribute="RedrivePolicy", is_basic=True),
-    Setting("delivery_limit", "Maximum deliveries", "count", 5,
-            "A message is dead-lettered after this many failed deliveries.", "Unlimited",
-            attribute="RedrivePolicy", is_basic=True),
-    Setting("receive_wait", "Receive wait time", "duration", 0,
-            "How long a receive waits for a message by default.",
-            attribute="ReceiveMessageWaitTimeSeconds", is_basic=True),
-    Setting("content_deduplication", "Content-based deduplication", "flag", False,
-            "Deduplicate by the body if a message has no id.",
-            attribute="ContentBasedDeduplication", is_basic=True),
-    Setting("encrypted", "Encrypted", "flag", False, "Needs a key in the gateway's key file.",
-            attribute="SqsManagedSseEnabled", is_fixed=True, is_basic=True),
-    Setting("semantics", "Delivery rules", "choice", "native",
-            "Whose rules apply where raftq and SQS differ.",
-            choices={"native": "Native", "sqs": "SQS"}),
-    Setting("partitions", "Partitions", "count", 1, "Can be raised, but not lowered."),
-    Setting("ordering", "Ordering", "choice", "arrival", is_fixed=True, choices={
-        "arrival": "By arrival", "key": "Strict per key (FIFO)", "timestamp": "By timestamp"}),
-    Setting("priorities", "Priorities", "count", 1, "Up to 10.", is_fixed=True),
-    Setting("dedup_window", "Deduplication window", "duration", None,
-            "How long a deduplication id is remembered.", "Off"),
-    Setting("on_expiry", "Expired messages", "choice", "dead_letter",
-            choices={"dead_letter": "Dead-letter", "discard": "Discard"}),
-    Setting("backoff", "First retry delay", "duration", None, "Doubles with each failure.", "None"),
-    Setting("max_handling_time", "Maximum handling time", "duration", None,
-            "How long a native consumer lets a handler keep a message.", "Unlimited"),
-    Setting("fair", "Fair", "flag", False, "Serve the key with the fewest messages in flight first."),
-    Setting("max_in_flight", "Maximum in flight", "count", None,
-            "Unsettled messages of each subscription.", "Unlimited"),
-    Setting("max_in_flight_per_key", "Maximum in flight per key", "count", unset="Unlimited"),
-    Setting("delivery_rate", "Delivery rate", "rate", None, "Such as 10/s or 600/m.", "Unlimited"),
-    Setting("delivery_burst", "Delivery burst", "count", None,
-            "Deliveries that the rate allows at once.", "One second's worth"),
-    Setting("delivery_rate_per_key", "Delivery rate per key", "rate", unset="Unlimited"),
-    Setting("delivery_burst_per_key", "Delivery burst per key", "count", unset="One second's worth"),
-    Setting("max_messages", "Backlog limit in messages", "count", unset="Unlimited"),
-    Setting("max_bytes", "Backlog limit in bytes", "size", unset="Unlimited"),
-    Setting("overflow", "When full", "choice", "reject", choices={
-        "reject": "Reject new messages", "drop_oldest": "Discard the oldest",
-        "dead_letter": "Dead-letter the oldest"}),
-    Setting("retain", "Settled messages", "choice", "until_settled",
-            choices={"until_settled": "Remove", "log": "Keep, as a log"}),
-    Setting("retain_seconds", "Log retention time", "duration", unset="Unlimited"),
-    Setting("retain_bytes", "Log retention size", "size", unset="Unlimited"),
-    Setting("audit_retention", "Audit retention", "duration", 86_400,
-            "How long settled messages stay on disk for audits."),
-    Setting("compression", "Compression", "choice", "none",
-            choices={"none": "None", "lz4": "LZ4", "zstd": "Zstandard"}),
-    Setting("acks", "Acknowledge a send", "choice", "quorum", choices={
-        "quorum": "Once a quorum has it", "leader": "Once the leader has it", "none": "At once"}),
-    Setting("protected", "Protected from deletion", "flag", False),
+def _setting(option: Option, attribute: str = "") -> Setting:
+    note = " Needs a key in the gateway's key file." if option.name == "encrypted" else ""
+    return Setting(
+        option.name,
+        option.title,
+        option.values.kind,
+        option.default,
+        option.help + note,
+        option.unset,
+        option.values.choices,
+        attribute,
+        is_fixed=option.fixed is not None,
+    )
+
+
+_BASIC: Final = (
+    _setting(OPTIONS["visibility_timeout"], "VisibilityTimeout"),
+    _setting(OPTIONS["message_ttl"], "MessageRetentionPeriod"),
+    _setting(OPTIONS["delay"], "DelaySeconds"),
+    _setting(OPTIONS["max_message_bytes"], "MaximumMessageSize"),
+    _setting(OPTIONS["dead_letter_queue"], "RedrivePolicy"),
+    _setting(OPTIONS["delivery_limit"], "RedrivePolicy"),
+    Setting(
+        "receive_wait",
+        "Receive wait time",
+        "duration",
+        0,
+        "How long a receive waits for a message by default.",
+        attribute="ReceiveMessageWaitTimeSeconds",
+    ),
+    Setting(
+        "content_deduplication",
+        "Content-based deduplication",
+        "flag",
+        False,
+        "Deduplicate by the body if a message has no id.",
+        attribute="ContentBasedDeduplication",
+    ),
+    _setting(OPTIONS["encrypted"], "SqsManagedSseEnabled"),
+)
+_ALL: Final = (
+    *_BASIC,
+    *(_setting(each) for each in BY_GROUP if all(each.name != basic.name for basic in _BASIC)),
 )
 _SHOWN_ONLY: Final = (
-    Setting("paused", "Paused", "flag", False),
-    Setting("min_partitions", "Fewest open partitions", "count"),
-    Setting("max_partitions", "Most open partitions", "count"),
-    Setting("partition_size", "Partition size", "size"),
-    Setting("reorder_window", "Reorder window", "duration"),
-    Setting("colocate_with", "Colocated with", "queue"),
-    Setting("dedicated", "Dedicated Raft groups", "flag"),
+    *("min_partitions", "max_partitions", "partition_size", "colocate_with", "dedicated"),
+    *("reorder_window", "paused"),
 )
-# fmt: on
-_SQS_ONLY: Final = ("receive_wait", "content_deduplication")
+SETTINGS: Final = tuple(each for each in _ALL if each.name not in _SHOWN_ONLY)
+_SQS_ONLY: Final = tuple(each.name for each in _BASIC if each.name not in OPTIONS)
 _SET_BY_SQS: Final = ("ordering", "priorities", "dedup_window", "on_expiry", "partitions")
 SHARED_LIMITS: Final = ("max_in_flight", "delivery_rate", "delivery_burst")
 KEY_LIMITS: Final = tuple(f"{name}_per_key" for name in SHARED_LIMITS)
@@ -214,7 +191,7 @@ def describe(description: QueueDescription) -> DescribedSettings:
 
 def _rows(queue: SqsQueue, values: Options) -> Iterator[tuple[str, str]]:
     basic = [each.name for each in applicable(type_of(queue)) if each.is_basic]
-    for each in (*SETTINGS, *_SHOWN_ONLY):
+    for each in _ALL:
         value = values.pop(each.name, each.default)
         if each.name in basic or value != each.default:
             yield each.label, each.shown(value)

@@ -38,7 +38,6 @@ from raftq.queue.commands.forward import Forward
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.sweep import Sweep
-from raftq.queue.config import DELIVERY_OPTIONS
 from raftq.queue.consuming.fairness import apply_limits
 from raftq.queue.consuming.receive_limit import return_dead_letters
 from raftq.queue.consuming.settle import NOT_FAILED, dead_letter, requeue
@@ -69,6 +68,7 @@ from raftq.queue.structures.chunks import run
 from raftq.queue.structures.message_bytes import MessageBytes
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import Span
+from raftq.queue_options import DELIVERY_OPTIONS
 
 MAX_SUBSCRIPTIONS: Final = 256
 """Per partition. Every publish and ack visits each subscription."""
@@ -89,7 +89,7 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         return Applied(
             UnsupportedVersion("semantics='sqs' needs feature level 3; upgrade every node")
         )
-    if state.level < 3 and not DELIVERY_OPTIONS.isdisjoint(config.to_map()):
+    if state.level < 3 and any(name in DELIVERY_OPTIONS for name in config.to_map()):
         return Applied(
             UnsupportedVersion("delivery limits need feature level 3; upgrade every node")
         )

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import QueueFull, RaftqError
+from raftq.queue_options import KEY_OPTIONS
 
 AUDIT_SECONDS: Final = (0.0, 0.0, 2.0, 10.0, 86_400.0)
 LONGEST_RUN_SECONDS: Final = 3_600.0
@@ -51,7 +52,7 @@ class QueuePlan(NamedTuple):
         """The options of fairness and delivery limits that its other features permit."""
         is_fifo = SQS in self.features and "keys" in self.features
         has_own_order = is_fifo or "times" in self.features or "priorities" in self.features
-        return tuple(name for name in _LIMITS if not (has_own_order and name in _BY_KEY))
+        return tuple(name for name in _LIMITS if not (has_own_order and name in KEY_OPTIONS))
 
     def draw_limits(self, choose: random.Random, *, changes: int) -> dict[str, Any]:
         """Draw values for some of them, as arguments of `create_queue` or `update_queue`."""
@@ -130,7 +131,6 @@ _LIMITS: Final[dict[str, tuple[object, ...]]] = {
     "delivery_rate": (None, None, 5, "700/m", 50, 300),
     "delivery_rate_per_key": (None, None, "50/m", 4, 20),
 }
-_BY_KEY: Final = ("fair", "max_in_flight_per_key", "delivery_rate_per_key")
 GENEROUS: Final[Mapping[str, int]] = {
     "max_in_flight": 300,
     "max_in_flight_per_key": 100,

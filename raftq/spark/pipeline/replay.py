@@ -18,6 +18,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.limits import SECOND
 from raftq.parsing import parse_choice
+from raftq.queue_options import STORED, options_of
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.measurements import Measurements, ReplayReport
@@ -27,18 +28,7 @@ from raftq.spark.pipeline.replaying import player
 from raftq.spark.pipeline.replaying.deliverable import Outcomes
 from raftq.spark.pipeline.replaying.player import Check, Played, ReplaySchedule, ReplayTarget
 
-_NOT_COPIED: Final = frozenset(
-    (
-        # Without consumers, these would refuse or drop replayed messages.
-        *("max_messages", "max_bytes", "overflow", "retain_bytes", "retain_seconds_us"),
-        "message_ttl_us",
-        # These describe the source's deployment.
-        *("dead_letter_queue", "colocate_with", "dedicated", "protected"),
-        # These would hold back the consumers of the replay.
-        *("paused", "max_in_flight", "max_in_flight_per_key", "delivery_rate"),
-        *("delivery_rate_per_key", "delivery_burst", "delivery_burst_per_key"),
-    )
-)
+_NOT_COPIED: Final = frozenset(name for name, each in STORED.items() if not each.replay)
 _LEAD_SECONDS: Final = 0.5
 """Added to the time that tasks were seen to need for starting."""
 
@@ -121,18 +111,10 @@ def parse_speed(speed: float | str) -> float | None:
     )
 
 
-def _options_of(queue: RecordedQueue) -> dict[str, Any]:
-    """A stored configuration as arguments of `create_queue`."""
-    options: dict[str, Any] = {"partitions": queue.partitions}
-    for name, value in queue.config.items():
-        if name in _NOT_COPIED:
-            continue
-        if name.startswith("label:"):
-            options.setdefault("labels", {})[name.removeprefix("label:")] = value
-        elif name.endswith("_us"):
-            options[name.removesuffix("_us")] = value / SECOND
-        else:
-            options[name] = value
+def _target_options(queue: RecordedQueue) -> dict[str, Any]:
+    """The options to create a target with."""
+    copied = {name: value for name, value in queue.config.items() if name not in _NOT_COPIED}
+    options = options_of({"partitions": queue.partitions} | copied)
     if options.get("ordering") == "timestamp":
         # Every recorded timestamp would be too late. The messages are published in that order.
         del options["ordering"], options["reorder_window"]
@@ -161,7 +143,7 @@ async def _prepare(
             )
     for name, queue in recording.queues.items():
         if name not in found:
-            await client.create_queue(prefix + name, **_options_of(queue))
+            await client.create_queue(prefix + name, **_target_options(queue))
             found[name] = await client.queue_info(prefix + name)
             created.append(prefix + name)
     return found, created

@@ -127,7 +127,7 @@ class NewQueue(ConfigureQueue):
 
 
 CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metadata leader")
-"""`config` holds the [options of a queue](guide/queues.md), with durations in seconds. Naming a
+"""`config` holds the [options of a queue](reference/queue-options.md), with durations in seconds. Naming a
 `dead_letter_queue` also needs the send permission on that queue. From feature level 3 an administrator
 may name another user as the `creator`, and give the `ties` of a queue that is being restored."""
 UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader")
