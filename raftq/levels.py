@@ -1,8 +1,8 @@
 """Every rule that depends on the feature level, by name.
 
 A log starts at level 1 and an entry raises it, so each entry replays under the rules it was written
-with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)` and does not
-compare a level with a number.
+with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)`, or in a queue
+group `state.has(levels.BACKUPS)`, and does not compare a level with a number.
 """
 
 from dataclasses import dataclass
@@ -22,11 +22,20 @@ class Rule:
         """Whether the rule applies at `level`."""
         return level >= self.level
 
+    def begins(self, before: int, after: int) -> bool:
+        """Whether raising the level from `before` to `after` makes the rule apply."""
+        return before < self.level <= after
+
     @property
     def requirement(self) -> str:
         """The start of an error message, such as "backups need feature level 3"."""
         return f"{self.subject} {'need' if self.is_plural else 'needs'} feature level {self.level}"
 
+
+# --- Level 1, release 0.1.0 --------------------------------------------------------------------
+
+BASE: Final = Rule(1, "raftq")
+"""What every log and every node has."""
 
 # --- Level 2, release 0.2.0 --------------------------------------------------------------------
 
@@ -46,6 +55,16 @@ LEASES: Final = Rule(2, "leases", is_plural=True)
 """Messages can be delivered and settled without a session."""
 FEDERATION: Final = Rule(2, "federation")
 """A cluster can hold some partitions of a queue that spans clusters."""
+EVICTION: Final = Rule(2, "evicting idle producers and sessions")
+"""A full table of sessions or unnamed producers makes room instead of refusing."""
+REPEAT_MARKS: Final = Rule(2, "copying duplicates")
+"""A message with the dedup hash `ALWAYS_REPEATED` is discarded, so that a copy keeps its offsets."""
+MINIMUM_SEQUENCES: Final = Rule(2, "opening a producer at a sequence")
+"""A producer can be opened with a lower bound for its next sequence."""
+NAMED_LEVELS: Final = Rule(2, "naming the feature level")
+"""Handshakes, announcements and the identity file name the level. Release 0.1.0 knows none."""
+REVERSE_DIALS: Final = Rule(2, "dialling back")
+"""A node dials a member that should have dialled it and has not."""
 
 # --- Level 3, release 0.3.0: what users can ask for --------------------------------------------
 
@@ -86,3 +105,36 @@ QUEUE_HISTORY: Final = Rule(3, "truncating the metadata log")
 """The metadata snapshot records past queues, so the log before it can be deleted."""
 TRANSACTION_RECORDS: Final = Rule(3, "recording transactions")
 """The metadata group records which queues share transactions, so that no move separates them."""
+WIDE_RECOVERIES: Final = Rule(3, "recovering a group on any node")
+"""A recovery needs no former replica, and repairs the moves, configurations and ids that it affects."""
+
+# --- Level 3, release 0.3.0: in a queue group --------------------------------------------------
+
+TIMERS_IN_STEPS: Final = Rule(3, "firing timers in steps")
+"""A tick does a bounded amount of work, even within one timer, and shares it among the queues."""
+BACKLOGS_IN_STEPS: Final = Rule(3, "changing a backlog in steps")
+"""Subscribing, unsubscribing, deleting, truncating, evicting and sorting take several entries if large."""
+RELEASES_IN_STEPS: Final = Rule(3, "releasing a session in steps")
+"""A session's deliveries are listed and requeued a bounded number at a time."""
+CLEANUP_IN_STEPS: Final = Rule(3, "cleaning up in steps")
+"""A publish forgets only a bounded share of the finished marks and schedule entries."""
+IN_FLIGHT_LIMIT: Final = Rule(3, "limiting the messages in flight")
+"""A subscription has at most `MAX_IN_FLIGHT_MESSAGES` in flight in one partition."""
+STORED_DELIVERIES: Final = Rule(3, "compressing deliveries")
+"""The deliveries of a crowded subscription are kept in compressed chunks."""
+BULK_PRIORITIES: Final = Rule(3, "taking messages with priorities in bulk")
+"""Many new messages with priorities are taken at once. This splits them into other spans."""
+EXPIRY_ON_ARRIVAL: Final = Rule(3, "expiring messages on arrival")
+"""A new message that is past its expiry ends at once, not at the next tick."""
+CLOCK_LEADS: Final = Rule(3, "converting times to log time")
+"""The log records how far log time is ahead of wall time, and converts absolute times with that."""
+ORIGINS: Final = Rule(3, "recording the origins of messages")
+"""A partition records what a copy cannot read from its batches, such as earlier options."""
+DELETION_COUNTS: Final = Rule(3, "counting deleted messages")
+"""Messages that are deleted with their subscription or queue are counted."""
+MISSING_TARGETS: Final = Rule(3, "recording a missing dead-letter queue")
+"""A partition records that its dead-letter queue does not exist."""
+RECOVERY_SESSION_IDS: Final = Rule(3, "new session ids after a recovery")
+"""A session id includes the number of forced recoveries, because a recovery uses indexes again."""
+CHUNKED_SNAPSHOTS: Final = Rule(3, "chunked snapshots", is_plural=True)
+"""A snapshot stores large structures as chunks with checksums, not inline in one CBOR value."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
+from raftq import levels
 from raftq.client.administration.users import hash_password
 from raftq.client.client import AsyncClient
 from raftq.client.transport.url import parse_url
@@ -175,8 +176,8 @@ class LoopRuntime:
         config = replace(self._config, open_files=open_file_limit())
         password, reset = self._options.admin_password, self._options.reset_admin_password
         if password is not None:
-            if config.max_feature_level < 2:
-                raise InvalidArgument("users need feature level 2; remove max_feature_level")
+            if not levels.USERS.at(config.max_feature_level):
+                raise InvalidArgument(f"{levels.USERS.requirement}; remove max_feature_level")
             verifier = await hash_password(password)
             config = replace(config, admin_verifier=verifier, reset_admin_password=reset)
         elif reset:
@@ -383,8 +384,10 @@ def _with_membership(config: NodeConfig, options: NodeOptions) -> NodeConfig:
     factor: Any = options.replication_factor
     if type(options.replication_factor) is not int or factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor!r}")
-    if factor != config.replication_factor and config.max_feature_level < 2:
-        raise InvalidArgument("another replication factor than 3 needs feature level 2")
+    if factor != config.replication_factor and not levels.SCALING.at(config.max_feature_level):
+        raise InvalidArgument(
+            f"another replication factor than 3 needs feature level {levels.SCALING.level}"
+        )
     if options.join is not None:
         parse_url(options.join)
         if len(config.members) > 1:

@@ -7,6 +7,7 @@ from typing import Self, cast
 
 import msgspec
 
+from raftq import levels
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
 from raftq.errors import (
@@ -120,7 +121,7 @@ class FederationAdministration:
             raise type(error)(f"cannot add cluster {name!r}: {error}") from error
         finally:
             await client.close()
-        if (status.get("feature_level") or 1) < 2:
+        if not levels.FEDERATION.at(status.get("feature_level") or 1):
             raise InvalidArgument(f"cluster {name!r} needs feature level 2; upgrade every node")
         known = (await registry.list_clusters()).get(name)
         record = ClusterRecord(name, status["cluster"], public, bool(known and known.draining))

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack
 
 import msgspec
 
+from raftq import levels
 from raftq.client.consuming.following import FollowingSettling, queue_with_id
 from raftq.client.consuming.leases import Lease
 from raftq.client.consuming.receive import Receiver
@@ -272,6 +273,10 @@ class MemberClient(ClusterClient):
         return await self._router.call(
             request, seconds, group=request["group"], no_retry=(QueueFull, StorageFull)
         )
+
+    async def has(self, rule: levels.Rule) -> bool:
+        """Whether the rule applies at this cluster's feature level."""
+        return rule.at((await self.status()).get("feature_level") or 1)
 
     def destination(self, queue: int = 0, revision: int = 0) -> Destination:
         """This cluster, as a source records it."""

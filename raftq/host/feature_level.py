@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from raftq import levels
 from raftq.errors import UnsupportedVersion
 from raftq.host.identity import Identity
 from raftq.host.transport.links import Links
@@ -43,7 +44,7 @@ class LevelAgreement:
 
     def _announce(self, node: str) -> None:
         identity = self._links.identity
-        if identity.level > 1:
+        if levels.NAMED_LEVELS.at(identity.level):
             fields = {"do": ANNOUNCEMENT, "level": identity.level}
             self._links.link(node).send(FrameKind.BOOTSTRAP, cbor.encode(fields))
 

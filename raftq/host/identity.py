@@ -27,6 +27,7 @@ from typing import Any, Literal, NamedTuple
 
 import cbor2
 
+from raftq import levels
 from raftq.env import Disk, Environment
 from raftq.errors import ClusterMismatch, Corrupted, UnsupportedVersion
 from raftq.ids import NOBODY, ClusterId, GroupId, NodeIncarnation, ReplicaId
@@ -202,7 +203,7 @@ def save(disk: Disk, identity: Identity) -> None:
         payload["founders"] = [list(row) for row in identity.founders]
         payload["replicas"] = [list(row) for row in identity.replicas]
         payload["replica"] = identity.replica
-    if identity.level > 1:
+    if levels.NAMED_LEVELS.at(identity.level):
         payload["level"] = identity.level
     if identity.roster_version or identity.removed:
         payload["roster_version"] = identity.roster_version
@@ -215,7 +216,7 @@ def save(disk: Disk, identity: Identity) -> None:
 
 
 def _version(level: int) -> int | str:
-    if level == 1:
+    if not levels.NAMED_LEVELS.at(level):
         return FORMAT_VERSION
     return f"{level}: the data is intact but needs feature level {level}; upgrade raftq"
 
@@ -223,7 +224,11 @@ def _version(level: int) -> int | str:
 def check_supported(level: int, supported: int) -> None:
     """Raises: UnsupportedVersion if a directory at `level` is too new for this node."""
     if level > supported:
-        remedy = "upgrade raftq" if level > FEATURE_LEVEL else "raise or remove --max-feature-level"
+        remedy = (
+            "upgrade raftq"
+            if levels.NAMED_LEVELS.at(level)
+            else "raise or remove --max-feature-level"
+        )
         raise UnsupportedVersion(
             f"the data directory needs feature level {level} and this node supports up to level "
             f"{supported}; {remedy}"

@@ -8,11 +8,12 @@ that preserves the old behaviour. A command with an unknown field is refused.
 The types here bound single fields. Checks that depend on the tables belong in apply.
 """
 
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 
+from raftq import levels
 from raftq.errors import InvalidArgument
 from raftq.ids import MAX_GENERATION, GroupId, Index, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REASON_BYTES
@@ -59,9 +60,16 @@ Version = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
 class _Command(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="do"):
     """Base of all commands."""
 
+    needs: ClassVar[levels.Rule] = levels.BASE
+
     def required_level(self) -> int:
         """The feature level below which this command is refused."""
-        return 1
+        return self.needs.level
+
+
+def _level_if(is_used: object, rule: levels.Rule) -> int:
+    """The feature level that an optional field needs."""
+    return (rule if is_used else levels.BASE).level
 
 
 class ActivateLevel(_Command, frozen=True, tag="activate_level"):
@@ -151,15 +159,13 @@ class AbandonGroup(_Command, frozen=True, tag="abandon_group"):
     nodes: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=MAX_REPLICAS)]
     """The first one starts the log."""
 
-    def required_level(self) -> int:
-        return 3
+    needs = levels.ABANDONED_GROUPS
 
 
 class _ClusterCommand(_Command, frozen=True):
     """Base of the commands that grow and shrink a cluster."""
 
-    def required_level(self) -> int:
-        return 2
+    needs = levels.SCALING
 
 
 class JoinNode(_ClusterCommand, frozen=True, tag="join_node"):
@@ -185,8 +191,7 @@ class RelocateCluster(_Command, frozen=True, tag="relocate_cluster"):
         ...,
     ]
 
-    def required_level(self) -> int:
-        return 3
+    needs = levels.RELOCATION
 
 
 class DrainNode(_ClusterCommand, frozen=True, tag="drain_node"):
@@ -232,8 +237,7 @@ class ConfigureCluster(_ClusterCommand, frozen=True, tag="configure_cluster", om
 class _PlacementCommand(_Command, frozen=True):
     """Base of the commands that steer the moves of partitions."""
 
-    def required_level(self) -> int:
-        return 3
+    needs = levels.PARTITION_MOVES
 
 
 class StartRebalance(_PlacementCommand, frozen=True, tag="start_rebalance"):
@@ -310,11 +314,14 @@ class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True)
     ties: Ties | None = None
 
     def required_level(self) -> int:
-        if self.ties is not None:
-            return 3
-        if isinstance(self.avoid, Avoid) or isinstance(self.forwarding_user, int) or self.creator:
-            return 3
-        return needed_level(self.config)
+        return max(
+            self.needs.level,
+            needed_level(self.config),
+            _level_if(self.ties is not None, levels.TRANSACTION_RECORDS),
+            _level_if(isinstance(self.avoid, Avoid), levels.ABANDONED_GROUPS),
+            _level_if(isinstance(self.forwarding_user, int), levels.FORWARDING_USERS),
+            _level_if(self.creator, levels.TENANTS),
+        )
 
 
 class UpdateQueue(_Command, frozen=True, tag="update_queue"):
@@ -327,9 +334,8 @@ class UpdateQueue(_Command, frozen=True, tag="update_queue"):
     """The id of the user who named the `dead_letter_queue` in this request."""
 
     def required_level(self) -> int:
-        if isinstance(self.forwarding_user, int):
-            return 3
-        return needed_level(self.config)
+        has_user = isinstance(self.forwarding_user, int)
+        return max(needed_level(self.config), _level_if(has_user, levels.FORWARDING_USERS))
 
 
 class GrowQueue(_Command, frozen=True, tag="grow_queue"):
@@ -347,9 +353,12 @@ class GrowQueue(_Command, frozen=True, tag="grow_queue"):
     """Colocated queues that do not keep this one from growing."""
 
     def required_level(self) -> int:
-        added = (self.avoid, self.forwarding_user, self.ignored)
         return max(
-            2 if all(each is msgspec.UNSET for each in added) else 3, needed_level(self.config)
+            levels.GROWTH.level,
+            needed_level(self.config),
+            _level_if(self.avoid is not msgspec.UNSET, levels.ABANDONED_GROUPS),
+            _level_if(self.forwarding_user is not msgspec.UNSET, levels.FORWARDING_USERS),
+            _level_if(self.ignored is not msgspec.UNSET, levels.TENANTS),
         )
 
 
@@ -359,8 +368,7 @@ class PartitionsAdded(_Command, frozen=True, tag="partitions_added"):
     queue: AnyQueue
     version: Version
 
-    def required_level(self) -> int:
-        return 2
+    needs = levels.GROWTH
 
 
 class DeleteQueue(_Command, frozen=True, tag="delete_queue", omit_defaults=True):
@@ -397,14 +405,13 @@ class PartitionDropped(_Command, frozen=True, tag="partition_dropped", omit_defa
     index: Annotated[Index, Meta(ge=0, le=MAX_VERSION)] = Index(0)
 
     def required_level(self) -> int:
-        return 3 if self.index else 1
+        return _level_if(self.index, levels.QUEUE_HISTORY)
 
 
 class _HistoryCommand(_Command, frozen=True):
     """Base of the commands that maintain the history of queues."""
 
-    def required_level(self) -> int:
-        return 3
+    needs = levels.QUEUE_HISTORY
 
 
 class RecordQueues(_HistoryCommand, frozen=True, tag="record_queues"):
@@ -424,15 +431,13 @@ class ForgetQueues(_HistoryCommand, frozen=True, tag="forget_queues"):
 class CreateSystemQueue(CreateQueue, frozen=True, tag="create_system_queue"):
     """One of the queues that only nodes write."""
 
-    def required_level(self) -> int:
-        return max(super().required_level(), 2)
+    needs = levels.USERS
 
 
 class _UserCommand(_Command, frozen=True):
     """Base of the commands about users, credentials and quotas."""
 
-    def required_level(self) -> int:
-        return 2
+    needs = levels.USERS
 
 
 class CreateUser(_UserCommand, frozen=True, tag="create_user"):
@@ -518,14 +523,13 @@ class SetQuota(_UserCommand, frozen=True, tag="set_quota", omit_defaults=True):
         return self.queues, self.stored_bytes, self.producers, self.sessions
 
     def required_level(self) -> int:
-        return 3 if any(self.holdings) else 2
+        return (levels.TENANTS if any(self.holdings) else self.needs).level
 
 
 class _FederationCommand(_Command, frozen=True):
     """Base of the commands that change the federation registry."""
 
-    def required_level(self) -> int:
-        return 2
+    needs = levels.FEDERATION
 
 
 class PutFederationCluster(_FederationCommand, frozen=True, tag="put_federation_cluster"):
@@ -553,14 +557,13 @@ class PutFederationQueue(_FederationCommand, frozen=True, tag="put_federation_qu
     """The name of the requesting user."""
 
     def required_level(self) -> int:
-        return 3 if isinstance(self.creator, str) else 2
+        return (levels.TENANTS if isinstance(self.creator, str) else self.needs).level
 
 
 class _MoveCommand(_Command, frozen=True):
     """Base of the commands that move partitions. `at_least` is a lower bound for a new move's id."""
 
-    def required_level(self) -> int:
-        return 3
+    needs = levels.PARTITION_MOVES
 
 
 class MovePartition(_MoveCommand, frozen=True, tag="move_partition", omit_defaults=True):
@@ -620,8 +623,7 @@ class CloseQueue(_MoveCommand, frozen=True, tag="close_queue"):
 class _BackupCommand(_Command, frozen=True):
     """Base of the commands of backups and restores."""
 
-    def required_level(self) -> int:
-        return 3
+    needs = levels.BACKUPS
 
 
 class LeaseBackup(_BackupCommand, frozen=True, tag="lease_backup"):
@@ -645,8 +647,7 @@ class RestoreUser(_BackupCommand, frozen=True, tag="restore_user"):
 class _StandbyCommand(_Command, frozen=True):
     """Base of the commands of standby queues."""
 
-    def required_level(self) -> int:
-        return 3
+    needs = levels.STANDBYS
 
 
 class CreateStandby(_StandbyCommand, frozen=True, tag="create_standby"):

@@ -6,11 +6,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftq import levels
 from raftq.metadata.records import Forwarder, Queue, Source
 from raftq.metadata.tables import Tables
 from raftq.security.permissions import User
 
-LEVEL: Final = 3
 FORMER_SOURCES_MAX: Final = 100
 """For each target queue and user, so that one user's sources never displace another's."""
 
@@ -30,7 +30,11 @@ def missing_on_source(user: User, source: str, forwarder: Forwarder) -> str | No
 def remember_source(tables: Tables, source: Queue) -> None:
     """`source` stops forwarding. Its target may still hold messages encrypted with its key."""
     target = tables.queue_named(target_of(source))
-    if tables.level < LEVEL or target is None or not target.config.get("encrypted"):
+    if (
+        not levels.FORWARDING_USERS.at(tables.level)
+        or target is None
+        or not target.config.get("encrypted")
+    ):
         return
     added = Source(source.name, source.forwarder)
     former = [each for each in target.former_sources if each != added]

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq import levels
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Index, Micros, QueueId
 from raftq.limits import MAX_CBOR_DEPTH
@@ -21,8 +22,6 @@ from raftq.metadata import commands, feature_level, plain, queues
 from raftq.metadata.records import Backfill, PartitionMove, PastMove, Queue, QueueHistory
 from raftq.metadata.replies import LevelReply, QueueReply
 from raftq.metadata.tables import QueueChange, Tables
-
-LEVEL: Final = 3
 
 MOVES_KEPT: Final = 16
 """Switched moves for each partition. Of the cancelled ones, only the last is kept."""
@@ -117,7 +116,7 @@ def merge(rows: Rows, row: QueueHistory) -> None:
 
 
 def _activate(tables: Tables, command: commands.ActivateLevel) -> LevelReply:
-    if tables.level < LEVEL <= command.level and tables.next_queue > 1:
+    if levels.QUEUE_HISTORY.begins(tables.level, command.level) and tables.next_queue > 1:
         tables.history_backfill[0] = Backfill()
     return feature_level.activate(tables, command)
 

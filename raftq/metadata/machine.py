@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_128
 
+from raftq import levels
 from raftq.errors import RaftqError
 from raftq.ids import (
     ClusterId,
@@ -175,7 +176,7 @@ class MetadataMachine:
     def _note_history(self, log_time: Micros) -> None:
         tables = self._tables
         for change in tables.queue_changes:
-            if tables.level >= history.LEVEL:
+            if levels.QUEUE_HISTORY.at(tables.level):
                 history.note(tables.queue_history, change, log_time)
             if self._collected is not None:
                 history.note(self._collected, change, log_time)
@@ -238,7 +239,7 @@ class MetadataMachine:
     @property
     def is_self_contained(self) -> bool:
         """Whether a snapshot holds all that readers need, so that the log may be truncated."""
-        return self._tables.level >= history.LEVEL and not self._tables.history_backfill
+        return levels.QUEUE_HISTORY.at(self._tables.level) and not self._tables.history_backfill
 
     @property
     def queue_history(self) -> history.Rows:

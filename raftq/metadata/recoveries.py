@@ -18,6 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftq import levels
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId, QueueId, ReplicaId
 from raftq.metadata import groups, lost_moves
@@ -56,7 +57,9 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
             f"{command.node!r}"
         )
     own = group.replica_on(command.node) or group.departing_from(command.node)
-    if own is None and (tables.level < 3 or group.group == METADATA_GROUP):
+    if own is None and (
+        not levels.WIDE_RECOVERIES.at(tables.level) or group.group == METADATA_GROUP
+    ):
         raise InvalidArgument(f"group {group.group} has no replica on node {command.node!r}")
     if own is not None and own.replica == command.replica:
         return groups.reply(tables, group)
@@ -72,14 +75,14 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
     if own is None and command.replica < tables.next_replica:
         # Replaying the metadata, the node would take the replica for one that has moved away.
         raise InvalidArgument(f"replica {command.replica} is not a new id")
-    if tables.level >= 3 and group.group == METADATA_GROUP:
+    if levels.WIDE_RECOVERIES.at(tables.level) and group.group == METADATA_GROUP:
         # First, so that the successors' ids stay below those of the other recovered replicas.
         _lose_other_nodes(tables, command.node)
         tables.next_queue = QueueId(min(tables.next_queue + SKIPPED_QUEUE_IDS, MAX_ID + 1))
     highest = max(command.replica, command.highest)
     tables.next_replica = max(tables.next_replica, ReplicaId(highest + 1))
     group = _alone(group, own, command)
-    if tables.level < 3:
+    if not levels.WIDE_RECOVERIES.at(tables.level):
         return groups.reply(tables, groups.put(tables, group))
     group = groups.put(tables, replace(group, since=command.replica))
     lost_moves.recovered(tables, group.group)

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from raftq import levels
 from raftq.errors import (
     ClusterMismatch,
     Corrupted,
@@ -105,7 +106,7 @@ class Tables:
         ordered = sorted(initial_members)
         assert len({name for name, _ in ordered}) == len(ordered), "duplicate initial member"
         self.cluster = cluster
-        self.level = 1
+        self.level = levels.BASE.level
         self.version = 0
         self.next_group = GroupId(1)
         self.next_replica = ReplicaId(len(ordered) + 1)
@@ -325,7 +326,7 @@ class Tables:
     def _restore(self, items: Iterator[Any]) -> None:
         head: list[Any] = [next(items, None) for _ in range(_HEAD_FIELDS)]
         level, cluster, version, group, replica, queue, *counts = head
-        if type(level) is not int or level < 1:
+        if type(level) is not int or level < levels.BASE.level:
             raise Corrupted(f"a metadata snapshot has the invalid feature level {level!r}")
         if level > FEATURE_LEVEL:
             raise UnsupportedVersion(f"a snapshot needs feature level {level}; upgrade raftq")

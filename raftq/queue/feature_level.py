@@ -1,10 +1,10 @@
 """The feature level of a queue group: which rules its state machine follows.
 
-A log starts at level 1 and ACTIVATE_LEVEL raises it, so an entry always replays under the rules it
-was first applied with. A rule that differs between levels tests `state.level`; a new command is
-listed in `layout.REQUIRED_LEVEL`.
+ACTIVATE_LEVEL raises it. A decision that differs between levels tests `state.has` with a rule of
+`raftq.levels`; a new command is listed in `layout.NEEDS`.
 """
 
+from raftq import levels
 from raftq.errors import UnsupportedVersion
 from raftq.machine import Applied, Meta
 from raftq.queue.commands import layout
@@ -16,10 +16,13 @@ from raftq.queue.state.group import State
 
 def activate(state: State, _: Meta, command: ActivateLevel) -> Result[LevelActivated]:
     """Raise the level; the reply is the level now active."""
-    if state.level < 3 <= command.level:
+    if levels.BACKLOGS_IN_STEPS.begins(state.level, command.level):
         for partition in state.partitions.values():
             state.touch(partition)
             partition.traits.is_stepped = True
+    if levels.ORIGINS.begins(state.level, command.level):
+        for partition in state.partitions.values():
+            state.touch(partition)
             partition.origins.begin(partition.next_offset, was_reconfigured=partition.version > 1)
     if command.level > state.level:
         state.touch(state.shared)
@@ -29,7 +32,7 @@ def activate(state: State, _: Meta, command: ActivateLevel) -> Result[LevelActiv
 
 def check_active(state: State, kind: int) -> None:
     """Raises: UnsupportedVersion if commands of this kind need a higher level."""
-    required = layout.REQUIRED_LEVEL.get(kind, 1)
+    required = layout.NEEDS.get(kind, levels.BASE).level
     if required > state.level:
         raise UnsupportedVersion(
             f"this request needs feature level {required} and level {state.level} is active; "

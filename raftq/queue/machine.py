@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any, Final
 from weakref import ref
 
+from raftq import levels
 from raftq.batch import IMPORTED, PUBLISH, Buffer
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
@@ -198,8 +199,7 @@ class QueueMachine:
 
     @property
     def lead(self) -> Lead | None:
-        is_active = self._state.level >= layout.REQUIRED_LEVEL[layout.SET_LEAD]
-        return self._state.shared.lead if is_active else None
+        return self._state.shared.lead if self._state.has(levels.CLOCK_LEADS) else None
 
     def lead_command(self, lead: Lead) -> bytes:
         return encode_set_lead(lead)

@@ -3,9 +3,11 @@
 import re
 from collections.abc import Iterable
 
+from raftq import levels
+
 
 def level_features(level: int) -> tuple[str, ...]:
-    return (f"level-{level}",) if level > 1 else ()
+    return (f"level-{level}",) if levels.NAMED_LEVELS.at(level) else ()
 
 
 def level_of(features: Iterable[str]) -> int:

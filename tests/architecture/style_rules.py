@@ -18,6 +18,11 @@ BANNED_FOLDERS = frozenset({"utils", "util", "common", "helpers", "helper", "mis
 LEFT_OVER_MARKS = ("TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK")
 MACHINE_PATHS = ("/wo" + "rk/", "/ro" + "ot/", "/ho" + "me/", "/Us" + "ers/")
 
+LEVEL_VALUE = re.compile(
+    r"((^|\.)_?|feature_|supported_)level$|(active_level|required_level|level_of)\(.*\)$"
+    r"|'(\w*feature_)?level'(, \d+)?[\])]$"
+)
+
 BANNED_CALLS = {
     "time": "the clock port (raftq.env)",
     "datetime.datetime.now": "the clock port (raftq.env)",
@@ -75,6 +80,29 @@ def functions_are_short(source: str) -> Iterator[Finding]:
             count = (node.end_lineno or node.lineno) - node.lineno + 1
             if count > MAX_FUNCTION_LINES:
                 yield Finding(node.lineno, f"{node.name} has {count} lines: split it; aim for 70")
+
+
+def no_bare_levels(source: str) -> Iterator[Finding]:
+    """A feature level is a value named `level` or `*feature_level`, or read under that key."""
+
+    def is_level(node: ast.expr) -> bool:
+        if isinstance(node, ast.BoolOp):
+            return any(map(is_level, node.values))
+        if isinstance(node, ast.NamedExpr):
+            return is_level(node.target) or is_level(node.value)
+        return LEVEL_VALUE.search(ast.unparse(node)) is not None
+
+    def is_constant(node: ast.expr) -> bool:
+        if isinstance(node, ast.Tuple | ast.List | ast.Set):
+            return any(map(is_constant, node.elts))
+        name = ast.unparse(node).rpartition(".")[2]
+        return name.isdigit() or (name.isupper() and name != "FEATURE_LEVEL")
+
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Compare):
+            operands = [node.left, *node.comparators]
+            if any(map(is_level, operands)) and any(map(is_constant, operands)):
+                yield Finding(node.lineno, f"{ast.unparse(node)}: test a rule of raftq/levels.py")
 
 
 def has_docstring(source: str) -> Iterator[Finding]:

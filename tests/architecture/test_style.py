@@ -62,6 +62,7 @@ PYTHON = {name_of(path): path.read_text("utf-8") for path in files(".py")}
 TEXTS = {name_of(path): path.read_text("utf-8", "replace") for path in files(*TEXT_SUFFIXES)}
 INSIDE = [name for name in PYTHON if name.startswith("raftq/") and not name.startswith(OUTSIDE)]
 MACHINES = [name for name in PYTHON if name.startswith(("raftq/queue/", "raftq/metadata/"))]
+SOURCE = [name for name in PYTHON if name.startswith("raftq/")]
 DOCUMENTED = [name for name in PYTHON if name.startswith(("raftq/", "bench/", "tools/"))]
 
 Rule = Callable[[str], Iterator[rules.Finding]]
@@ -91,6 +92,7 @@ def chosen(names: list[str]) -> dict[str, str]:
         (rules.no_outside_world, chosen(INSIDE)),
         (rules.no_set_iteration, chosen(MACHINES)),
         (rules.no_floats, chosen(MACHINES)),
+        (rules.no_bare_levels, chosen(SOURCE)),
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
@@ -167,6 +169,13 @@ BAD_SAMPLES = [
     ),
     (rules.no_set_iteration, "def f(y: set[int]):\n    for x in y - {1}:\n        pass\n"),
     (rules.no_set_iteration, "def f(y: set[int]):\n    return [*y]\n"),
+    (rules.no_bare_levels, "state.level >= 3\n"),
+    (rules.no_bare_levels, "level in (1, 2)\n"),
+    (rules.no_bare_levels, "router.metadata().level < history._LEVEL\n"),
+    (rules.no_bare_levels, "old < 3 <= command.level\n"),
+    (rules.no_bare_levels, "config.max_feature_level < 2\n"),
+    (rules.no_bare_levels, "active_level(group) > 1\n"),
+    (rules.no_bare_levels, "(status.get('feature_level') or 1) < 3\n"),
     (rules.no_floats, "x = 0.5\n"),
     (rules.no_floats, "x = a / b\n"),
     (rules.no_floats, "def f(x: float): pass\n"),
@@ -188,6 +197,8 @@ GOOD_SAMPLES = [
     (rules.no_set_iteration, "def f(y: dict[int, set[int]]):\n    for x in y:\n        pass\n"),
     (rules.no_set_iteration, "def f(y: set[int]): ...\ndef g(y: list[int]):\n    return list(y)\n"),
     (rules.no_floats, "x = a // b\n"),
+    (rules.no_bare_levels, "levels.BACKUPS.at(state.level) and len(groups) < 2\n"),
+    (rules.no_bare_levels, "state.level < command.level <= FEATURE_LEVEL\n"),
 ]
 
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from queue_world import NOON, Client, World
 
 import raftq.queue
+from raftq import levels
 from raftq.batch import PUBLISH, STAMP_BYTES, Stamp, encode_stamp
 from raftq.errors import InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
@@ -383,5 +384,6 @@ def test_the_package_docstring_lists_every_command_with_its_feature_level():
     assert names.keys() == reader._READERS.keys()
     names[PUBLISH] = "PUBLISH"
     assert listed == [
-        (kind, name, layout.REQUIRED_LEVEL.get(kind, 1)) for kind, name in sorted(names.items())
+        (kind, name, layout.NEEDS.get(kind, levels.BASE).level)
+        for kind, name in sorted(names.items())
     ]

@@ -5,6 +5,7 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq import levels
 from raftq.cli.cluster import scaling
 from raftq.cli.cluster.abandon import abandon
 from raftq.cli.cluster.recover import recover
@@ -89,7 +90,8 @@ def unavailable(found: ops.Status) -> list[str]:
             reasons.append(f"group {group['group']} has no leader known to {found['node']}")
     local = {group["group"] for group in found["groups"]}
     # Leaders announce themselves to the nodes without a replica from feature level 2.
-    for placed in found.get("placement", ()) if (found.get("feature_level") or 1) > 1 else ():
+    can_scale = levels.SCALING.at(found.get("feature_level") or 1)
+    for placed in found.get("placement", ()) if can_scale else ():
         if placed["group"] not in local and placed["state"] == "active" and not placed["leader"]:
             reasons.append(f"group {placed['group']} has no leader known to {found['node']}")
     for dead in found.get("dead_groups", ()):

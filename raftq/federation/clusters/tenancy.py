@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from raftq import levels
 from raftq.client.administration.users import Quota
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
@@ -18,7 +19,7 @@ async def _is_admin(member: MemberClient) -> bool:
 
 
 async def _can_record(target: MemberClient, creator: str) -> bool:
-    if not await _is_admin(target) or ((await target.status()).get("feature_level") or 1) < 3:
+    if not await _is_admin(target) or not await target.has(levels.TENANTS):
         return False
     return any(each.name == creator for each in await target.list_users())
 

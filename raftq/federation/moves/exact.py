@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq import levels
 from raftq.backoff import Backoff
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
@@ -43,7 +44,6 @@ from raftq.queue_options import exported_options
 from raftq.redaction import printable
 from raftq.wire import operations as ops
 
-_LEVEL: Final = 3
 _FENCED_SECONDS: Final = 10.0
 """While clients wait, a step that fails for this long cancels the move."""
 _ACTIVATION_ATTEMPTS: Final = 10
@@ -54,8 +54,8 @@ _RESTART_SECONDS: Final = Backoff(first=0.05, limit=51.2)
 async def obstacle(source: MemberClient, target: MemberClient) -> str | None:
     """Why a part cannot move exactly between these clusters; None if it can."""
     for member in (source, target):
-        if ((await member.status()).get("feature_level") or 1) < _LEVEL:
-            return f"cluster {member.name!r} is below feature level {_LEVEL}"
+        if not await member.has(levels.PARTITION_MOVES):
+            return f"cluster {member.name!r} is below feature level {levels.PARTITION_MOVES.level}"
         if not (await member.whoami()).may("admin"):
             return f"the user lacks the admin permission on cluster {member.name!r}"
     return None

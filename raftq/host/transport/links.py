@@ -5,6 +5,7 @@ from asyncio import AbstractEventLoop
 from collections import defaultdict
 from collections.abc import Iterator
 
+from raftq import levels
 from raftq.backoff import Backoff
 from raftq.env import Environment, Listener, ProtocolFactory
 from raftq.errors import RaftqError
@@ -124,7 +125,9 @@ class Links(Peers):
         links = [self.link(each.name) for each in identity.members if each.name < identity.name]
         down = [(link.node, link.epoch) for link in links if not link.is_up]
         for node, epoch in down:
-            if (node, epoch) in overdue and (identity.state == "empty" or identity.level > 1):
+            if (node, epoch) in overdue and (
+                identity.state == "empty" or levels.REVERSE_DIALS.at(identity.level)
+            ):
                 self._dial(node)
         self._timers[identity.name] = self.loop.call_later(
             REVERSE_DIAL_SECONDS, self._dial_back, down

@@ -3,6 +3,7 @@
 from itertools import islice
 from typing import Final
 
+from raftq import levels
 from raftq.machine import Meta
 from raftq.queue.consuming.settle import DELIVERY_WORK, NOT_FAILED, expire, requeue
 from raftq.queue.effects import Effect
@@ -22,7 +23,7 @@ def end_lifetimes(
     Adjacent batches are merged first, so that each range is withdrawn once.
     """
     state.touch(partition)
-    is_stepped = state.level >= 3
+    is_stepped = state.has(levels.TIMERS_IN_STEPS)
     ended, work = (_pop_step if is_stepped else _pop_due)(partition, meta.log_time, most)
     effects: list[Effect] = []
     pieces = 0

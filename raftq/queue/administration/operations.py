@@ -7,6 +7,7 @@ replies. Their texts are therefore snapshot data, and must not change.
 from itertools import chain, islice
 from typing import Final
 
+from raftq import levels
 from raftq.batch import MAX_ARRIVAL
 from raftq.errors import (
     RETRY_SOON_SECONDS,
@@ -85,11 +86,13 @@ SUBSCRIPTION_EXPIRED: Final = "subscription_expired"
 
 def configure(state: State, meta: Meta, command: Configure) -> Result[Configured]:
     queue, number, version, config, sealed, subscriptions = command
-    if config.is_sqs and state.level < 3:
+    if config.is_sqs and not state.has(levels.SQS_SEMANTICS):
         return Applied(
             UnsupportedVersion("semantics='sqs' needs feature level 3; upgrade every node")
         )
-    if state.level < 3 and any(name in DELIVERY_OPTIONS for name in config.to_map()):
+    if not state.has(levels.FAIR_QUEUES) and any(
+        name in DELIVERY_OPTIONS for name in config.to_map()
+    ):
         return Applied(
             UnsupportedVersion("delivery limits need feature level 3; upgrade every node")
         )
@@ -112,7 +115,7 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         if sealed and left:
             return Applied(_not_empty(partition, left))
         state.touch(partition)
-        if state.level >= 3:
+        if state.has(levels.ORIGINS):
             partition.origins.reconfigure(partition.next_offset, partition.config, config)
         old, limits = partition.config, partition.limits
         partition.configure(version, config, sealed=sealed)
@@ -176,7 +179,8 @@ def drop(state: State, meta: Meta, command: Drop) -> Result[Dropped | DropWaits]
     state.touch(partition)
     if left and forward:
         partition.sealed = True
-        if state.level >= 3 and _dead_letter_in_steps(state, partition, meta.log_time):
+        in_steps = state.has(levels.BACKLOGS_IN_STEPS)
+        if in_steps and _dead_letter_in_steps(state, partition, meta.log_time):
             return Applied(DropWaits(left))
         effects = _dead_letter_all(state, meta, partition)
         if left := _messages_left(partition):
@@ -208,7 +212,7 @@ def _deliveries_to_end(state: State, subscription: Subscription) -> list[int]:
     """From feature level 3 only the first ones, since DROP is repeated until nothing is left."""
     chosen, spans = [], 0
     for delivery, flight in subscription.in_flight.items():
-        if state.level >= 3 and spans >= sweeps.STEP_SPANS:
+        if state.has(levels.BACKLOGS_IN_STEPS) and spans >= sweeps.STEP_SPANS:
             break
         chosen.append(delivery)
         spans += 1 + flight.span_count
@@ -256,7 +260,7 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
                 f"{next_offset}, a subscription cannot start at {start}"
             )
         )
-    if state.level >= 3 and _is_too_scattered(partition, start):
+    if state.has(levels.BACKLOGS_IN_STEPS) and _is_too_scattered(partition, start):
         if _can_join_in_steps(partition):
             _join_in_steps(state, meta, partition, command, start)
             return Applied(_joining(command))
@@ -325,7 +329,7 @@ def _begin(
         subscription.expires_us, subscription.used = expires_us, meta.log_time
         subscription.check_at = meta.log_time + expires_us
     is_large = partition.next_offset - subscription.start > SORTED_AT_ONCE
-    partition.begin(subscription, sorts_later=is_large and state.level >= 3)
+    partition.begin(subscription, sorts_later=is_large and state.has(levels.BACKLOGS_IN_STEPS))
     state.watch_unsorted(partition, subscription)
     state.watch_subscription(partition, subscription)
 
@@ -369,7 +373,8 @@ def remove_subscription(
 ) -> bool:
     """Delete a subscription and return True, or start a sweep that does if its messages are scattered."""
     scattered = subscription.unfinished - subscription.in_flight_messages
-    if state.level < 3 or min(scattered, len(subscription.finished)) <= sweeps.STEP_SPANS:
+    is_small = min(scattered, len(subscription.finished)) <= sweeps.STEP_SPANS
+    if is_small or not state.has(levels.BACKLOGS_IN_STEPS):
         end_subscription(state, partition, subscription, reason)
         return True
     state.touch(partition)
@@ -388,7 +393,7 @@ def end_subscription(
     state.count_deleted(partition.queue, reason, left)
     state.touch(partition)
     state.forget_deliveries(subscription)
-    if state.level >= 3:
+    if state.has(levels.ORIGINS):
         partition.origins.inherit(subscription)
     partition.remove(subscription)
 
@@ -398,7 +403,7 @@ def open_producer(state: State, meta: Meta, command: OpenProducer) -> Result[Pro
     if partition is None:
         return Applied(no_partition(command.queue, command.partition))
     producer = partition.producers.get(command.producer)
-    unnamed = state.evicts and command.opener == command.producer
+    unnamed = state.has(levels.EVICTION) and command.opener == command.producer
     is_taken = (
         producer is not None
         and producer.epoch == command.epoch

@@ -18,6 +18,7 @@ Rules:
 
 from typing import Final
 
+from raftq import levels
 from raftq.errors import InvalidArgument
 from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
@@ -237,7 +238,7 @@ def _expire(state: State, partition: Partition, bound: int, now: int) -> int:
     messages = 0
     for subscription in partition.subscriptions.values():
         stop = floor
-        if state.level >= 3:
+        if state.has(levels.BACKLOGS_IN_STEPS):
             stop = subscription.reach(0, floor, partition.scheduled.waiting, sweeps.STEP_SPANS)
         if stop < floor:
             subscription.start_sweep(sweeps.SweepProgress(sweeps.TRUNCATE, now, floor, cursor=stop))

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
+from raftq import levels
 from raftq.ids import Micros
 from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS, VISIBILITY_MICROS_MAX
 from raftq.machine import Applied, Meta
@@ -73,12 +74,12 @@ _Lane = tuple[int, bool]
 
 
 def tick(state: State, meta: Meta, _: Tick) -> Result[Ticked]:
-    whole = STEP_WORK if state.level >= 3 else TICK_WORK
+    whole = STEP_WORK if state.has(levels.TIMERS_IN_STEPS) else TICK_WORK
     firing = _Firing(state, meta, whole)
     if state.shared.unfinished_tick and (lane := _whose_turn(state, meta)) is not None:
         firing.run(lane)
     firing.run(None)
-    if state.level >= 3:
+    if state.has(levels.TIMERS_IN_STEPS):
         _note_unfinished(state, meta.log_time)
     state.apply_cost += whole - firing.left
     # Deduplicate the effects, so that each subscription's receives are woken once.
@@ -119,7 +120,7 @@ class _Firing:
         while self.left > 0 and (due := state.deadlines.pop_until(meta.log_time)) is not None:
             share = 0
             if only is None or only == _lane_of(due):
-                most = (self.left + 1) // 2 if state.level >= 3 else _ALL
+                most = (self.left + 1) // 2 if state.has(levels.TIMERS_IN_STEPS) else _ALL
                 share = shares.setdefault(due.queue, most)
             if share <= 0:
                 deferred[due] = None
@@ -160,7 +161,7 @@ def _expire_delivery(
     """A delivery with too many spans gets the deadline 0, and the next step continues with it."""
     partition, subscription = _subscription_of(state, due)
     state.touch(partition)
-    in_flight, is_stepped = subscription.in_flight, state.level >= 3
+    in_flight, is_stepped = subscription.in_flight, state.has(levels.TIMERS_IN_STEPS)
     if in_flight.stored:
         in_flight.prepare_expiry(
             due.number, meta.log_time, min(most // DELIVERY_WORK + 1, _UNSTORED_TOGETHER)
@@ -211,7 +212,7 @@ def _sort_backlog(state: State, _: Meta, due: Deadline, most: int) -> tuple[int,
 
 
 def _wake_failed(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
-    if state.level < 3:
+    if not state.has(levels.TIMERS_IN_STEPS):
         return _wake_in_order(state, meta.log_time, due, most)
     partition, subscription = _subscription_of(state, due)
     state.touch(partition)
@@ -273,9 +274,13 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
     ranges = [partition.scheduled.pop()]
-    each = len(partition.subscriptions) if state.level >= 3 else 1
+    each = len(partition.subscriptions) if state.has(levels.TIMERS_IN_STEPS) else 1
     other = state.deadlines.first()
-    until = meta.log_time if other is None or state.level >= 3 else min(meta.log_time, other - 1)
+    until = (
+        meta.log_time
+        if other is None or state.has(levels.TIMERS_IN_STEPS)
+        else min(meta.log_time, other - 1)
+    )
     # Which ranges wake together depends on stale deadlines, which replicas do not share.
     if not partition.config.is_sqs_fifo:
         ranges += partition.scheduled.pop_until(until, max(most // each, 1) - 1)

@@ -5,6 +5,7 @@ from heapq import merge
 from itertools import islice
 from typing import Any, Final
 
+from raftq import levels
 from raftq.queue.administration.operations import PURGED_DEAD
 from raftq.queue.config import BY_KEY, BY_TIME, DEAD_LETTER
 from raftq.queue.state.dead_letters import DELIVERY_LIMIT, FORWARDED, OVERFLOW, REJECTED
@@ -30,7 +31,7 @@ def _recorded_from(partition: Partition, level: int) -> int:
         max([each.start, *(stop for _, stop in each.discarded_ranges.get(SETTLED_BEFORE, ()))])
         for each in partition.subscriptions.values()
     ]
-    return min([*starts, partition.origins.since] if level >= 3 else starts)
+    return min([*starts, partition.origins.since] if levels.ORIGINS.at(level) else starts)
 
 
 def _void_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
@@ -83,8 +84,9 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
     start, level = min(start, end), shared.level
     cancelled = merge(_recorded(partition, CANCELLED, start), _void_in_log(partition, start, end))
     periods = _periods(partition)
-    if level < 3 and partition.version > 1:
+    if not levels.ORIGINS.at(level) and partition.version > 1:
         periods = [(end, None)]
+    holds = [[name, *hold] for name, hold in partition.holds.items()]
     return {
         "ranges": ranges,
         "more": next(needed, None) is not None,
@@ -97,7 +99,7 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "options": publish_options(partition.config),
         "earlier_options": periods,
         "lead": list(shared.lead),
-        "holds": [[name, *hold] for name, hold in partition.holds.items()] if level >= 3 else None,
+        "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": [
             [each.lowest_needed(), each.name, each.expires_us] for each in subscriptions

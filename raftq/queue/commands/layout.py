@@ -75,6 +75,8 @@ The command that remains in the log as the summary of released entries:
 from struct import Struct
 from typing import Final
 
+from raftq import levels
+
 TICK: Final = 2
 CONFIGURE: Final = 3
 DROP: Final = 4
@@ -113,23 +115,23 @@ OPEN_AS: Final = 60
 MOVE: Final = 61
 OPEN_GUEST: Final = 62
 
-REQUIRED_LEVEL: Final[dict[int, int]] = {
-    CLAIM: 2,
-    OPEN_PRODUCER_AT: 2,
-    START: 2,
-    LEASE: 2,
-    SETTLE_LEASES: 2,
-    ADD_PARTITION: 2,
-    SET_HOLD: 3,
-    SET_LEAD: 3,
-    SET_MISSING_TARGET: 3,
-    OPEN_AS: 3,
-    RESTART_PARTITION: 3,
-    SWEEP: 3,
-    MOVE: 3,
-    OPEN_GUEST: 3,
+NEEDS: Final[dict[int, levels.Rule]] = {
+    CLAIM: levels.USERS,
+    OPEN_PRODUCER_AT: levels.MINIMUM_SEQUENCES,
+    START: levels.PREFETCH,
+    LEASE: levels.LEASES,
+    SETTLE_LEASES: levels.LEASES,
+    ADD_PARTITION: levels.GROWTH,
+    SET_HOLD: levels.MIRROR_HOLDS,
+    SET_LEAD: levels.CLOCK_LEADS,
+    SET_MISSING_TARGET: levels.MISSING_TARGETS,
+    OPEN_AS: levels.TENANTS,
+    RESTART_PARTITION: levels.ABANDONED_GROUPS,
+    SWEEP: levels.SWEEPS,
+    MOVE: levels.PARTITION_MOVES,
+    OPEN_GUEST: levels.PARTITION_MOVES,
 }
-"""The feature level that a kind of command needs, if above 1."""
+"""The rule that a kind of command needs, if not `levels.BASE`."""
 
 SHORT_STRUCT: Final = Struct("<BB6x")
 ACTIVATE_LEVEL_STRUCT: Final = Struct("<BB2xI")

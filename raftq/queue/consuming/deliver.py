@@ -8,6 +8,7 @@ from itertools import repeat
 from operator import itemgetter
 from typing import Final
 
+from raftq import levels
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.ids import Micros
 from raftq.limits import MAX_IN_FLIGHT_MESSAGES
@@ -140,7 +141,7 @@ def _pick(
                 state.shared.rotation[taker.queue, taker.subscription] = partition.number + 1
         visibility = taker.visibility_us or partition.config.visibility_timeout_us
         flight = _new_flight(session, held, now=meta.log_time, visibility=visibility)
-        if taker.prefetch and state.level >= 2:
+        if taker.prefetch and state.has(levels.PREFETCH):
             flight.started = RangeSet()
         delivery = state.shared.next_delivery
         state.shared.next_delivery = delivery + 1
@@ -173,10 +174,12 @@ def _take_scattered(
 ) -> tuple[ScatteredRanges, int, int] | None:
     """A faster `take_ready` for many new messages with priorities; None if it does not apply.
 
-    It splits them into other spans, which snapshots show, so it needs level 3.
+    It splits them into other spans, which snapshots show, so it depends on the feature level.
     """
     ready_queue = subscription.ready_queue
-    if not isinstance(ready_queue, PriorityQueue) or state.level < 3 or partition.config.is_sqs:
+    if not isinstance(ready_queue, PriorityQueue) or partition.config.is_sqs:
+        return None
+    if not state.has(levels.BULK_PRIORITIES):
         return None
     count = min(messages, ready_queue.messages)
     is_guarded = (

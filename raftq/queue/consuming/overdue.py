@@ -11,6 +11,7 @@ Rules:
 
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy
 from raftq.limits import MAX_IN_FLIGHT_MESSAGES, SECOND
 from raftq.queue.commands.sweep import REDRIVE
@@ -42,7 +43,8 @@ def source_for(
         return _Nothing()
     source = receivable(partition, subscription, now, effects)
     ticked = state.shared.unfinished_tick
-    if subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES and state.level >= 3:
+    is_full = subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
+    if is_full and state.has(levels.IN_FLIGHT_LIMIT):
         return _Nothing()
     if subscription.sweeps and _awaits_redrive(partition, subscription, now):
         effects += subscription.available
@@ -60,7 +62,7 @@ def source_for(
 
 def too_many_in_flight(state: State, queue: int, name: str) -> Busy | None:
     """The error for a receive that got nothing because of rule 3."""
-    for partition in state.queues.get(queue, ()) if state.level >= 3 else ():
+    for partition in state.queues.get(queue, ()) if state.has(levels.IN_FLIGHT_LIMIT) else ():
         subscription = partition.subscriptions.get(name)
         if subscription and subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES:
             return Busy(

@@ -3,6 +3,7 @@
 from itertools import islice, takewhile
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy
 from raftq.ids import SessionId
 from raftq.limits import MAX_SESSIONS
@@ -49,10 +50,11 @@ def open_session(state: State, meta: Meta, command: OpenSession) -> Result[Sessi
     tenant = command.tenant
     if tenant and (refusal := make_room_for_session(state, tenant, MAX_SESSIONS, meta.log_time)):
         return Applied(refusal)
-    if len(state.sessions) >= MAX_SESSIONS and not (state.evicts and evict_session(state, meta)):
+    is_full = len(state.sessions) >= MAX_SESSIONS
+    if is_full and not (state.has(levels.EVICTION) and evict_session(state, meta)):
         return Applied(Busy(f"this group is full: {MAX_SESSIONS} sessions; retry later"))
     session = session_id(meta.index, meta.position)
-    if state.level >= 3:
+    if state.has(levels.RECOVERY_SESSION_IDS):
         session = SessionId(session + recovery_offset(meta.term))
     state.open_session(session, meta.log_time)
     if tenant:
@@ -83,7 +85,8 @@ def attach(state: State, meta: Meta, command: Attach) -> Result[Attached]:
     session.attachment = command.attachment
     session.used = meta.log_time
     first = min(max(command.last_delivery + 1, state.releasing.get(session.id, 0)), _ALL)
-    unseen = islice(state.held_from(session, first), _UNSEEN_MAX if state.level >= 3 else None)
+    most = _UNSEEN_MAX if state.has(levels.RELEASES_IN_STEPS) else None
+    unseen = islice(state.held_from(session, first), most)
     held = held_deliveries(state, session, tuple(unseen))
     return Applied(Attached(session.id, session.attachment, held))
 
@@ -99,7 +102,7 @@ def release(state: State, meta: Meta, command: Release) -> Result[Released]:
     if command.goodbye:
         session.attachment = CLOSED
     effects: list[Effect] = []
-    most = RELEASE_WORK if state.level >= 3 else _ALL
+    most = RELEASE_WORK if state.has(levels.RELEASES_IN_STEPS) else _ALL
     messages, _ = continue_release(state, meta, session, most, effects)
     return Applied(Released(messages), tuple(effects))
 

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator
 from itertools import chain
 from typing import Final
 
+from raftq import levels
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, QueueId, SessionId, Term
 from raftq.ids import Partition as PartitionNumber
@@ -12,7 +13,6 @@ from raftq.queue.administration.operations import forward
 from raftq.queue.commands.forward import Forward
 from raftq.queue.consuming.settle import RELEASED, Ending, Held, requeue, time_out
 from raftq.queue.moving import loading, source, state_stream
-from raftq.queue.snapshots.chunks import CHUNKED_LEVEL
 from raftq.queue.state.group import Shared, State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
@@ -49,7 +49,7 @@ def importable(
         raise export
     partition, now, state = export.partition, export.fenced_at, State()
     meta = Meta(Index(0), Term(0), Micros(now), 0)
-    state.shared.level = CHUNKED_LEVEL
+    state.shared.level = levels.BACKUPS.level
     for subscription in partition.subscriptions.values():
         for holder in sorted(subscription.in_flight.holders()):
             if holder and holder not in state.sessions:

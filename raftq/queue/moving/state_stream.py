@@ -11,9 +11,10 @@ from typing import Final
 
 from xxhash import xxh3_64
 
+from raftq import levels
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 from raftq.queue.snapshots import encoding
-from raftq.queue.snapshots.chunks import CHUNKED_LEVEL, FRAME, Captured, read_item
+from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state.transit import Export
 
@@ -25,7 +26,7 @@ _CHECKSUM_BYTES: Final = 8
 
 def encode(export: Export) -> Iterator[bytes]:
     """A piece per step. An empty piece is only a pause."""
-    item = Captured(_KIND, encoding.export_values(export), CHUNKED_LEVEL)
+    item = Captured(_KIND, encoding.export_values(export), levels.CHUNKED_SNAPSHOTS.level)
     whole = xxh3_64()
     for piece in chain((_MAGIC + bytes((_VERSION,)),), item.stream()):
         whole.update(piece)

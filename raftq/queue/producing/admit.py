@@ -21,6 +21,7 @@ Rules:
 from collections import deque
 from collections.abc import Sequence
 
+from raftq import levels
 from raftq.batch import (
     KEEPS_AGE,
     KEYS,
@@ -414,7 +415,7 @@ class QueueAdmission:
             return possibly_evicted(batch)
         refused = out_of_order(batch, None, 0)
         is_full = self._state.producers + self._new_producers >= MAX_PRODUCERS
-        if refused is None and is_full and not self._state.evicts:
+        if refused is None and is_full and not self._state.has(levels.EVICTION):
             return table_full(MAX_PRODUCERS)
         return refused
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain, repeat
 from typing import NamedTuple
 
+from raftq import levels
 from raftq.batch import (
     ALWAYS_REPEATED,
     DEDUP,
@@ -70,7 +71,8 @@ def apply_options(
     _forget_finished(state, partition, header.count)
     expiries = _expiries(partition.config, header, body, base, clock)
     arrivals = _arrivals(header, body, base, clock) if partition.config.is_sqs else []
-    stale = _stale(partition, expiries, arrivals, now) if state.level >= 3 else ()
+    ends_at_once = state.has(levels.EXPIRY_ON_ARRIVAL)
+    stale = _stale(partition, expiries, arrivals, now) if ends_at_once else ()
     partition.lifetimes.add([run for run in expiries if run[0] > now] if stale else expiries)
     dues = _dues(partition, header, body, base, clock)
     partition.arrivals.add(arrivals)
@@ -83,7 +85,7 @@ def apply_options(
         window = partition.config.dedup_window_us
         state.apply_cost += header.count // 2
         repeated = partition.dedup.publish(ids, base, now=now, window=window)
-        if state.level >= 2 and ALWAYS_REPEATED in (hashes := bytes(ids)):
+        if state.has(levels.REPEAT_MARKS) and ALWAYS_REPEATED in (hashes := bytes(ids)):
             size = len(ALWAYS_REPEATED)
             marked = (
                 n for n in range(header.count) if hashes.startswith(ALWAYS_REPEATED, n * size)
@@ -121,7 +123,7 @@ def _stale(
 
 def _forget_finished(state: State, partition: Partition, count: int) -> None:
     """Drop finished messages from the schedules, faster than a batch of `count` adds new ones."""
-    if state.level < 3:
+    if not state.has(levels.CLEANUP_IN_STEPS):
         partition.lifetimes.forget(partition.is_gone)
         partition.scheduled.forget(partition.is_gone, partition.awaits_all_scheduled)
         return

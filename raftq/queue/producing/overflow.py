@@ -10,6 +10,7 @@ Rules:
 
 from collections.abc import Iterator
 
+from raftq import levels
 from raftq.queue.consuming import eviction
 from raftq.queue.consuming.eviction import NO_EXCESS, evict, excess, is_over, step_end
 from raftq.queue.effects import Effect
@@ -43,7 +44,7 @@ def make_room(
 ) -> list[Effect]:
     """Evict after a publish. `before` is the excess that the publish found."""
     end = partition.next_offset
-    if before == NO_EXCESS or state.level < 3:
+    if before == NO_EXCESS or not state.has(levels.BACKLOGS_IN_STEPS):
         return evict(state, partition, now, end)
     subscriptions, effects = partition.subscriptions.values(), []
     if not any(each.is_running(sweeps.EVICT) for each in subscriptions):

@@ -8,6 +8,7 @@ from itertools import islice, repeat
 from struct import Struct
 from typing import Final
 
+from raftq import levels
 from raftq.batch import (
     DUE,
     HEADER_BYTES,
@@ -140,7 +141,7 @@ def _choose_ready_queues(partition: Partition, header: Header, body: Buffer) -> 
 def _thin(state: State, partition: Partition, batches: Sequence[int]) -> None:
     """Millions of marks can become due at once. From level 3, each batch thins a bounded share."""
     most = len(batches) + sum([count // THINNED_MARKS for count in batches])
-    partition.thin(most if state.level >= 3 else None)
+    partition.thin(most if state.has(levels.CLEANUP_IN_STEPS) else None)
 
 
 def publish_plain(

@@ -48,11 +48,11 @@ from typing import Any, Final
 import cbor2
 from xxhash import xxh3_64_intdigest, xxh3_128, xxh3_128_hexdigest
 
+from raftq import levels
 from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.structures.chunks import Chunks, array_head
 
-CHUNKED_LEVEL: Final = 3
 VERSION: Final = 1
 """The version of an item's layout."""
 FRAME: Final = Struct("<BI")
@@ -66,20 +66,20 @@ _TAG: Final = 29_297
 class Captured:
     """An item at one moment: its small values as CBOR, and references to its chunks."""
 
-    __slots__ = ("_between", "_kind", "_level", "_structures")
+    __slots__ = ("_between", "_is_chunked", "_kind", "_structures")
 
     def __init__(self, kind: int, values: list[Any], level: int) -> None:
-        self._kind, self._level = kind, level
+        self._kind, self._is_chunked = kind, levels.CHUNKED_SNAPSHOTS.at(level)
         self._between, self._structures = _split(values)
 
     def stream(self) -> Iterator[bytes]:
         """The item's frames, a piece per step. An empty piece is only a pause."""
-        return self._chunked() if self._level >= CHUNKED_LEVEL else self._inline()
+        return self._chunked() if self._is_chunked else self._inline()
 
     def digest(self) -> Generator[None, None, bytes]:
         whole = xxh3_128()
         # A session's digest is the same at all levels, so that raising the level keeps it cached.
-        if self._level < CHUNKED_LEVEL or not self._structures:
+        if not self._is_chunked or not self._structures:
             for piece in self._inline():
                 whole.update(piece)
                 yield

@@ -20,6 +20,7 @@ Rules:
 from collections.abc import Generator, Iterable
 from typing import Any, Final
 
+from raftq import levels
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 from raftq.ids import Index, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
@@ -29,7 +30,7 @@ from raftq.queue.config import QueueConfig
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import decode_stored, encode_stored
 from raftq.queue.snapshots import extensions, inline
-from raftq.queue.snapshots.chunks import CHUNKED_LEVEL, FRAME, Captured, read_item
+from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state.group import Item, Shared, State
 from raftq.queue.state.origins import Origins
@@ -224,7 +225,7 @@ def _read_state(state: State, reader: SliceReader) -> Steps:
     if reader.read(len(_MAGIC)) != _MAGIC:
         raise Corrupted(f"a snapshot of a queue machine begins with {_MAGIC!r}")
     (level,) = reader.read(1)
-    if not 1 <= level <= FEATURE_LEVEL:
+    if not levels.BASE.level <= level <= FEATURE_LEVEL:
         raise UnsupportedVersion(f"a snapshot needs feature level {level}; upgrade raftq")
     count = 0
     while True:
@@ -232,7 +233,7 @@ def _read_state(state: State, reader: SliceReader) -> Steps:
         if kind == _END:
             break
         count += 1
-        if level >= CHUNKED_LEVEL:
+        if levels.CHUNKED_SNAPSHOTS.at(level):
             values = yield from read_item(reader, kind, length)
         else:
             values = yield from inline.read_item(reader, length)

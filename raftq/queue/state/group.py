@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import Final
 from weakref import ref
 
+from raftq import levels
 from raftq.ids import Index, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_MICROS
@@ -74,7 +75,7 @@ class Shared:
     )
 
     def __init__(self) -> None:
-        self.level = 1
+        self.level = levels.BASE.level
         self.lead = NO_LEAD
         self.lease_key = b""
         self.deleted: dict[QueueId, dict[str, int]] = {}
@@ -161,10 +162,9 @@ class State:
         """The active feature level."""
         return self.shared.level
 
-    @property
-    def evicts(self) -> bool:
-        """Whether a full table of sessions or unnamed producers makes room instead of refusing."""
-        return self.shared.level >= 2
+    def has(self, rule: levels.Rule) -> bool:
+        """Whether the rule applies at the active feature level."""
+        return self.shared.level >= rule.level
 
     def items(self) -> list[Item]:
         """All items, in snapshot order."""
@@ -186,7 +186,7 @@ class State:
         """Add a new partition, or a loaded one before `restored`."""
         self.partitions[partition.queue, partition.number] = partition
         partition.journal = self.journal
-        partition.traits.is_stepped = self.level >= 3
+        partition.traits.is_stepped = self.has(levels.BACKLOGS_IN_STEPS)
         insort(self.queues.setdefault(partition.queue, []), partition, key=_number)
 
     def close_partition(self, partition: Partition) -> None:
@@ -226,7 +226,7 @@ class State:
                 del self.shared.rotation[key]
 
     def count_deleted(self, queue: QueueId, reason: str, messages: int) -> None:
-        if messages and self.level >= 3:
+        if messages and self.has(levels.DELETION_COUNTS):
             self.touch(self.shared)
             counts = self.shared.deleted.setdefault(queue, {})
             counts[reason] = counts.get(reason, 0) + messages
@@ -286,7 +286,7 @@ class State:
         self, partition: Partition, producer: int, epoch: int, now: int, *, unnamed: bool
     ) -> Producer:
         opened = Producer(epoch, now, now + idle_us(epoch))
-        if unnamed and self.evicts:
+        if unnamed and self.has(levels.EVICTION):
             if self.unnamed_producers >= MAX_UNNAMED_PRODUCERS:
                 self._evict_producer(now)
             opened.max_time = -1
@@ -421,7 +421,7 @@ class State:
 
     def compact_deliveries(self) -> None:
         """End a command that has added or changed deliveries of the `crowded` subscriptions."""
-        for subscription in self.crowded if self.level >= 3 else ():
+        for subscription in self.crowded if self.has(levels.STORED_DELIVERIES) else ():
             for session, delivery in subscription.in_flight.compact(
                 subscription.in_flight_messages
             ):

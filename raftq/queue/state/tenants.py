@@ -7,6 +7,7 @@ their own, in which each user who set up forwarding has the default share.
 
 from typing import Final
 
+from raftq import levels
 from raftq.errors import RaftqError
 from raftq.limits import MAX_NODE_PRODUCERS, SECOND
 from raftq.queue.commands.tenant import Tenant
@@ -43,7 +44,8 @@ def displaces(tenant: Tenant | None, owner: int) -> bool:
 def make_room_for_producer(state: State, tenant: Tenant | None, size: int) -> RaftqError | None:
     """Return the error if a new named producer is not allowed. `size` is the limit for clients' producers."""
     holdings = state.producer_holdings
-    internal = holdings.count(*filter(is_forwarding, holdings.owners())) if state.level >= 3 else 0
+    forwarders = filter(is_forwarding, holdings.owners()) if state.has(levels.TENANTS) else ()
+    internal = holdings.count(*forwarders)
     free = size - (state.producers - internal)
     if tenant is None:
         return None if free > 0 else table_full(size)

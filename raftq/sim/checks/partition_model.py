@@ -7,6 +7,7 @@ deliberately naive, so that it does not share the bugs of the optimized state ma
 from collections import deque
 from collections.abc import Iterator
 
+from raftq import levels
 from raftq.batch import NO_DEDUP, Buffer, Header, absolute_time, column
 from raftq.ids import Partition, QueueId
 from raftq.limits import DELAY_MICROS_MAX
@@ -214,7 +215,7 @@ class PartitionModel:
         for offset in range(base, self.next_offset) if self.expiries else ():
             if self.expiries.get(offset, NEVER) > now:
                 continue
-            if level >= 3:
+            if levels.EXPIRY_ON_ARRIVAL.at(level):
                 self.undeliverable.setdefault(offset, "expired on arrival")
             else:
                 self.expiries[offset] = max(self.expiries[offset], self.ticked + 1)

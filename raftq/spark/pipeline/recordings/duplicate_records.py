@@ -8,13 +8,13 @@ from collections import deque
 from functools import partial
 from typing import NamedTuple
 
+from raftq import levels
 from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
 from raftq.federation.copying.paging import PagedRanges
 from raftq.ids import Partition, QueueId
 from raftq.queue.administration.unsettled import unsettled
 from raftq.queue.machine import QueueMachine
-from raftq.queue.snapshots.chunks import CHUNKED_LEVEL
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.structures.ranges import union
@@ -98,7 +98,7 @@ def read_replica(one: Planned) -> dict[tuple[int, int], DuplicateRecord]:
 def read_partition(partition: PartitionState) -> DuplicateRecord:
     """From the state that a backup has saved."""
     shared = State().shared
-    shared.level = CHUNKED_LEVEL
+    shared.level = levels.BACKUPS.level
     listed = _repeated().read(lambda start: unsettled(partition, start, shared))
     return _record_of(listed, partition.released)
 

@@ -1,0 +1,38 @@
+"""Goal: a released rule keeps its feature level, because old entries replay under it."""
+
+from raftq import levels
+from raftq.limits import FEATURE_LEVEL
+
+RELEASED = {
+    1: "BASE",
+    2: """
+        EVICTION FEDERATION GROWTH LEADER_ANNOUNCEMENTS LEASES MINIMUM_SEQUENCES NAMED_LEVELS
+        PARTITION_SIZE PREFETCH REPEAT_MARKS REVERSE_DIALS SCALING USERS
+    """,
+    3: """
+        ABANDONED_GROUPS BACKLOGS_IN_STEPS BACKUPS BULK_PRIORITIES CHUNKED_SNAPSHOTS
+        CLEANUP_IN_STEPS CLOCK_LEADS DELETION_COUNTS EXPIRY_ON_ARRIVAL FAIR_QUEUES FORWARDER_OWNERS
+        FORWARDING_USERS IN_FLIGHT_LIMIT LINEAGE MIRROR_HOLDS MISSING_TARGETS ORIGINS
+        PARTITION_MOVES QUEUE_HISTORY RECEIVER_COUNTS RECOVERY_SESSION_IDS RELEASES_IN_STEPS
+        RELOCATION REPLICA_SURVEYS SQS_SEMANTICS STANDBYS STORED_DELIVERIES SWEEPS TENANTS
+        TIMERS_IN_STEPS TRANSACTION_RECORDS WIDE_RECOVERIES
+    """,
+}
+RULES = {name: rule for name, rule in vars(levels).items() if isinstance(rule, levels.Rule)}
+
+
+def test_released_rules_keep_their_levels():
+    for level, names in RELEASED.items():
+        assert sorted(name for name in RULES if RULES[name].level == level) == names.split()
+
+
+def test_every_rule_is_at_a_supported_level():
+    assert {rule.level for rule in RULES.values()} == set(range(1, FEATURE_LEVEL + 1))
+
+
+def test_a_rule_applies_from_its_level():
+    rule = levels.Rule(3, "backups", is_plural=True)
+    assert [rule.at(level) for level in (2, 3, 4)] == [False, True, True]
+    raises = [(1, 2), (1, 3), (2, 4), (3, 3), (3, 4)]
+    assert [each for each in raises if rule.begins(*each)] == [(1, 3), (2, 4)]
+    assert rule.requirement == "backups need feature level 3"
