@@ -182,25 +182,32 @@ class Node:
         self.read_handler = ReadHandler(context, router)
         self.disconnect_handler = DisconnectHandler(context, router, operations, relay)
         LeaseOperations(context, router, operations, stats, relay)
-        self.access = AccessControl(context, router, operations, calls)
-        forwarding = ForwardingAccess(self.access.services)
+        self.access = AccessControl(context, router, dispatcher, calls)
+        forwarding = dispatcher.add(ForwardingAccess(self.access.services))
         self.dead_letter_forwarder = DeadLetterForwarder(context, router, health, forwarding)
 
-        self.disk_pressure = DiskPressure(context, operations, stats.rows)
-        self.leader_balancer = LeaderBalancer(context, operations, stats, self.disk_pressure)
-        self.membership = MembershipController(context, operations)
-        self.controller = ClusterController(context, router, stats)
+        self.disk_pressure = dispatcher.add(DiskPressure(context, calls, stats.rows))
+        dispatcher.add(LeaderBalancer(context, calls, stats, self.disk_pressure))
+        self.membership = dispatcher.add(MembershipController(context, calls))
+        self.controller = ClusterController(context, router, calls, stats)
         survey = dispatcher.add(ReplicaSurvey(context, calls, self.replicas))
         moves = MoveControl(
-            context, router, operations, calls, self.controller, stats, health, survey
+            context, router, dispatcher, calls, self.controller, stats, health, survey
         )
         self.move_control = moves
-        offers = RecoveryOffers(context, operations, calls, self.replicas, survey)
+        offers = dispatcher.add(RecoveryOffers(context, calls, self.replicas, survey))
         restarts = GroupRestarts(context, calls, survey)
         self.reconciler = Reconciler(
-            context, router, self.replicas, self.membership, self.controller, offers, restarts
+            context,
+            router,
+            calls,
+            self.replicas,
+            self.membership,
+            self.controller,
+            offers,
+            restarts,
         )
-        self.queue_history = QueueHistoryController(context, router, operations, calls)
+        dispatcher.add(QueueHistoryController(context, router, calls))
 
         fan_out = FanOut(router)
         self.metadata_proposer = MetadataProposer(context, router, operations, dispatcher.changes)

@@ -15,11 +15,12 @@ from raftq.server.access.ownership import Ownership
 from raftq.server.access.policy import Policy
 from raftq.server.access.quotas import Quotas
 from raftq.server.access.securing import Securing
+from raftq.server.access.storage import StoredBytes
 from raftq.server.access.trail import AuditTrail, Usage
 from raftq.server.access.users import UserOperations
 from raftq.server.context import Address, NodeContext
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
+from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.router import Router
 
 _log = logger("raftq.server")
@@ -32,24 +33,24 @@ class AccessControl:
     """One node's access control. In an open cluster it runs no timer."""
 
     def __init__(
-        self, context: NodeContext, router: Router, operations: Operations, calls: Calls
+        self, context: NodeContext, router: Router, dispatcher: OperationDispatcher, calls: Calls
     ) -> None:
         self._context = context
         self._calls = calls
+        add = dispatcher.add
         policy = self._policy = Policy(context)
-        lease, trail = MetadataLease(context, router, operations), AuditTrail(context, calls)
-        self._securing = Securing(context, router, operations, calls, policy, lease, trail)
-        self.master_keys = MasterKeys(context, operations, calls)
-        UserOperations(context, operations, calls, policy, lease, self._securing, self.master_keys)
+        lease, trail = add(MetadataLease(context, calls)), AuditTrail(context, calls)
+        self._securing = add(Securing(context, router, calls, policy, lease, trail))
+        self.master_keys = add(MasterKeys(context, calls))
+        add(UserOperations(context, calls, policy, lease, self._securing, self.master_keys))
         self.services = Services(
             context,
             router,
-            operations,
             policy,
             lease,
             Authenticator(context, policy, self._securing, trail),
             Ownership(context, router, policy),
-            Quotas(context, operations),
+            add(Quotas(context, calls, add(StoredBytes(context, calls)))),
             trail,
             Usage(context, calls),
         )
@@ -58,9 +59,9 @@ class AccessControl:
         self._revision = self._master_keys_at = 0
         self._addresses: list[Address] = []
         self._warning: str | None = None
-        policy.on_marker = self.metadata_changed
-        context.events.metadata_changed.listen(self.metadata_changed)
-        context.events.closing.listen(self.stop)
+        policy.on_marker = self._metadata_changed
+        context.events.metadata_changed.listen(self._metadata_changed)
+        context.events.closing.listen(self._stop)
 
     def start(self, review: Callable[[], bool], addresses: list[Address]) -> None:
         """`review` re-checks all client connections and returns whether there are any."""
@@ -69,7 +70,7 @@ class AccessControl:
         if verifier := self._context.config.admin_verifier:
             self._calls.spawn(self._securing.apply_admin_password(verifier))
 
-    def metadata_changed(self) -> None:
+    def _metadata_changed(self) -> None:
         self._policy.refresh()
         self._context.loop.call_soon(self._update)  # Outside the metadata group's Ready loop.
 
@@ -137,10 +138,9 @@ class AccessControl:
                 return
             await asyncio.sleep(0.01)
 
-    def stop(self) -> None:
+    def _stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self.services.lease.stop()
 
 
 def _is_exposed(bound: Address) -> bool:

@@ -7,7 +7,8 @@ from raftq.server.access.guard import Services, denied
 from raftq.server.access.lease import unconfirmed
 from raftq.server.access.trail import SENT
 from raftq.server.dead_letters.rights import Charge
-from raftq.server.routing.request import Request
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 
@@ -17,7 +18,6 @@ class ForwardingAccess:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._policy = services.policy
-        services.operations.register(ops.DEAD_LETTER_SOURCES, self._sources)
 
     async def confirm(self, source: Queue) -> None:
         """Make sure that this node would know of a revocation. Raises: Busy."""
@@ -72,9 +72,10 @@ class ForwardingAccess:
         else:
             self._services.quotas.spend(user, queue, -messages, -size)
 
-    def _sources(self, request: Request[ops.Sources], fields: ops.FindSources) -> None:
+    @serves(ops.DEAD_LETTER_SOURCES)
+    async def _sources(self, call: ServerCall, fields: ops.FindSources) -> ops.Sources:
         """Which of the candidates' keys may decrypt this queue's messages for the caller."""
-        machine, caller = self._services.router.metadata(), request.principal
+        machine, caller = call.metadata, call.request.principal
         self._policy.refresh()
 
         def is_allowed(source: Source) -> bool:
@@ -83,7 +84,7 @@ class ForwardingAccess:
             user = self._policy.user(source.forwarder.user)
             return forwarding.missing_on_source(user, source.name, source.forwarder) is None
 
-        target = self._services.context.metadata.queue(fields["name"])
+        target = call.queue(fields["name"])
         sources = forwarding.sources_of(target, machine.queues(), is_allowed)
         # A source that was deleted below feature level 3 has left no record.
         allowed = [
@@ -92,4 +93,4 @@ class ForwardingAccess:
             if name in sources
             or (machine.queue_by_name(name) is None and caller.may("receive", name))
         ]
-        request.answer_map({"sources": allowed})
+        return {"sources": allowed}

@@ -19,7 +19,6 @@ from raftq.server.access.quotas import Quotas
 from raftq.server.access.requirements import DESCRIBE, Need, control_needs
 from raftq.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, Usage, details_of
 from raftq.server.context import NodeContext
-from raftq.server.routing.operations import Operations
 from raftq.server.routing.router import Router
 from raftq.wire import cbor, errors, handshake, reading, requests, transactions
 from raftq.wire import operations as ops
@@ -38,7 +37,6 @@ class Services:
 
     context: NodeContext
     router: Router
-    operations: Operations
     policy: Policy
     lease: MetadataLease
     authenticator: Authenticator

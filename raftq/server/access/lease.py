@@ -11,17 +11,15 @@ arrived before it began, so they are served, and each later request waits for a 
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftq.errors import Busy
 from raftq.host.delays.monitor import Timeout
-from raftq.ids import METADATA_GROUP
-from raftq.server.admin.fan_out import send_each
 from raftq.server.context import NodeContext
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 from raftq.wire.errors import WireError
 
@@ -51,19 +49,17 @@ class _Round:
 class MetadataLease:
     """Runs one confirmation at a time; callers that arrive during one share the next."""
 
-    def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
-        self._router = router
+        self._calls = calls
         self._waiting: list[Waiter] = []
         self._round: _Round | None = None
         self.expires_at = 0
-        operations.register(ops.METADATA_VERSION, self._serve)
+        context.events.closing.listen(self._end_round)
 
-    def _serve(self, request: Request[ops.Version], _fields: ops.Empty) -> None:
-        if (group := self._router.leading(METADATA_GROUP)) is None:
-            self._router.forward(request, METADATA_GROUP)
-        else:
-            group.read(answer_map(request, lambda _: {"version": self._router.metadata().version}))
+    @serves(ops.METADATA_VERSION)
+    async def _metadata_version(self, call: ServerCall, _fields: ops.Empty) -> ops.Version:
+        return {"version": call.metadata.version}
 
     def confirm(self, done: Waiter) -> None:
         """Call `done` later with whether the local copy has all that was committed before this call."""
@@ -87,24 +83,20 @@ class MetadataLease:
         timer = delays.call_after(_TIMEOUT_SECONDS, lambda: self._finish(False))
         current = self._round = _Round(self._context.now(), self._waiting, timer)
         self._waiting = []
+        # Waiters make proposals, so leave the group's Ready loop first.
+        answered = partial(self._context.loop.call_soon, self._answered, current)
+        self._calls.send(ops.METADATA_VERSION(), answered)
 
-        def on_reply(reply: ops.Version | WireError) -> None:
-            if self._round is not current:
-                if isinstance(reply, dict):  # Too late, so let the next round wait longer.
-                    delays.record(delays.commits, self._context.now() - current.began)
-                return
-            if isinstance(reply, dict):
-                current.version = reply["version"]
-                self.metadata_changed()
-            else:
+    def _answered(self, asked: _Round, reply: ops.Version | WireError) -> None:
+        if isinstance(reply, WireError):
+            if self._round is asked:
                 self._finish(False)
-
-        soon = self._context.loop.call_soon
-
-        def defer(_position: int, reply: ops.Version | WireError) -> None:
-            soon(on_reply, reply)  # Waiters make proposals, so leave the group's Ready loop first.
-
-        send_each(self._router, [ops.METADATA_VERSION()], defer)
+        elif self._round is asked:
+            asked.version = reply["version"]
+            self.metadata_changed()
+        else:  # Too late, so let the next round wait longer.
+            delays = self._context.host.delays
+            delays.record(delays.commits, self._context.now() - asked.began)
 
     def metadata_changed(self) -> None:
         current, machine = self._round, self._context.metadata.machine
@@ -115,12 +107,12 @@ class MetadataLease:
     def _finish(self, is_confirmed: bool) -> None:
         assert self._round is not None
         waiters = self._round.waiters
-        self.stop()
+        self._end_round()
         self._context.loop.call_soon(self._begin)
         for waiter in waiters:
             waiter(is_confirmed)
 
-    def stop(self) -> None:
+    def _end_round(self) -> None:
         if self._round is not None:
             self._round.timer.cancel()
             self._round = None

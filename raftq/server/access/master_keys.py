@@ -16,8 +16,8 @@ from raftq.observability.logs import logger
 from raftq.security.records import AccessKeyRow
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.storage import small_file
 from raftq.wire import cbor
 from raftq.wire import operations as ops
@@ -34,7 +34,7 @@ def _fingerprint(key: bytes) -> str:
 class MasterKeys:
     """A set that only grows. There is one key, unless nodes created their first at the same time."""
 
-    def __init__(self, context: NodeContext, operations: Operations, calls: Calls) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
         self._calls = calls
         self._keys: dict[str, bytes] = {}
@@ -44,14 +44,14 @@ class MasterKeys:
                 self._keys = cbor.decode(stored)
         except (Corrupted, OSError) as error:
             _log.warning("cannot read the master keys; asking other nodes", error=str(error))
-        operations.register(ops.EXCHANGE_MASTER_KEYS, self._serve)
 
     def __contains__(self, fingerprint: str) -> bool:
         return fingerprint in self._keys
 
-    def _serve(self, request: Request[ops.MasterKeys], fields: ops.MasterKeys) -> None:
+    @serves(ops.EXCHANGE_MASTER_KEYS)
+    async def _merge(self, _call: ServerCall, fields: ops.MasterKeys) -> ops.MasterKeys:
         self._store(fields["keys"])
-        request.answer_map({"keys": self._keys})
+        return {"keys": self._keys}
 
     def _store(self, keys: dict[str, bytes]) -> None:
         merged = keys | self._keys

@@ -16,11 +16,10 @@ from raftq.security.shares import exceeds_share, share_used_up
 from raftq.server.access.storage import StoredBytes
 from raftq.server.connection_limit import connection_limit
 from raftq.server.context import NodeContext
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.wire import cbor
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 _UNITS: Final = ("messages", "bytes")
 _REPORTED_MAX: Final = 2_000
@@ -30,18 +29,18 @@ _REPORTED_MAX: Final = 2_000
 class Quotas:
     """One node's buckets and connection counts, by subject ("user:NAME" or "queue:NAME")."""
 
-    def __init__(self, context: NodeContext, operations: Operations) -> None:
+    def __init__(self, context: NodeContext, calls: Calls, stored: StoredBytes) -> None:
         self._context = context
+        self._calls = calls
         self._rows: dict[str, QuotaRow] = {}
         self._connections: Counter[str] = Counter()
         self._logins = 0
         self.refused_logins = 0
         """Logins with valid credentials that were refused for too many connections."""
-        self._stored = StoredBytes(context, operations)
+        self._stored = stored
         self._unreported: dict[str, list[int]] = {}
         self.buckets: dict[str, dict[int, Bucket]] = {}
         """By position in `_UNITS`, for each subject with a rate or a limit on stored bytes."""
-        operations.register(ops.QUOTA_SPENT, self._reported)
 
     def configure(self, rows: dict[str, QuotaRow]) -> None:
         now, old, self.buckets = self._context.now(), self.buckets, {}
@@ -92,14 +91,13 @@ class Quotas:
         self._stored.tick()
         if subjects := list(islice(self._unreported, _REPORTED_MAX)):
             spent = {subject: self._unreported.pop(subject) for subject in subjects}
-            body, links = cbor.encode(ops.QUOTA_SPENT(spent=spent)), self._context.host.links
-            for node in links.up():
-                links.link(node).request(FrameKind.CONTROL, 1, body, lambda *_: None)
+            self._calls.tell_peers(ops.QUOTA_SPENT(spent=spent))
 
-    def _reported(self, request: Request[ops.Empty], fields: ops.Spent) -> None:
+    @serves(ops.QUOTA_SPENT)
+    async def _reported(self, _call: ServerCall, fields: ops.Spent) -> ops.Empty:
         for subject, amounts in fields["spent"].items():
             self._deduct(subject, amounts)
-        request.answer_map({})
+        return {}
 
     def connect(self, subject: str) -> None:
         """Count a connection. Raises: Throttled."""

@@ -18,9 +18,9 @@ from raftq.server.access.policy import Policy
 from raftq.server.access.trail import AuditTrail
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
@@ -42,7 +42,6 @@ class Securing:
         self,
         context: NodeContext,
         router: Router,
-        operations: Operations,
         calls: Calls,
         policy: Policy,
         lease: MetadataLease,
@@ -56,10 +55,10 @@ class Securing:
         self._trail = trail
         self.pending = "the node is starting" if context.config.admin_verifier else None
         """Why the configured admin password has not been applied yet."""
-        operations.register(ops.PREPARE_ACCESS_CONTROL, self._serve)
 
-    def _serve(self, request: Request[ops.Prepared], _fields: ops.Empty) -> None:
-        request.answer_map(self._prepare())
+    @serves(ops.PREPARE_ACCESS_CONTROL)
+    async def _prepare_access_control(self, _call: ServerCall, _fields: ops.Empty) -> ops.Prepared:
+        return self._prepare()
 
     def _prepare(self) -> ops.Prepared:
         try:

@@ -11,12 +11,11 @@ from raftq.ids import GroupId, QueueId
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
 from raftq.server.context import NodeContext
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import hosted, numbers_in
-from raftq.wire import cbor
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 _REPORT_ROWS: Final = 2_000
 _FULL_REPORT_TICKS: Final = 8
@@ -32,8 +31,9 @@ _DeadLetters = dict[tuple[int, int, str], tuple[int, int]]
 class StoredBytes:
     """One node's estimate."""
 
-    def __init__(self, context: NodeContext, operations: Operations) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
+        self._calls = calls
         self._version = -1
         self._ticks = 0
         self._queues: dict[_UserGroup, list[tuple[QueueId, list[int]]]] = {}
@@ -45,7 +45,6 @@ class StoredBytes:
         """Bytes accepted in the previous tick, which a measurement may not include yet."""
         self._dead: _DeadLetters = {}
         self._users: set[str] = set()
-        operations.register(ops.BYTES_STORED, self._reported)
 
     def configure(self, users: set[str]) -> None:
         self._users, self._version = users, -1
@@ -113,13 +112,11 @@ class StoredBytes:
         return size
 
     def _report(self, rows: list[ops.StoredRow]) -> None:
-        links = self._context.host.links
         for start in range(0, len(rows), _REPORT_ROWS):
-            body = cbor.encode(ops.BYTES_STORED(rows=rows[start : start + _REPORT_ROWS]))
-            for node in links.up():
-                links.link(node).request(FrameKind.CONTROL, 1, body, lambda *_: None)
+            self._calls.tell_peers(ops.BYTES_STORED(rows=rows[start : start + _REPORT_ROWS]))
 
-    def _reported(self, request: Request[ops.Empty], fields: ops.Stored) -> None:
+    @serves(ops.BYTES_STORED)
+    async def _reported(self, _call: ServerCall, fields: ops.Stored) -> ops.Empty:
         for user, group, size in fields["rows"]:
             self._measured[user, group] = size
-        request.answer_map({})
+        return {}

@@ -24,13 +24,11 @@ from raftq.observability.logs import logger
 from raftq.placement.plan import NodeState
 from raftq.server.context import NodeContext
 from raftq.server.controller.planning import ClusterView, Step, obstacle, plan
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.leaders import voter_nodes
-from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
-from raftq.wire import cbor
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 _log = logger("raftq.server")
 
@@ -45,9 +43,12 @@ TRANSFER_ROUNDS_MAX: Final = 10
 class ClusterController:
     """Runs on every node, and acts while that node leads group 0."""
 
-    def __init__(self, context: NodeContext, router: Router, stats: NodeStats) -> None:
+    def __init__(
+        self, context: NodeContext, router: Router, calls: Calls, stats: NodeStats
+    ) -> None:
         self._context = context
         self._router = router
+        self._calls = calls
         self._stats = stats
         self._last_up: dict[str, Micros] = {}
         self._up: set[str] = set()
@@ -56,7 +57,7 @@ class ClusterController:
         self._transfer_rounds = 0
         self._in_flight = 0
         self._planned: tuple[ClusterView, bool, list[Step]] | None = None
-        context.events.tick.listen(self.tick)
+        context.events.tick.listen(self._tick)
 
     def node_states(self, machine: MetadataMachine) -> tuple[NodeState, ...]:
         """The members, as the planner needs them."""
@@ -81,8 +82,7 @@ class ClusterController:
         leaders = {group: found for group in groups if (found := self._router.leaders.of(group))}
         return ClusterView(self.node_states(machine), groups, leaders, machine.settings)
 
-    def tick(self, now: Micros) -> None:
-        """Called a few times a second."""
+    def _tick(self, now: Micros) -> None:
         self._watch_nodes(now)
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
         if (
@@ -166,9 +166,7 @@ class ClusterController:
         self._transferred_at = now
         self._transfer_rounds += 1
         for step in transfers:
-            body = cbor.encode(ops.TRANSFER_LEADER(group=step.group, name=step.after[0]))
-            request = Request(FrameKind.CONTROL, memoryview(body), lambda _kind, _parts: None)
-            self._router.submit_internal(request)
+            self._calls.send(ops.TRANSFER_LEADER(group=step.group, name=step.after[0]))
 
     def _propose(self, leader: Group, command: Command) -> None:
         """A command that is refused or changes nothing is dropped: the next tick plans again."""

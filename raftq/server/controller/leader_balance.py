@@ -19,20 +19,17 @@ not urgent, and must not cost more than it gains.
 from math import ceil
 from typing import Final
 
-from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.ids import METADATA_GROUP, Micros
-from raftq.machine import Buffer
 from raftq.observability.logs import logger
 from raftq.presence.facts import load_of
 from raftq.server.context import NodeContext
 from raftq.server.controller.disk_pressure import DiskPressure
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.presence import NodeStats
-from raftq.wire import cbor
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 _log = logger("raftq.server")
 
@@ -43,34 +40,29 @@ class LeaderBalancer:
     """Offers this node's excess leaderships to other nodes, and responds to their offers."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        operations: Operations,
-        stats: NodeStats,
-        disk_pressure: DiskPressure,
+        self, context: NodeContext, calls: Calls, stats: NodeStats, disk_pressure: DiskPressure
     ) -> None:
         self._context = context
+        self._calls = calls
         self._stats = stats
         self._disk_pressure = disk_pressure
         self._calm_micros = context.config.tuning.calm_micros
         self._calm_at = Micros(0)
         self._accepts_at = Micros(0)
         self._offer_at = Micros(0)
-        self.reset_calm()
-        operations.register(ops.TAKES_GROUP, self._handle_offer)
-        context.events.tick.listen(self.tick)
-        context.events.led.listen(lambda _: self.reset_calm())
-        context.events.follows.listen(lambda _: self.reset_calm())
-        context.events.link_lost.listen(lambda _: self.reset_calm())
-        context.events.deposed.listen(lambda _: self.deposed())
+        self._reset_calm()
+        context.events.tick.listen(self._tick)
+        context.events.led.listen(self._reset_calm)
+        context.events.follows.listen(self._reset_calm)
+        context.events.link_lost.listen(self._reset_calm)
+        context.events.deposed.listen(self._deposed)
 
-    def reset_calm(self) -> None:
+    def _reset_calm(self, _cause: Group | str | None = None) -> None:
         """Restart the calm period: a leader changed, or a link was lost."""
         self._calm_at = Micros(self._context.now() + self._calm_micros)
 
-    def deposed(self) -> None:
-        """This node lost a leadership."""
-        self.reset_calm()
+    def _deposed(self, _group: Group) -> None:
+        self._reset_calm()
         self._decline_offers()
 
     def _decline_offers(self) -> None:
@@ -86,17 +78,17 @@ class LeaderBalancer:
 
     # --- Offering -------------------------------------------------------------------------------
 
-    def tick(self, now: Micros) -> None:
+    def _tick(self, now: Micros) -> None:
         """Called several times a second, often enough to notice a sync that stalls for 0.5 s."""
         groups = [each for each in self._context.host.groups.values() if not each.quarantined]
         if self._is_slow():
             self._decline_offers()
         if any(group.leader_node is None for group in groups):
-            self.reset_calm()
+            self._reset_calm()
         if self._is_calm() and now >= self._offer_at:
             self._offer_at = Micros(now + self._calm_micros)
             if self._leads_too_many():
-                self._offer(self._candidates())
+                self._calls.spawn(self._offer(self._candidates()))
 
     def _is_slow(self) -> bool:
         """A slow link counts against this node only if most of its links are slow."""
@@ -126,31 +118,26 @@ class LeaderBalancer:
             ]
         ]
 
-    def _offer(self, candidates: list[tuple[str, Group]]) -> None:
+    async def _offer(self, candidates: list[tuple[str, Group]]) -> None:
         """Try the candidates in order until one accepts."""
-        if not candidates or not self._is_calm():
-            return
-        (name, group), *others = candidates
-
-        def answered(kind: int, reply: Buffer | RaftqError) -> None:
-            accepts = False
-            if kind == FrameKind.CONTROLLED and not isinstance(reply, RaftqError):
-                accepts = ops.TAKES_GROUP.decode_reply(reply)["takes"]
-            if not accepts:
-                self._offer(others)
-            elif self._is_calm() and group.leadership_transfer.has_transferee_on(name):
+        for name, group in candidates:
+            if not self._is_calm():
+                return
+            reaches = sorted(self._context.host.links.up())
+            offer = ops.TAKES_GROUP(leads=len(self._led()), reaches=reaches)
+            reply = (await self._calls.responding([name], offer)).get(name)
+            if reply is None or not reply["takes"]:
+                continue
+            if self._is_calm() and group.leadership_transfer.has_transferee_on(name):
                 _log.info("transferring leadership to balance leaders", group=group.group, to=name)
-                self.reset_calm()
+                self._reset_calm()
                 group.transfer(name)
-
-        links = self._context.host.links
-        offer = ops.TAKES_GROUP(leads=len(self._led()), reaches=sorted(links.up()))
-        links.link(name).request(FrameKind.CONTROL, 1, cbor.encode(offer), answered)
+            return
 
     # --- Accepting ------------------------------------------------------------------------------
 
-    def _handle_offer(self, request: Request[ops.Acceptance], fields: ops.Offer) -> None:
-        """Handle the internal operation `takes_group`: whether this node accepts a leadership."""
+    @serves(ops.TAKES_GROUP)
+    async def _takes_group(self, _call: ServerCall, fields: ops.Offer) -> ops.Acceptance:
         context = self._context
         own = (
             context.metadata.machine.node(context.config.name) if context.metadata.machine else None
@@ -164,5 +151,5 @@ class LeaderBalancer:
             and self._disk_pressure.has_room()
         )
         if accepts:
-            self.reset_calm()  # Decline other offers until this transfer has finished.
-        request.answer_map({"takes": accepts})
+            self._reset_calm()  # Decline other offers until this transfer has finished.
+        return {"takes": accepts}

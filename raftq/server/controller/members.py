@@ -19,22 +19,20 @@ from dataclasses import replace
 from typing import cast
 
 from raftq import levels
-from raftq.errors import RaftqError
 from raftq.host import Group, Identity, Member
 from raftq.host.changes import advance, route
 from raftq.host.roster import encode_roster, with_roster
 from raftq.ids import METADATA_GROUP, NodeIncarnation, ReplicaId
 from raftq.limits import SECOND
-from raftq.machine import Buffer
 from raftq.metadata import Command, MetadataMachine, ReplicaLost, ReplicasLeft
 from raftq.metadata.commands import RelocateCluster
 from raftq.observability.logs import logger
 from raftq.server.context import NodeContext
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.wire import cbor
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
+from raftq.wire.errors import WireError
 
 _log = logger("raftq.server")
 
@@ -44,10 +42,10 @@ Report = Callable[[object, Command], None]
 class MembershipController:
     """Part of the reconciler."""
 
-    def __init__(self, context: NodeContext, operations: Operations) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
+        self._calls = calls
         self._query_at = 0
-        operations.register(ops.MEMBERS, self._handle_members)
 
     def follow(self, machine: MetadataMachine) -> None:
         """Update links and routes from the metadata. Raises: OSError."""
@@ -68,7 +66,8 @@ class MembershipController:
         is_leaderless = host.identity.roster_version and not host.groups[METADATA_GROUP].leader_node
         if (is_leaderless or host.links.may_be_behind()) and now >= self._query_at:
             self._query_at = now + SECOND // 2
-            self._query_peers()
+            for node in host.links.up():
+                self._calls.send(ops.MEMBERS(), self._members_received, node=node)
 
     def current(self, machine: MetadataMachine) -> Identity:
         """This node's identity with the members of the metadata, if those are newer."""
@@ -124,40 +123,31 @@ class MembershipController:
 
     # --- Member lists from peers ----------------------------------------------------------------
 
-    def _query_peers(self) -> None:
-        links, body = self._context.host.links, cbor.encode(ops.MEMBERS())
-
-        def answered(kind: int, reply: Buffer | RaftqError) -> None:
-            if kind == FrameKind.CONTROLLED and not isinstance(reply, RaftqError):
-                try:
-                    self._members_received(ops.MEMBERS.decode_reply(reply))
-                except OSError as error:
-                    _log.error("cannot store the members", error=str(error))
-
-        for node in links.up():
-            links.link(node).request(FrameKind.CONTROL, 1, body, answered)
-
-    def _handle_members(self, request: Request[ops.Members], _wanted: ops.Empty) -> None:
-        """Handle the internal operation `members`: return this node's member list."""
+    @serves(ops.MEMBERS)
+    async def _list_members(self, _call: ServerCall, _fields: ops.Empty) -> ops.Members:
         machine = self._context.metadata.machine
         replicas, incarnations = _members(machine) if machine is not None else ({}, {})
         identity = self._context.host.identity
         if machine is not None and levels.SCALING.at(machine.level):
             identity = self.current(machine)
         if identity.roster_version:
-            request.answer_map(cast("ops.Members", encode_roster(identity)))
-            return
-        request.answer_map(
-            {"replicas": list(replicas.items()), "incarnations": list(incarnations.items())}
-        )
+            return cast("ops.Members", encode_roster(identity))
+        return {"replicas": list(replicas.items()), "incarnations": list(incarnations.items())}
 
-    def _members_received(self, reply: ops.Members) -> None:
+    def _members_received(self, reply: ops.Members | WireError) -> None:
+        if isinstance(reply, WireError) or self._context.stopped:
+            return
+        try:
+            if "roster_version" in reply:
+                self.learn(reply)
+            else:
+                self._learn_replicas(reply)
+        except OSError as error:
+            _log.error("cannot store the members", error=str(error))
+
+    def _learn_replicas(self, reply: ops.Members) -> None:
+        """From a node that has no roster. Raises: OSError."""
         host = self._context.host
-        if self._context.stopped:
-            return
-        if "roster_version" in reply:
-            self.learn(reply)
-            return
         replicas = {ReplicaId(replica): str(node) for replica, node in reply["replicas"]}
         incarnations = {str(node): NodeIncarnation(each) for node, each in reply["incarnations"]}
         if not replicas or not self._adopt(replicas, incarnations):

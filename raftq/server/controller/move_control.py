@@ -12,7 +12,7 @@ from raftq.server.controller.placement_repair import PlacementRepair
 from raftq.server.controller.spreading import PartitionSpreader
 from raftq.server.controller.survey import ReplicaSurvey
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
+from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.group_health import GroupHealth
@@ -27,7 +27,7 @@ class MoveControl:
         self,
         context: NodeContext,
         router: Router,
-        operations: Operations,
+        dispatcher: OperationDispatcher,
         calls: Calls,
         controller: ClusterController,
         stats: NodeStats,
@@ -35,16 +35,15 @@ class MoveControl:
         survey: ReplicaSurvey,
     ) -> None:
         self.calls = calls
-        self.loads = PartitionLoads(context, operations, calls, stats.counts)
+        self.loads = dispatcher.add(PartitionLoads(context, calls, stats.counts))
         self.watch = MoveWatch(context, router, calls, health)
-        self._repair = PlacementRepair(context, router, operations, calls, survey)
+        self._repair = dispatcher.add(PlacementRepair(context, router, calls, survey))
         self.spreader = PartitionSpreader(
             context, router, calls, self.loads, self.watch, controller.are_replicas_placed
         )
-        context.events.tick.listen(self.tick)
+        context.events.tick.listen(self._tick)
 
-    def tick(self, now: Micros) -> None:
-        """Called a few times a second."""
+    def _tick(self, now: Micros) -> None:
         self.loads.tick(now)
         self.watch.tick(now)
         self._repair.tick(now)

@@ -14,10 +14,9 @@ The offer then stands until those members are replaced or removed, or the group 
 from typing import Final
 
 from raftq import levels
-from raftq.errors import Busy, InvalidArgument, RaftqError
+from raftq.errors import Busy, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId, ReplicaId
 from raftq.limits import SECOND
-from raftq.machine import Buffer
 from raftq.metadata import Group, GroupRecovered, MetadataMachine
 from raftq.metadata.recoveries import unpromoted
 from raftq.server.context import NodeContext
@@ -26,11 +25,9 @@ from raftq.server.controller.survey import Copy, Findings, ReplicaSurvey
 from raftq.server.replicas.manifest import ManifestEntry
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.wire import cbor, errors
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 SURVEY_PAUSE_MICROS: Final = SECOND // 2
 CONNECT_MICROS: Final = 3 * SECOND
@@ -41,12 +38,7 @@ class RecoveryOffers:
     """Part of the reconciler."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        operations: Operations,
-        calls: Calls,
-        store: ReplicaStore,
-        survey: ReplicaSurvey,
+        self, context: NodeContext, calls: Calls, store: ReplicaStore, survey: ReplicaSurvey
     ) -> None:
         self._context = context
         self._calls = calls
@@ -58,7 +50,6 @@ class RecoveryOffers:
         self._waiting_since: dict[GroupId, int] = {}
         self._refused: set[tuple[str, GroupId]] = set()
         """Nodes whose newer log cannot be recovered."""
-        operations.register(ops.RECOVER_REPLICA, self._recover_replica)
 
     def advance(self, machine: MetadataMachine, report: Report) -> bool:
         """Take the next step for each recovered replica; whether one still waits. Raises: OSError."""
@@ -188,19 +179,17 @@ class RecoveryOffers:
         return max(newer, key=lambda copy: (copy.position, copy.node), default=None)
 
     def _delegate(self, copy: Copy) -> None:
-        def answered(kind: int, body: Buffer | RaftqError) -> None:
-            if kind == FrameKind.ERROR:
-                error = body if isinstance(body, RaftqError) else errors.decode_error(bytes(body))
-                if isinstance(error, InvalidArgument):
-                    self._refused.add((copy.node, copy.group))
+        def answered(reply: object) -> None:
+            if isinstance(reply, InvalidArgument):
+                self._refused.add((copy.node, copy.group))
 
         if copy.state == "running":
             fields = ops.RECOVER_REPLICA(group=copy.group, replica=copy.replica)
-            link = self._context.host.links.link(copy.node)
-            link.request(FrameKind.CONTROL, 1, cbor.encode(fields), answered)
+            self._calls.send(fields, answered, node=copy.node)
 
-    def _recover_replica(self, request: Request[ops.Empty], fields: ops.Recover) -> None:
-        """The internal operation: an operator has recovered an older copy of this group."""
+    @serves(ops.RECOVER_REPLICA)
+    async def _recover_replica(self, _call: ServerCall, fields: ops.Recover) -> ops.Empty:
+        """An operator has recovered an older copy of this group."""
         host, machine = self._context.host, self._context.metadata.machine
         running = host.groups.get(fields["group"])
         if machine is None or running is None or running.replica != fields["replica"]:
@@ -211,7 +200,7 @@ class RecoveryOffers:
             raise Busy("this node is creating a replica")
         host.remove_group(running.group)
         self._store.recover(running.group, above=machine.next_replica)
-        request.answer_map({})
+        return {}
 
     def _offer(
         self, group: GroupId, entry: ManifestEntry, former: tuple[ReplicaId, ...], report: Report

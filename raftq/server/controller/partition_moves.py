@@ -19,6 +19,7 @@ from raftq.ids import (
     GENERATION_OFFSETS,
     MAX_GENERATION,
     GroupId,
+    Micros,
     Partition,
     QueueId,
 )
@@ -34,7 +35,7 @@ from raftq.queue.moving.totals import totals_digest
 from raftq.queue.replies import MoveStep
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import FENCED, GONE, Export
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router
 from raftq.wire import operations as ops
@@ -59,12 +60,12 @@ class PartitionMover:
         self.copies: dict[int, list[PartitionCopy]] = {}
         """By move, the copies that this node is running."""
         self.copied_bytes = 0
-        context.events.tick.listen(lambda _: self.forget_deleted())
-        context.events.led.listen(lambda _: self.advance())
-        context.events.deposed.listen(lambda _: self.advance())
-        context.events.metadata_changed.listen(self.advance)
+        context.events.tick.listen(self._forget_deleted)
+        context.events.led.listen(self._advance)
+        context.events.deposed.listen(self._advance)
+        context.events.metadata_changed.listen(self._advance)
 
-    def advance(self) -> None:
+    def _advance(self, _changed: Group | None = None) -> None:
         """Start and cancel tasks after a change of the metadata or of a leader."""
         metadata = self._context.metadata.machine
         wanted: dict[_Key, _Work] = {}
@@ -81,7 +82,7 @@ class PartitionMover:
             if key not in self._tasks and not self._context.stopped:
                 self._tasks[key] = self._calls.spawn(_until_done(step))
 
-    def forget_deleted(self) -> None:
+    def _forget_deleted(self, _now: Micros) -> None:
         """Remove the records of partitions that have left, once their queues are deleted."""
         metadata = self._context.metadata.machine
         for group in self._context.host.groups.values() if metadata else ():
@@ -176,15 +177,13 @@ def _waits_for_target(row: PartitionMove, group: GroupId) -> bool:
 
 def _totals(group: Group, queue: QueueId, partition: Partition) -> int:
     """0 if the state is not decoded, as after a restart."""
-    assert isinstance(group.machine, QueueMachine)
-    transit = group.machine.transit(queue, partition)
+    transit = machine_of(group).transit(queue, partition)
     export = transit and (transit.export or transit.loaded)
     return totals_digest(export.partition) if isinstance(export, Export) else 0
 
 
 def _live(group: Group, queue: QueueId, number: Partition) -> list[PartitionState]:
-    assert isinstance(group.machine, QueueMachine)
-    return [each for each in group.machine.partitions_of(queue) if each.number == number]
+    return [each for each in machine_of(group).partitions_of(queue) if each.number == number]
 
 
 def _generation(group: Group, row: PartitionMove) -> int:

@@ -30,11 +30,10 @@ from raftq.server.context import NodeContext
 from raftq.server.controller.partition_moves import promoted_by
 from raftq.server.controller.restart import restart_command
 from raftq.server.controller.survey import ReplicaSurvey
-from raftq.server.routing.answering import answer_map
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
@@ -111,32 +110,19 @@ class PlacementRepair:
     """Both ends of the internal operation `group_holdings`."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        calls: Calls,
-        survey: ReplicaSurvey,
+        self, context: NodeContext, router: Router, calls: Calls, survey: ReplicaSurvey
     ) -> None:
         self._context = context
         self._router = router
         self._calls = calls
         self._survey = survey
         self._running: tuple[tuple[int, Repair], asyncio.Task[None]] | None = None
-        operations.register(ops.GROUP_HOLDINGS, self._serve)
 
-    def _serve(self, request: Request[ops.Holdings], fields: ops.GetHoldings) -> None:
-        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
-            return
-
-        def holdings(_: object) -> ops.Holdings:
-            metadata = self._router.metadata()
-            if metadata.version < fields["version"]:
-                raise Busy("this node's metadata is behind")
-            assert isinstance(group.machine, QueueMachine)
-            return {"partitions": list(differences(metadata, group.group, group.machine))}
-
-        group.read(answer_map(request, holdings))
+    @serves(ops.GROUP_HOLDINGS)
+    async def _group_holdings(self, call: ServerCall, fields: ops.GetHoldings) -> ops.Holdings:
+        if call.metadata.version < fields["version"]:
+            raise Busy("this node's metadata is behind")
+        return {"partitions": list(differences(call.metadata, call.group.group, call.machine))}
 
     def tick(self, _now: Micros) -> None:
         """Called a few times a second."""

@@ -6,9 +6,9 @@ none of those logs refers to. A node that is down keeps the names in its own cop
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from raftq import levels
 from raftq.errors import Busy, Corrupted, RaftqError
@@ -16,15 +16,16 @@ from raftq.host import Group
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros
 from raftq.limits import KIB, SECOND
 from raftq.machine import Meta, Retaining
-from raftq.metadata import Command, MetadataMachine, history
+from raftq.metadata import MetadataMachine, history
 from raftq.metadata.commands import MAX_HISTORY_ROWS, ForgetQueues, RecordQueues
 from raftq.metadata.records import QueueHistory
 from raftq.observability.logs import logger
 from raftq.raft.entry import COMMANDS, commands
 from raftq.server.context import NodeContext
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
@@ -33,16 +34,6 @@ _STEP_BYTES: Final = 16 * KIB
 """The log bytes replayed without yielding to the event loop."""
 _STEP_PAUSE_SECONDS: Final = 0.002
 _COMMAND_BYTES: Final = 256 * KIB
-
-
-class Requests(Protocol):
-    """This node's own requests as coroutines, which raise RaftqError."""
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
-
-    async def propose(self, command: Command) -> None: ...
-
-    async def peer(self, node: str, fields: ops.Call[ops.Reply]) -> ops.Reply: ...
 
 
 class LogRange(NamedTuple):
@@ -55,9 +46,7 @@ class LogRange(NamedTuple):
 class QueueHistoryController:
     """Runs on every node, and acts while that node leads group 0."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, operations: Operations, calls: Requests
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: Calls) -> None:
         self._context = context
         self._router = router
         self._calls = calls
@@ -65,11 +54,9 @@ class QueueHistoryController:
         self._next_round = Micros(0)
         self._checked: dict[GroupId, Index] | None = None
         """Where the logs began in the last round that left nothing to do."""
-        operations.register(ops.LOG_RANGES, self._answer_ranges)
-        context.events.tick.listen(self.tick)
+        context.events.tick.listen(self._tick)
 
-    def tick(self, now: Micros) -> None:
-        """Called a few times a second."""
+    def _tick(self, now: Micros) -> None:
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
         if machine is None or leader is None or not levels.QUEUE_HISTORY.at(machine.level):
             self._checked = None
@@ -150,8 +137,9 @@ class QueueHistoryController:
                 )
         return ranges
 
-    def _answer_ranges(self, request: Request[ops.LogRanges], _fields: ops.Empty) -> None:
-        request.answer_map({"ranges": self._own_ranges()})
+    @serves(ops.LOG_RANGES)
+    async def _log_ranges(self, _call: ServerCall, _fields: ops.Empty) -> ops.LogRanges:
+        return {"ranges": self._own_ranges()}
 
     def _own_ranges(self) -> list[tuple[int, int, int]]:
         # A log that began with a peer's snapshot may still be fetching older, retained entries.

@@ -19,7 +19,6 @@ from raftq.errors import QueueNotEmpty, QueueNotFound, RaftqError
 from raftq.host import Group, LogPosition
 from raftq.ids import METADATA_GROUP, Partition, QueueId
 from raftq.limits import MAX_REASON_BYTES
-from raftq.machine import Buffer
 from raftq.metadata import (
     Command,
     Configure,
@@ -41,9 +40,8 @@ from raftq.metadata import (
 from raftq.observability.logs import logger
 from raftq.queue import commands
 from raftq.queue.config import QueueConfig
-from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import DropWaits
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.feature_level import activation, active_level
 from raftq.server.controller.members import MembershipController
@@ -52,11 +50,10 @@ from raftq.server.controller.offers import RecoveryOffers
 from raftq.server.controller.placement_repair import may_have_arrived
 from raftq.server.controller.restart import GroupRestarts
 from raftq.server.replicas.store import ReplicaStore
-from raftq.server.routing.request import Request
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router
-from raftq.wire import cbor
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
+from raftq.wire.errors import WireError
 
 _log = logger("raftq.server")
 
@@ -74,6 +71,7 @@ class Reconciler:
         self,
         context: NodeContext,
         router: Router,
+        calls: Calls,
         replicas: ReplicaStore,
         members: MembershipController,
         controller: ClusterController,
@@ -82,6 +80,7 @@ class Reconciler:
     ) -> None:
         self._context = context
         self._router = router
+        self._calls = calls
         self._replicas = replicas
         self._members = members
         self._controller = controller
@@ -90,8 +89,7 @@ class Reconciler:
         self._timer: TimerHandle | None = None
         self._woken = False
         self._in_flight: set[object] = set()
-        context.events.led.listen(self.activate_level)
-        context.events.led.listen(lambda _: self.wake())
+        context.events.led.listen(self._led)
         context.events.metadata_changed.listen(self.wake)
         context.events.closing.listen(self.stop)
 
@@ -109,7 +107,11 @@ class Reconciler:
             self._woken = True
             self._context.loop.call_soon(self._reconcile)
 
-    def activate_level(self, group: Group) -> None:
+    def _led(self, group: Group) -> None:
+        self.wake()
+        self._activate_level(group)
+
+    def _activate_level(self, group: Group) -> None:
         """Raise a group to the agreed feature level. A new leader does so ahead of any request."""
         header = activation(group, self._context.host.identity.level)
         if header is not None:
@@ -144,7 +146,7 @@ class Reconciler:
                 self._reconcile_cluster(machine)
                 for group in list(self._context.host.groups.values()):
                     if group.leading:
-                        self.activate_level(group)
+                        self._activate_level(group)
                         is_changing |= self._advance_move(machine, group)
                         is_changing |= self._members.change(machine, group, self._report)
                         self._reconcile_group(machine, group)
@@ -167,13 +169,12 @@ class Reconciler:
             return
         self._in_flight.add(key)
 
-        def answered(kind: int, _parts: tuple[Buffer, ...]) -> None:
+        def answered(reply: object) -> None:
             self._in_flight.discard(key)
-            if kind == FrameKind.ERROR:
+            if isinstance(reply, WireError):
                 self._arm(_RETRY_SECONDS)
 
-        body = cbor.encode(ops.PROPOSE_METADATA(command=encode(command)))
-        self._router.submit_internal(Request(FrameKind.CONTROL, memoryview(body), answered))
+        self._calls.send(ops.PROPOSE_METADATA(command=encode(command)), answered)
 
     def _propose(
         self, group: Group, key: object, header: bytes, done: Callable[[object], None]
@@ -341,8 +342,7 @@ def _has_dead_letter_queue(machine: MetadataMachine, queue: QueueId) -> bool:
 
 def _must_wait(group: Group, queue: QueueId, partition: Partition) -> bool:
     """Whether a sealed partition still has dead letters, so that another drop would do nothing."""
-    assert isinstance(group.machine, QueueMachine)
-    return group.machine.is_emptying(queue, partition)
+    return machine_of(group).is_emptying(queue, partition)
 
 
 def _awaits_repair(
@@ -352,5 +352,4 @@ def _awaits_repair(
     found = machine.queue_by_id(queue)
     if machine.repair is None or found is None or not may_have_arrived(found):
         return False
-    assert isinstance(group.machine, QueueMachine)
-    return all(each.number != partition for each in group.machine.partitions_of(queue))
+    return all(each.number != partition for each in machine_of(group).partitions_of(queue))

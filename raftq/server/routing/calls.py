@@ -93,6 +93,11 @@ class Calls:
         body = cbor.encode(fields)
         self.send_frame(FrameKind.CONTROL, body, lambda body: done(decode(body)), node=node)
 
+    def tell_peers(self, fields: ops.Call[ops.Empty]) -> None:
+        """Send a report to every linked peer, and ignore the responses."""
+        for node in self._context.host.links.up():
+            self.send(fields, node=node)
+
     # --- One request. These raise RaftqError. ---------------------------------------------------
 
     async def request(self, kind: int, *parts: Buffer) -> bytes:

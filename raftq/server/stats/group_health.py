@@ -42,7 +42,7 @@ class GroupHealth:
         self._is_surveying = False
         self._survey_at = Micros(0)
         self._surveyed: tuple[list[GroupId], list[str]] = ([], [])
-        context.events.tick.listen(self.tick)
+        context.events.tick.listen(self._tick)
 
     def dead(self, group: GroupId) -> Quorum | None:
         """The voters of the group, if it is dead."""
@@ -57,8 +57,7 @@ class GroupHealth:
         affected = {node for each in self.dead_groups() for node in each.cannot_vote()}
         return bool(self._responding - affected)
 
-    def tick(self, now: Micros) -> None:
-        """Called a few times a second."""
+    def _tick(self, now: Micros) -> None:
         self._leaderless = {
             group.group: self._leaderless.get(group.group, now) for group in self._without_leader()
         }

@@ -14,8 +14,8 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.rates import WINDOW_SECONDS, RateCounters
 from raftq.wire import operations as ops
 
@@ -46,15 +46,12 @@ def stored_bytes(partition: PartitionState) -> int:
 class PartitionLoads:
     """Both ends of the internal operation `partition_loads`."""
 
-    def __init__(
-        self, context: NodeContext, operations: Operations, calls: Calls, rates: RateCounters
-    ) -> None:
+    def __init__(self, context: NodeContext, calls: Calls, rates: RateCounters) -> None:
         self._context = context
         self._calls = calls
         self._rates = rates
         self._averages: dict[Part, float] = {}
         self._averaged_at = context.now()
-        operations.register(ops.PARTITION_LOADS, self._serve)
 
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""
@@ -87,7 +84,8 @@ class PartitionLoads:
                 loads.free_bytes[node], start = page["free_bytes"], page["next"]
         return loads
 
-    def _serve(self, request: Request[ops.LoadPage], fields: ops.GetLoads) -> None:
+    @serves(ops.PARTITION_LOADS)
+    async def _partition_loads(self, _call: ServerCall, fields: ops.GetLoads) -> ops.LoadPage:
         metadata, groups = self._context.metadata.machine, self._context.host.groups
         traffic, seen = self._traffic(), 0
         is_full = any(group.log.is_full for group in groups.values())
@@ -111,4 +109,4 @@ class PartitionLoads:
                 row = (sizes.get(number, 0), round(traffic.get((queue.queue, number), 0)))
                 if any(row):
                     page["partitions"].append((queue.queue, number, *row))
-        request.answer_map(page)
+        return page

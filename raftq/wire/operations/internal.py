@@ -149,7 +149,9 @@ Proposal = TypedDict("Proposal", {"command": bytes})
 PROPOSE_METADATA = Operation("propose_metadata", Proposal, Empty, "node", "metadata leader")
 """Applies a command in group 0."""
 Version = TypedDict("Version", {"version": int})
-METADATA_VERSION = Operation("metadata_version", Empty, Version, "node", "metadata leader")
+METADATA_VERSION = Operation(
+    "metadata_version", Empty, Version, "node", "metadata leader", linearizable=True
+)
 """A linearizable read of the metadata's version."""
 FEDERATION_PAGE = Operation("federation_page", GetRegistry, Registry, "node", "metadata leader")
 """`federation`, before it is filtered by the caller's permissions."""

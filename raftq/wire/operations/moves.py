@@ -249,7 +249,9 @@ MOVE_COPIES = Operation("move_copies", Empty, Copies, "node")
 GetHoldings = TypedDict("GetHoldings", {"group": GroupId, "version": int})
 HoldingRow = Annotated[tuple[int, int, str, int], "queue, partition, phase, move"]
 Holdings = TypedDict("Holdings", {"partitions": list[HoldingRow]})
-GROUP_HOLDINGS = Operation("group_holdings", GetHoldings, Holdings, "node", "group leader")
+GROUP_HOLDINGS = Operation(
+    "group_holdings", GetHoldings, Holdings, "node", "group leader", linearizable=True
+)
 """The partitions in which the group differs from the metadata, whose version must be at least `version`."""
 
 OfMove = TypedDict("OfMove", {"group": GroupId, "move": int})
