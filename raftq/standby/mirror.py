@@ -1,12 +1,12 @@
 """Follows a primary's queues for as long as it runs, through the failures of either cluster."""
 
 import asyncio
-from contextlib import suppress
 from typing import Final
 
 from raftq.backoff import Backoff
 from raftq.backup.cluster import ClusterRequests
 from raftq.client.client import AsyncClient
+from raftq.client.transport.retry import once_activated
 from raftq.errors import (
     Busy,
     Corrupted,
@@ -15,7 +15,6 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
     SessionExpired,
-    UnsupportedVersion,
 )
 from raftq.limits import SECOND
 from raftq.standby.moves import MovePause
@@ -27,20 +26,8 @@ from raftq.wire import operations as ops
 _BACKOFF_SECONDS: Final = Backoff(first=0.05, limit=1.0)
 _ATTEMPTS_MIN: Final = 3
 """Of a single run. On slow hardware, one attempt can outlast the timeout."""
-_ACTIVATION_ATTEMPTS: Final = 10
-_ACTIVATION_SECONDS: Final = 0.3
 _TRANSIENT: Final = (SessionExpired, QueueNotFound, ProducerFenced, Corrupted)
 """A lost cut, a queue that was moved, deleted or promoted meanwhile, or damage on the way."""
-
-
-async def _check_level(client: AsyncClient) -> None:
-    """A new cluster takes a moment to activate its level. Raises: UnsupportedVersion."""
-    for _ in range(_ACTIVATION_ATTEMPTS):
-        with suppress(UnsupportedVersion):
-            await client.cluster.standbys()
-            return
-        await asyncio.sleep(_ACTIVATION_SECONDS)
-    await client.cluster.standbys()
 
 
 class StandbyMirror:
@@ -73,7 +60,7 @@ class StandbyMirror:
         """
         shared, progress = self._shared, self.progress
         for cluster in (shared.source, shared.target):
-            await _check_level(cluster.client)
+            await once_activated(cluster.client.cluster.standbys)
         run, pauses = MirrorRun(shared), _BACKOFF_SECONDS.pauses()
         give_up_at, failures, is_repeated = None, 0, False
         while True:

@@ -321,32 +321,31 @@ class EntryIndex:
         """The index of the entry that contains `position` of `segment`."""
         if segment >= PATCH:
             return self._index_in_patch(segment, position)
-        run = bisect_left(self._segments, segment, key=_SECOND)
-        if run == len(self._segments) or self._segments[run][1] != segment:
+        if (ordinals := self._ordinals_in(segment)) is None:
             return None
-        first = self._segments[run][0]
-        next_run = run + 1
-        stop = (
-            self._segments[next_run][0] if next_run < len(self._segments) else self.last_index + 1
-        )
-        low, high = first - self._base - 1, stop - self._base - 1
+        low, high = ordinals
         ordinal = bisect_right(self._positions, position, low, high) - 1
         return Index(self._base + 1 + ordinal) if ordinal >= low else None
 
     def indexes_in(self, segment: int, start: int, stop: int) -> tuple[Index, Index] | None:
         """The first and last entry that overlap bytes [start, stop) of a segment, or None."""
-        run = bisect_left(self._segments, segment, key=_SECOND)
-        if run == len(self._segments) or self._segments[run][1] != segment:
+        if (ordinals := self._ordinals_in(segment)) is None:
             return None
-        first = self._segments[run][0]
-        next_run = run + 1
-        end = self._segments[next_run][0] if next_run < len(self._segments) else self.last_index + 1
-        low, high = first - self._base - 1, end - self._base - 1
+        low, high = ordinals
         begin = max(low, bisect_right(self._positions, start, low, high) - 1)
         if self._positions[begin] + self._lengths[begin] <= start:
             begin += 1
         over = bisect_left(self._positions, stop, low, high)
         return (Index(self._base + 1 + begin), Index(self._base + over)) if begin < over else None
+
+    def _ordinals_in(self, segment: int) -> tuple[int, int] | None:
+        """Where a segment's entries start and stop in the columns, or None if it has none."""
+        runs = self._segments
+        run = bisect_left(runs, segment, key=_SECOND)
+        if run == len(runs) or runs[run][1] != segment:
+            return None
+        stop = runs[run + 1][0] if run + 1 < len(runs) else self.last_index + 1
+        return runs[run][0] - self._base - 1, stop - self._base - 1
 
     def end_in(self, segment: int) -> int:
         """The position after the last entry of a segment, which must hold entries."""

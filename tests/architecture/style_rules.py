@@ -295,6 +295,17 @@ def no_floats(source: str) -> Iterator[Finding]:
             yield Finding(node.lineno, "`/` makes a float: use //")
 
 
+def no_own_backoff(source: str) -> Iterator[Finding]:
+    """A pause that is assigned a multiple of itself."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Assign | ast.AugAssign):
+            name = ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
+            own = re.escape(name)
+            multiple = rf"\b\d \* {own}\b|\b{own} (\*|<<)=? \d\b"
+            if re.search("pause|delay|backoff", name) and re.search(multiple, ast.unparse(node)):
+                yield Finding(node.lineno, f"{name} grows by itself: use raftq.backoff.Backoff")
+
+
 def mentioned_pages(source: str) -> Iterator[tuple[int, str]]:
     """Every mention of a Markdown file, by its path or its name."""
     for number, line in enumerate(source.splitlines(), 1):

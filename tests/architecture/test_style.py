@@ -63,6 +63,7 @@ TEXTS = {name_of(path): path.read_text("utf-8", "replace") for path in files(*TE
 INSIDE = [name for name in PYTHON if name.startswith("raftq/") and not name.startswith(OUTSIDE)]
 MACHINES = [name for name in PYTHON if name.startswith(("raftq/queue/", "raftq/metadata/"))]
 SOURCE = [name for name in PYTHON if name.startswith("raftq/")]
+RETRYING = [name for name in SOURCE if name != "raftq/server/admin/sweep.py"]
 DOCUMENTED = [name for name in PYTHON if name.startswith(("raftq/", "bench/", "tools/"))]
 
 Rule = Callable[[str], Iterator[rules.Finding]]
@@ -93,6 +94,7 @@ def chosen(names: list[str]) -> dict[str, str]:
         (rules.no_set_iteration, chosen(MACHINES)),
         (rules.no_floats, chosen(MACHINES)),
         (rules.no_bare_levels, chosen(SOURCE)),
+        (rules.no_own_backoff, chosen(RETRYING)),
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
@@ -153,6 +155,7 @@ BAD_SAMPLES = [
     (rules.no_outside_world, "import asyncio as a\na.wait([x])\n"),
     (rules.no_outside_world, "import asyncio\nasyncio.open_connection()\n"),
     (rules.no_outside_world, "import asyncio\nasyncio.to_thread(f)\n"),
+    (rules.no_outside_world, "import asyncio\nasyncio.TaskGroup()\n"),
     (rules.no_outside_world, "loop.create_connection(f)\n"),
     (rules.no_outside_world, "self.loop.create_server(f)\n"),
     (rules.no_outside_world, "get_loop().run_in_executor(None, f)\n"),
@@ -176,6 +179,8 @@ BAD_SAMPLES = [
     (rules.no_bare_levels, "config.max_feature_level < 2\n"),
     (rules.no_bare_levels, "active_level(group) > 1\n"),
     (rules.no_bare_levels, "(status.get('feature_level') or 1) < 3\n"),
+    (rules.no_own_backoff, "pause = min(2 * pause, LIMIT)\n"),
+    (rules.no_own_backoff, "self._delay *= 2\n"),
     (rules.no_floats, "x = 0.5\n"),
     (rules.no_floats, "x = a / b\n"),
     (rules.no_floats, "def f(x: float): pass\n"),
@@ -196,6 +201,7 @@ GOOD_SAMPLES = [
     (rules.no_set_iteration, "def f(y: set[int]):\n    return sorted(y), len(y), 3 in y\n"),
     (rules.no_set_iteration, "def f(y: dict[int, set[int]]):\n    for x in y:\n        pass\n"),
     (rules.no_set_iteration, "def f(y: set[int]): ...\ndef g(y: list[int]):\n    return list(y)\n"),
+    (rules.no_own_backoff, "pause = 2 * round_trip\nsize = min(2 * size, LIMIT)\n"),
     (rules.no_floats, "x = a // b\n"),
     (rules.no_bare_levels, "levels.BACKUPS.at(state.level) and len(groups) < 2\n"),
     (rules.no_bare_levels, "state.level < command.level <= FEATURE_LEVEL\n"),

@@ -17,6 +17,7 @@ Rules:
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from raftq.client.transport.patience import Patience
@@ -69,6 +70,15 @@ def call_in_slot(seconds: float, callback: Callable[[], None]) -> asyncio.TimerH
     """Call back after about `seconds`, together with the other idle timers of this machine."""
     loop = asyncio.get_running_loop()
     return loop.call_at(round((loop.time() + seconds) / SLOT_SECONDS) * SLOT_SECONDS, callback)
+
+
+def _resolve(future: asyncio.Future[Frame], reply: Frame | WireError) -> None:
+    if future.done():
+        return
+    if isinstance(reply, Frame):
+        future.set_result(reply)
+    else:
+        future.set_exception(reply)
 
 
 async def open_connection(
@@ -219,16 +229,7 @@ class Connection(asyncio.BufferedProtocol):
         Raises: Timeout (unknown), ConnectionFailed, NotLeader, Moved, or the error that came back.
         """
         future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-
-        def callback(reply: Frame | WireError) -> None:
-            if future.done():
-                return
-            if isinstance(reply, Frame):
-                future.set_result(reply)
-            else:
-                future.set_exception(reply)
-
-        stream = self.send(kind, parts, callback)
+        stream = self.send(kind, parts, partial(_resolve, future))
         try:
             attempt = Attempt(self, future, seconds, is_patient=is_patient)
             return await attempt.response(is_timed=kind != FrameKind.READ)
@@ -279,21 +280,12 @@ class Connection(asyncio.BufferedProtocol):
 
     async def _hello(self, hello: handshake.Hello) -> Frame:
         future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-
-        def callback(reply: Frame | WireError) -> None:
-            if future.done():
-                return
-            if isinstance(reply, Frame):
-                future.set_result(reply)
-            else:
-                future.set_exception(reply)
-
         if self._reason is not None:
             raise self._reason  # The peer sent something first, and not in the raftq protocol.
         if self._transport is None:
             raise ConnectionFailed(f"{self.address} closed the connection at once")
         stream, vectors = self._wire.request(FrameKind.HELLO, handshake.encode_hello(hello))
-        self._callbacks[stream] = callback
+        self._callbacks[stream] = partial(_resolve, future)
         self._write(vectors)
         return await self.step(future)
 

@@ -13,8 +13,9 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeVar
 
 from raftq.backoff import Backoff
 from raftq.client.ports import SECOND_US, Outside
@@ -32,11 +33,16 @@ from raftq.errors import (
     Throttled,
     Timeout,
     TlsError,
+    UnsupportedVersion,
 )
 from raftq.wire.errors import Moved, NotLeader, WireError
 
+Result = TypeVar("Result")
+
 _BACKOFF_US: Final = Backoff(first=10_000, limit=500_000)
 _REDIRECT_BACKOFF_US: Final = Backoff(first=10_000, limit=80_000)
+_ACTIVATION_ATTEMPTS: Final = 10
+_ACTIVATION_SECONDS: Final = 0.3
 _SLOW_ADVICE: Final = "raise `timeout`, or check `raftq cluster status`"
 _REFUSALS: Final = (AccessDenied, AuthenticationFailed, ClusterMismatch, ProtocolError, TlsError)
 
@@ -148,6 +154,18 @@ def pause_before(outside: Outside, tries: int, error: WireError | None) -> int:
     pause = longest // 2 + outside.entropy.below(longest // 2)
     asked = int(error.retry_after * SECOND_US) if isinstance(error, RaftqError) else 0
     return max(pause, asked)
+
+
+async def once_activated(attempt: Callable[[], Awaitable[Result]]) -> Result:
+    """Repeat an attempt for a few seconds while it raises UnsupportedVersion.
+
+    A new cluster takes a moment to activate its feature level, and each group does so after the cluster.
+    """
+    for _ in range(_ACTIVATION_ATTEMPTS):
+        with suppress(UnsupportedVersion):
+            return await attempt()
+        await asyncio.sleep(_ACTIVATION_SECONDS)
+    return await attempt()
 
 
 def final_error(

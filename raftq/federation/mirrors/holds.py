@@ -6,7 +6,6 @@ is removed. A subscription counts against limits and makes dead letters, so it i
 that would change the queue.
 """
 
-import asyncio
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from typing import Any, Final
 from xxhash import xxh3_64_hexdigest
 
 from raftq.client.partitions import PartitionClient
+from raftq.client.transport.retry import once_activated
 from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.federation.member import log
 from raftq.tasks import together
@@ -22,8 +22,6 @@ from raftq.wire import operations as ops
 
 HOLD_PREFIX: Final = "raftq-mirror-"
 _TARGET_BYTES_MAX: Final = 255
-_ACTIVATION_ATTEMPTS: Final = 10
-_ACTIVATION_SECONDS: Final = 0.3
 """A new or just upgraded cluster takes a moment to activate its feature level."""
 
 
@@ -116,17 +114,19 @@ class Hold:
         """Raises: UnsupportedVersion if a new mirror would change the source."""
         if config.get("retain") == "log" or (harm := _harm(config)) is None:
             return
-        for _ in range(_ACTIVATION_ATTEMPTS):
+
+        async def attempt() -> None:
             page = await partition_state(self._source, self._queue, 0)
             # Refusing an existing mirror would only leave its subscription to grow.
             exists = any(name in self.subscriptions for name, _ in page["starts"])
             if exists or page.get("holds") is not None:
                 return
-            await asyncio.sleep(_ACTIVATION_SECONDS)
-        raise UnsupportedVersion(
-            f"mirroring queue {self._queue!r} needs feature level 3 on the source: below it, the "
-            f"mirror's subscription would {harm}; upgrade every node of the source"
-        )
+            raise UnsupportedVersion(
+                f"mirroring queue {self._queue!r} needs feature level 3 on the source: below it, the "
+                f"mirror's subscription would {harm}; upgrade every node of the source"
+            )
+
+        await once_activated(attempt)
 
     async def secure(self, config: Mapping[str, Any], positions: list[int]) -> None:
         """Keep the messages from `positions` on. Call it before reading the ends to copy up to."""

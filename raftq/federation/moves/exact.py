@@ -20,13 +20,13 @@ import msgspec
 from raftq import levels
 from raftq.backoff import Backoff
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.retry import once_activated
 from raftq.errors import (
     Busy,
     InvalidArgument,
     QueueExists,
     QueueNotFound,
     RaftqError,
-    UnsupportedVersion,
 )
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import create_part
@@ -46,8 +46,6 @@ from raftq.wire import operations as ops
 
 _FENCED_SECONDS: Final = 10.0
 """While clients wait, a step that fails for this long cancels the move."""
-_ACTIVATION_ATTEMPTS: Final = 10
-_ACTIVATION_SECONDS: Final = 0.3
 _RESTART_SECONDS: Final = Backoff(first=0.05, limit=51.2)
 
 
@@ -256,11 +254,7 @@ class ExactMove:
         self._is_fencing |= request["do"] == ops.FENCE_PARTITION.name
         if request["do"] == ops.EXPORT_STATE.name and not request["stream"]:
             await self._yield_to_others(request["partition"])
-        for _ in range(_ACTIVATION_ATTEMPTS):  # A group activates a level after the cluster does.
-            with suppress(UnsupportedVersion):
-                return await self._send(member, request)
-            await asyncio.sleep(_ACTIVATION_SECONDS)
-        return await self._send(member, request)
+        return await once_activated(lambda: self._send(member, request))
 
     async def _send(self, member: MemberClient, request: ops.Call[Any]) -> Any:
         if not self._is_fencing:
