@@ -6,9 +6,10 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperCommand
 
 from raftq import __version__
+from raftq.cli.framework.conversion import Group
 from raftq.cli.framework.output import print_failure, wants_json
 from raftq.cli.registry import COMMANDS, LazyCommands, load
 from raftq.errors import RaftqError
@@ -37,7 +38,7 @@ def _redacted_usage_errors() -> Iterator[None]:
         raise
 
 
-class Commands(TyperGroup):
+class Commands(Group):
     """The group `raftq`."""
 
     def __init__(self, **settings: Any) -> None:

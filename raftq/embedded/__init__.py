@@ -6,11 +6,28 @@ Embedding changes nothing global in the process: no logging setup, signal handle
     runtime, thread, process       run a node on the caller's loop, a thread or a child process
     address, outside, tls          a node's addresses, environment and certificates
     readiness, monitor             readiness, and its log lines
-    metrics, security_metrics      the metrics page
+    admin                          the admin port: `metrics`, `security_metrics` and health checks
     recovery, relocation, ledger   offline tools for data directories and ledger files
 """
 
-from raftq.embedded.cluster import BlockingCluster, Cluster
-from raftq.embedded.node import BlockingNode, Node
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftq.embedded.cluster import BlockingCluster, Cluster
+    from raftq.embedded.node import BlockingNode, Node
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, so that `address` and the offline tools do not load the server."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        module = name.removeprefix("Blocking").lower()
+        return getattr(import_module(f"{__name__}.{module}"), name)
+
 
 __all__ = ["BlockingCluster", "BlockingNode", "Cluster", "Node"]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -9,9 +9,8 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from raftq.env import Entropy, Listener, Network
-from raftq.env.network import is_wildcard, process_slot
+from raftq.env.network import Address, is_wildcard, process_slot
 from raftq.errors import InvalidArgument
-from raftq.server import Address
 
 __all__ = ["Address", "format_address", "free_addresses", "parse_address"]
 

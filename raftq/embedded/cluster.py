@@ -1,9 +1,8 @@
 """Several real nodes on the loopback interface, for tests and experiments."""
 
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from raftq.client.blocking import Client
 from raftq.client.transport.url import default_admin_password
 from raftq.embedded.address import format_address, free_addresses
 from raftq.embedded.lifecycle import READY_SECONDS, Lifecycle, wait_until_ready
@@ -14,6 +13,9 @@ from raftq.env.network import RealNetwork
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, parse_path
 
+if TYPE_CHECKING:
+    from raftq.client.blocking import Client
+
 
 class BlockingCluster(Protocol):
     """The type of a `Cluster` inside `with`."""
@@ -23,7 +25,7 @@ class BlockingCluster(Protocol):
     nodes: dict[str, BlockingNode]
     url: str
 
-    def client(self, **options: Any) -> Client: ...
+    def client(self, **options: Any) -> "Client": ...
     def ready(self, *, seconds: Duration | None = ...) -> None: ...
     def not_ready(self) -> list[str]: ...
     def start_node(self, name: str) -> BlockingNode: ...

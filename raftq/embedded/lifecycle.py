@@ -5,15 +5,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import wraps
 from types import TracebackType
-from typing import Any, ClassVar, Final, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Self, TypeVar, cast
 
-from raftq.client.blocking import Client
-from raftq.client.blocking.bridge import flush_unclosed_clients
-from raftq.client.client import AsyncClient
 from raftq.embedded.thread import blocking
 from raftq.env.process import is_exiting
 from raftq.errors import NoQuorum
 from raftq.parsing import Duration, parse_duration
+
+if TYPE_CHECKING:
+    from raftq.client.client import AsyncClient
 
 READY_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.02
@@ -42,11 +42,15 @@ class Lifecycle(ABC, Generic[Blocking]):
     @abstractmethod
     def _client_options(self) -> dict[str, Any]: ...
 
-    def client(self, **options: Any) -> AsyncClient:
+    def client(self, **options: Any) -> "AsyncClient":
         """Return a new client: a `raftq.Client` inside `with`, otherwise a `raftq.AsyncClient`.
 
         `options` are passed to its constructor.
         """
+        # Imported here, because `raftq node` has no use for a client.
+        from raftq.client.blocking import Client  # noqa: PLC0415
+        from raftq.client.client import AsyncClient  # noqa: PLC0415
+
         login = ("user", "password", "token", "credentials", "token_file")
         if self._admin_password and options.keys().isdisjoint(login):
             options |= {"user": "admin", "password": self._admin_password}
@@ -87,6 +91,7 @@ class Lifecycle(ABC, Generic[Blocking]):
 
 def _after_clients(stop: Callable[..., object]) -> Callable[..., None]:
     """As an exit handler, `stop` runs before the one that flushes unclosed clients."""
+    from raftq.client.blocking.bridge import flush_unclosed_clients  # noqa: PLC0415 - see `client`.
 
     @wraps(stop)
     def call(*arguments: object) -> None:

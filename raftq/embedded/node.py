@@ -2,9 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, Protocol, get_args
+from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 
-from raftq.client.blocking import Client
 from raftq.client.transport.url import default_admin_password
 from raftq.embedded.lifecycle import READY_SECONDS, Lifecycle, wait_until_ready
 from raftq.embedded.process import ProcessRuntime
@@ -15,6 +14,9 @@ from raftq.env.reloading import wait_for_previous_worker
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, parse_choice, parse_path
 from raftq.server import Node as ServerNode
+
+if TYPE_CHECKING:
+    from raftq.client.blocking import Client
 
 RunIn = Literal["loop", "thread", "process"]
 
@@ -32,7 +34,7 @@ class BlockingNode(Protocol):
     is_running: bool
     pid: int | None
 
-    def client(self, **options: Any) -> Client: ...
+    def client(self, **options: Any) -> "Client": ...
     def ready(self, *, seconds: Duration | None = ...) -> None: ...
     def not_ready(self) -> list[str]: ...
     def failed(self) -> BaseException: ...

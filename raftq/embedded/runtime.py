@@ -4,12 +4,11 @@ import asyncio
 import errno
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftq import levels
-from raftq.client.administration.users import hash_password
-from raftq.client.client import AsyncClient
 from raftq.client.transport.url import parse_url
 from raftq.embedded.address import (
     format_address,
@@ -19,25 +18,29 @@ from raftq.embedded.address import (
     repeatable_address,
     with_peer_advertise,
 )
-from raftq.embedded.metrics import metrics_page, not_ready
 from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.outside import environment_of
-from raftq.embedded.security_metrics import SecurityCollector
+from raftq.embedded.readiness import not_ready
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.env import Clock, Environment, Listener
 from raftq.env.descriptors import open_file_limit
 from raftq.env.disk import RealDisk
-from raftq.env.entropy import RealEntropy
+from raftq.env.entropy import RealEntropy, secure_bytes
 from raftq.env.network import RealNetwork, is_wildcard, own_host, parse_ip
+from raftq.env.offload import offload
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME
-from raftq.observability.admin_port import AdminPort, health_pages
 from raftq.observability.logs import logger
 from raftq.parsing import Duration
 from raftq.pending import small_port_limit
+from raftq.security import scram
 from raftq.server import Address, Member, NodeConfig, read_tuning
 from raftq.server import Node as ServerNode
 from raftq.wire import operations as ops
+
+if TYPE_CHECKING:
+    from raftq.client.client import AsyncClient
+    from raftq.observability.admin_port import AdminPort
 
 _log = logger("raftq.server")
 
@@ -110,6 +113,7 @@ class LoopRuntime:
     """Runs a node on the loop that starts it. The constructor only validates."""
 
     def __init__(self, options: NodeOptions) -> None:
+        _preload(options)
         options = _with_seeds(options)
         name, listen, max_feature_level = options.name, options.listen, options.max_feature_level
         advertise, peer_listen = options.advertise, options.peer_listen
@@ -178,7 +182,7 @@ class LoopRuntime:
         if password is not None:
             if not levels.USERS.at(config.max_feature_level):
                 raise InvalidArgument(f"{levels.USERS.requirement}; remove max_feature_level")
-            verifier = await hash_password(password)
+            verifier = await offload(scram.make_verifier, password, secure_bytes(scram.SALT_BYTES))
             config = replace(config, admin_verifier=verifier, reset_admin_password=reset)
         elif reset:
             raise InvalidArgument(
@@ -267,13 +271,15 @@ class LoopRuntime:
         async with self._admin_client(self._options.join, seconds) as client:
             return await client.cluster.join(request)
 
-    def _seed_client(self, host: str, seconds: float) -> AsyncClient:
+    def _seed_client(self, host: str, seconds: float) -> "AsyncClient":
         """All nodes have the same settings, so a seed's client port is like this node's."""
         has_tls = self._tls is not None and self._tls.is_expected_of_others
         address = format_address(Address(host, self._config.listen.port))
         return self._admin_client(f"{'raftqs' if has_tls else 'raftq'}://{address}", seconds)
 
-    def _admin_client(self, url: str, seconds: float) -> AsyncClient:
+    def _admin_client(self, url: str, seconds: float) -> "AsyncClient":
+        from raftq.client.client import AsyncClient  # noqa: PLC0415 - see `_preload`.
+
         tls_ca = self._options.tls_ca if parse_url(url).tls else None
         servers, password = parse_url(url), self._options.admin_password
         if password is not None and servers.secret is None:
@@ -283,10 +289,9 @@ class LoopRuntime:
     async def _open_admin_port(self, environment: Environment) -> None:
         if self._admin_address is None:
             return
-        node = self.server
-        pages = health_pages(lambda: not_ready(node))
-        port = self._admin_port = AdminPort(pages, small_port_limit(node.config.open_files))
-        port.pages["/metrics"] = metrics_page(node, SecurityCollector(node, port, self._tls))
+        from raftq.embedded.admin import admin_port  # noqa: PLC0415 - see `_preload`.
+
+        self._admin_port = admin_port(self.server, self._tls)
         address = self._admin_address
         network = self._tls.secure_admin(environment.network) if self._tls else environment.network
         self._admin_listener = await network.listen(address.host, address.port, self._admin_port)
@@ -347,6 +352,14 @@ class LoopRuntime:
         if self._admin_port is not None:
             self._admin_port.close()
             self._admin_port = None
+
+
+def _preload(options: NodeOptions) -> None:
+    """Import what only some nodes need, now rather than on the loop of a running node."""
+    if options.join is not None or options.seeds is not None:
+        import_module("raftq.client.client")
+    if options.admin_listen is not None:
+        import_module("raftq.embedded.admin")
 
 
 def _with_seeds(options: NodeOptions) -> NodeOptions:

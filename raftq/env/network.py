@@ -14,7 +14,7 @@ import functools
 import ipaddress
 import os
 import socket
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import aiohappyeyeballs
 
@@ -33,6 +33,16 @@ WRITE_BUFFER_HIGH_BYTES = 256 * 1_024
 
 NEXT_ADDRESS_SECONDS = 0.1
 """How long one address of a name is tried before the next is tried as well (RFC 8305)."""
+
+
+class Address(NamedTuple):
+    """A host and a port."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.port}"
 
 
 def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

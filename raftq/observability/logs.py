@@ -6,10 +6,11 @@ Only `configure` installs a handler, and nothing here changes structlog's global
 
 import logging
 import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Any
-
-import structlog
-from structlog.typing import EventDict, FilteringBoundLogger
 
 from raftq.redaction import printable
 
@@ -31,40 +32,73 @@ def _quote(value: object) -> str:
     return text if is_word else repr(text)
 
 
-def _to_record(target: logging.Logger, method: str, event: EventDict) -> Any:
-    """The last processor: returns the arguments for the standard logger's method."""
-    exc_info = event.get("exc_info")
-    message = _Event(structlog.processors.format_exc_info(target, method, event))
-    args, kwargs = structlog.stdlib.ProcessorFormatter.wrap_for_formatter(target, method, message)
-    return args, {**kwargs, "exc_info": exc_info}
+class Logger:
+    """A logger that takes fields as keyword arguments, and `exc_info` for an exception.
+
+    Its records are those that structlog's `ProcessorFormatter` expects. They are built here because
+    structlog takes as long to import as the whole client.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._target = logging.getLogger(name)
+
+    def debug(self, event: str, **fields: Any) -> None:
+        self._log(logging.DEBUG, "debug", event, fields)
+
+    def info(self, event: str, **fields: Any) -> None:
+        self._log(logging.INFO, "info", event, fields)
+
+    def warning(self, event: str, **fields: Any) -> None:
+        self._log(logging.WARNING, "warning", event, fields)
+
+    def error(self, event: str, **fields: Any) -> None:
+        self._log(logging.ERROR, "error", event, fields)
+
+    def exception(self, event: str, **fields: Any) -> None:
+        """Log an error with the exception that is being handled."""
+        self._log(logging.ERROR, "error", event, {"exc_info": sys.exception(), **fields})
+
+    def _log(self, level: int, method: str, event: str, fields: dict[str, Any]) -> None:
+        target = self._target
+        if not target.isEnabledFor(level):
+            return
+        error: BaseException | None = fields.pop("exc_info", None)
+        message = _Event(fields, event=event, logger=target.name, level=method)
+        message["timestamp"] = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        if error is not None:
+            message["exception"] = "".join(traceback.format_exception(error)).removesuffix("\n")
+        extra = {"_logger": target, "_name": method}
+        target.log(level, message, exc_info=error, extra=extra, stacklevel=3)
 
 
-_PROCESSORS: tuple[structlog.typing.Processor, ...] = (
-    structlog.stdlib.filter_by_level,
-    structlog.stdlib.add_logger_name,
-    structlog.stdlib.add_log_level,
-    structlog.processors.TimeStamper(fmt="iso", utc=True),
-    _to_record,
-)
+def logger(name: str) -> Logger:
+    """The logger of this name."""
+    return Logger(name)
 
 
-def logger(name: str) -> FilteringBoundLogger:
-    """A logger that takes fields as keyword arguments."""
-    bound: FilteringBoundLogger = structlog.wrap_logger(
-        logging.getLogger(name),
-        processors=_PROCESSORS,
-        wrapper_class=structlog.stdlib.BoundLogger,
-        cache_logger_on_first_use=False,
-    )
-    return bound
+@contextmanager
+def _without_rich() -> Iterator[None]:
+    """Hide rich, which structlog would import only to draw tracebacks, tripling its import time."""
+    modules: dict[str, Any] = sys.modules
+    modules.setdefault("rich", None)  # Importing it now raises ImportError.
+    try:
+        yield
+    finally:
+        if modules["rich"] is None:
+            del modules["rich"]
 
 
 def configure(*, level: str = "INFO", json: bool = False) -> None:
     """Send raftq's records to standard error. For raftq's own processes, never for library use."""
+    with _without_rich():
+        import structlog  # noqa: PLC0415 - clients and embedded nodes do not need it.
+
     renderer: structlog.typing.Processor = (
         structlog.processors.JSONRenderer()
         if json
-        else structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty())
+        else structlog.dev.ConsoleRenderer(
+            colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
+        )
     )
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(

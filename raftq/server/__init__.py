@@ -34,10 +34,11 @@ Invariants:
    Only requests for partitions that are moving or have moved use tasks (`handlers/relay`).
 """
 
+from raftq.env.network import Address
 from raftq.host import Member
 from raftq.host.tuning import read_tuning
 from raftq.server.admin.discovery import REQUEST_SECONDS as SEED_SECONDS
-from raftq.server.context import Address, NodeConfig
+from raftq.server.context import NodeConfig
 from raftq.server.node import Node
 
 __all__ = ["SEED_SECONDS", "Address", "Member", "Node", "NodeConfig", "read_tuning"]

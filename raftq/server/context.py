@@ -2,10 +2,10 @@
 
 from asyncio import AbstractEventLoop
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from raftq.env import Environment
-from raftq.env.network import is_wildcard, own_host
+from raftq.env.network import Address, is_wildcard, own_host
 from raftq.host import Group, Host, Member
 from raftq.host.group import GroupHooks
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
@@ -14,16 +14,6 @@ from raftq.limits import FEATURE_LEVEL
 from raftq.queue.machine import QueueMachine
 from raftq.server.events import Events
 from raftq.server.metadata_view import MetadataView
-
-
-class Address(NamedTuple):
-    """A host and a port."""
-
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)

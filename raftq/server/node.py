@@ -18,6 +18,7 @@ from typing import assert_never
 
 from raftq import levels
 from raftq.env import Environment
+from raftq.env.network import Address
 from raftq.errors import ClusterMismatch
 from raftq.host import Group, Host, Identity
 from raftq.host import identity as identities
@@ -56,7 +57,7 @@ from raftq.server.admin.status import StatusOperations
 from raftq.server.admin.why import WhyOperation
 from raftq.server.backup.catalog import BackupCatalog
 from raftq.server.backup.cuts import BackupCuts
-from raftq.server.context import Address, NodeConfig, NodeContext
+from raftq.server.context import NodeConfig, NodeContext
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.disk_pressure import DiskPressure
 from raftq.server.controller.leader_balance import LeaderBalancer

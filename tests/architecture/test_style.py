@@ -33,6 +33,9 @@ EXCEPTIONS: dict[str, dict[str, str]] = {
     "raftq/embedded/runtime.py": {
         "asyncio.wait": "it runs on real disks and sockets, never in the simulator",
     },
+    "raftq/observability/logs.py": {
+        "datetime.datetime.now": "nothing depends on the timestamp of a log line",
+    },
     "raftq/client/transport/url.py": {
         "os": "RAFTQ_URL names the cluster where the program does not",
     },

@@ -86,3 +86,20 @@ def test_the_json_format_of_a_node_process(capsys):
         assert record.pop("timestamp").endswith("Z")
         assert record.pop("exception").endswith("ValueError: boom")
         assert record == {"event": "failed", "kind": 3, "level": "error", "logger": "raftq.test"}
+
+
+def test_a_record_is_what_structlog_would_have_made(caplog):
+    """Applications format records with structlog's `ProcessorFormatter`."""
+    processors = [
+        structlog.stdlib.add_logger_name,
+        structlog.stdlib.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso", utc=True),
+        structlog.processors.format_exc_info,
+        structlog.stdlib.ProcessorFormatter.wrap_for_formatter,
+    ]
+    reference = structlog.stdlib.BoundLogger(logging.getLogger("raftq.test"), processors, {})
+    for each in (log, reference):
+        each.warning("failed", kind=3, exc_info=ValueError("boom"))
+    formatter = structlog.stdlib.ProcessorFormatter(processor=structlog.processors.JSONRenderer())
+    ours, theirs = (re.sub(r"[\d.]+", "0", formatter.format(each)) for each in caplog.records)
+    assert ours == theirs

@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 import raftq
 import raftq.contrib.kombu
 from raftq import AuthenticationFailed, CredentialsExpired, InvalidArgument
+from raftq.cli.framework.connect import cluster_logins
 from raftq.cli.main import app
-from raftq.cli.replication.federation import cluster_logins
 from raftq.client.transport import credentials
 from raftq.client.transport.url import parse_url
 from raftq.embedded import Node

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from server_world import NAMES, World, read_bodies
 
-from raftq.embedded.metrics import not_ready
+from raftq.embedded.readiness import not_ready
 from raftq.errors import StorageFull
 from raftq.host.snapshots.reclaim import IDLE_TICKS_MAX
 from raftq.host.tuning import Tuning

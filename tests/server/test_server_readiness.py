@@ -5,7 +5,7 @@ import logging
 import pytest
 from server_world import NAMES, World
 
-from raftq.embedded.metrics import not_ready
+from raftq.embedded.readiness import not_ready
 
 
 @pytest.mark.parametrize("outage", ["restart", "partition"])

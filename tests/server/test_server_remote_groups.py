@@ -5,7 +5,7 @@ from test_server_scaling import Growing
 
 from raftq import AsyncClient
 from raftq.cli.cluster.commands import unavailable
-from raftq.embedded.metrics import not_ready
+from raftq.embedded.readiness import not_ready
 from raftq.past.cluster import Cluster
 from raftq.past.lives import history
 from raftq.past.states import queue_at

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar
+from urllib.parse import unquote
 
 from raftq.cli.framework.options import Servers
 from raftq.cli.framework.output import is_terminal, print_note
@@ -14,10 +15,12 @@ from raftq.client.client import AsyncClient
 from raftq.client.encryption import read_keys
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
-from raftq.errors import AccessDenied, ConnectionFailed, TlsError
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, TlsError
 
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
 """`queue=64 hex digits`, with commas between: an argument could be read by everybody on the machine."""
+
+LOGINS_VARIABLE: Final = "RAFTQ_CLUSTER_LOGINS"
 
 _KEYS_ARGUMENT: Final = re.compile(r"encryption_keys(=\{.*\})?")
 """What the library calls them."""
@@ -32,6 +35,24 @@ def client_options(servers: Servers) -> dict[str, Any]:
     """The arguments of a command's client."""
     keys = read_keys(os.environ.get(KEYS_VARIABLE, ""))
     return {"url": servers.url, "timeout": servers.timeout, "encryption_keys": keys}
+
+
+def cluster_logins() -> dict[str, dict[str, str]]:
+    """Read RAFTQ_CLUSTER_LOGINS. Raises: InvalidArgument, which never quotes it."""
+    logins = {}
+    entries = filter(str.strip, os.environ.get(LOGINS_VARIABLE, "").split(","))
+    for position, entry in enumerate(entries, 1):
+        name, _, login = map(str.strip, entry.partition("="))
+        if not name or not login:
+            raise InvalidArgument(
+                f"entry {position} of {LOGINS_VARIABLE} is not NAME=USER:PASSWORD or NAME=TOKEN"
+            )
+        user, colon, password = map(unquote, login.partition(":"))
+        if login.startswith("/"):
+            logins[name] = {"token_file": login}
+        else:
+            logins[name] = {"user": user, "password": password} if colon else {"token": login}
+    return logins
 
 
 def open_client(servers: Servers) -> AsyncClient:

@@ -6,8 +6,9 @@ from inspect import Parameter, signature
 from typing import Annotated, Any, Final, TypeVar
 
 import typer
+from typer.core import TyperCommand
 
-from raftq.cli.framework.ignored import WarningCommand
+from raftq.cli.framework import conversion, ignored
 from raftq.cli.framework.options import (
     Servers,
     TimeoutOption,
@@ -18,7 +19,26 @@ from raftq.cli.framework.options import (
 
 _BITS_MAX: Final = 64
 
-Command = TypeVar("Command", bound=Callable[..., None])
+Function = TypeVar("Function", bound=Callable[..., None])
+
+
+class Command(TyperCommand):
+    """A built command."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        conversion.add_shortcuts(self)
+
+    def get_help_option(self, ctx: Any) -> Any:
+        return conversion.default_to_false(super().get_help_option(ctx))
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ignored.count_options(ctx, args)
+        return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        with ignored.warnings(ctx):
+            return super().invoke(ctx)
 
 
 class App(typer.Typer):
@@ -28,8 +48,12 @@ class App(typer.Typer):
     gets --tls-ca and --token-file, which reach its clients through the environment.
     """
 
+    def __init__(self, **settings: Any) -> None:
+        settings.setdefault("cls", conversion.Group)
+        super().__init__(**settings)
+
     def command(self, *args: Any, **settings: Any) -> Callable[[Any], Any]:
-        register = super().command(*args, cls=WarningCommand, **settings)
+        register = super().command(*args, cls=Command, **settings)
         return lambda command: register(_with_shared_options(command))
 
 
@@ -86,10 +110,10 @@ def _check_length(value: Any) -> Any:
     return value
 
 
-def takes(options: dict[str, Any]) -> Callable[[Command], Command]:
+def takes(options: dict[str, Any]) -> Callable[[Function], Function]:
     """The command gets these in the place of its own `**options`."""
 
-    def declare(command: Command) -> Command:
+    def declare(command: Function) -> Function:
         declared = signature(command)
         own = [
             each.replace(kind=Parameter.KEYWORD_ONLY)

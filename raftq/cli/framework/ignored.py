@@ -9,10 +9,9 @@ import struct
 import sys
 import termios
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
-
-from typer.core import TyperCommand
 
 from raftq.cli.framework.output import print_warning, wants_json
 
@@ -74,16 +73,10 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
 """By command."""
 
 
-class WarningCommand(TyperCommand):
-    """A command that warns about what it ignores."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        _, _, order = self.make_parser(ctx).parse_args(list(args))
-        ctx.meta[_REPEATED] = Counter(order)
-        return super().parse_args(ctx, args)
-
-    def invoke(self, ctx: Any) -> Any:
-        return _invoke(super().invoke, _name(ctx), ctx)
+def count_options(context: Any, arguments: list[str]) -> None:
+    """Record how often each option is given, since parsing keeps only the last value."""
+    _, _, order = context.command.make_parser(context).parse_args(list(arguments))
+    context.meta[_REPEATED] = Counter(order)
 
 
 def _name(context: Any) -> str:
@@ -101,7 +94,11 @@ def flags(command: Any) -> dict[str, Any]:
     }
 
 
-def _invoke(invoke: Callable[[Any], Any], name: str, context: Any) -> Any:
+@contextmanager
+def warnings(context: Any) -> Iterator[None]:
+    """Warn about what the command that runs in this block ignores."""
+    name = _name(context)
+
     def warn(text: str) -> None:
         print_warning(text, as_json=wants_json(context))
 
@@ -121,10 +118,9 @@ def _invoke(invoke: Callable[[Any], Any], name: str, context: Any) -> Any:
     for text in _without_effect(RULES.get(name, ()), set(given)):
         warn(text)
     is_settled = _reads_stdin(name, context.params) or check_stdin()
-    result = invoke(context)
+    yield
     if not is_settled:
         check_stdin()  # The other end of the pipe may have been slower than this command's start.
-    return result
 
 
 def _is_given(context: Any, parameter: Any) -> bool:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli.framework.connect import advised, client_options
+from raftq.cli.framework.connect import advised, client_options, cluster_logins
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
@@ -16,7 +16,6 @@ from raftq.cli.framework.options import (
     SubscriptionOption,
 )
 from raftq.cli.framework.output import print_json, print_text
-from raftq.cli.replication.federation import cluster_logins
 from raftq.env.signals import survive_hangup
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats

@@ -1,13 +1,11 @@
 """`raftq federation`: several clusters behind one name."""
 
-import os
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, Final, TypeVar
-from urllib.parse import unquote
+from typing import Annotated, Any, TypeVar
 
 import typer
 
-from raftq.cli.framework.connect import client_options
+from raftq.cli.framework.connect import LOGINS_VARIABLE, client_options, cluster_logins
 from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers, choice
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
@@ -17,10 +15,8 @@ from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
-from raftq.errors import InvalidArgument
 from raftq.federation.client import AsyncFederatedClient
 
-LOGINS_VARIABLE: Final = "RAFTQ_CLUSTER_LOGINS"
 Result = TypeVar("Result")
 
 app = App(
@@ -38,24 +34,6 @@ _Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name."
 _Redrive = Annotated[
     bool, typer.Option("--redrive", help="If messages are published again, include dead letters.")
 ]
-
-
-def cluster_logins() -> dict[str, dict[str, str]]:
-    """Read RAFTQ_CLUSTER_LOGINS. Raises: InvalidArgument, which never quotes it."""
-    logins = {}
-    entries = filter(str.strip, os.environ.get(LOGINS_VARIABLE, "").split(","))
-    for position, entry in enumerate(entries, 1):
-        name, _, login = map(str.strip, entry.partition("="))
-        if not name or not login:
-            raise InvalidArgument(
-                f"entry {position} of {LOGINS_VARIABLE} is not NAME=USER:PASSWORD or NAME=TOKEN"
-            )
-        user, colon, password = map(unquote, login.partition(":"))
-        if login.startswith("/"):
-            logins[name] = {"token_file": login}
-        else:
-            logins[name] = {"user": user, "password": password} if colon else {"token": login}
-    return logins
 
 
 def _run(servers: Servers, work: Callable[[AsyncFederatedClient], Awaitable[Result]]) -> Result:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 import typer
 
 from raftq.cli.framework import spark_jobs
+from raftq.cli.framework.connect import cluster_logins
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
 from raftq.cli.framework.progress import Progress
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.standby import follow
-from raftq.cli.replication.federation import cluster_logins
 from raftq.embedded.address import parse_address
 from raftq.env import loop
 from raftq.env.descriptors import open_file_limit

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli.framework.connect import advised, client_options
+from raftq.cli.framework.connect import advised, client_options, cluster_logins
 from raftq.cli.framework.options import (
     DEFAULT_TIMEOUT,
     DEFAULT_URL,
@@ -17,7 +17,6 @@ from raftq.cli.framework.options import (
     UrlOption,
 )
 from raftq.cli.framework.output import print_json, print_note, print_text
-from raftq.cli.replication.federation import cluster_logins
 from raftq.embedded.address import parse_address
 from raftq.env.signals import survive_hangup
 from raftq.errors import NotInstalled

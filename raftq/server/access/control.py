@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftq.env.network import parse_ip
+from raftq.env.network import Address, parse_ip
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.server.access.guard import Services
@@ -18,7 +18,7 @@ from raftq.server.access.securing import Securing
 from raftq.server.access.storage import StoredBytes
 from raftq.server.access.trail import AuditTrail, Usage
 from raftq.server.access.users import UserOperations
-from raftq.server.context import Address, NodeContext
+from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.router import Router

@@ -1,0 +1,79 @@
+"""Converts plain option values without typer.
+
+Recent versions of typer convert every value with pydantic, whose import takes a quarter of the CPU
+time of `raftq send`. Values that need no judgement are converted here. All others, and so all
+usage errors, are left to typer.
+"""
+
+from collections.abc import Callable
+from inspect import signature
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin
+
+import typer
+from typer.core import TyperGroup
+
+_DIGITS_MAX = 18
+
+
+class Group(TyperGroup):
+    """A group of commands whose --help needs no conversion."""
+
+    def get_help_option(self, ctx: Any) -> Any:
+        return default_to_false(super().get_help_option(ctx))
+
+
+def default_to_false(flag: Any) -> Any:
+    """Typer takes a bool as it is, but converts None, which is its default for --help."""
+    if flag is not None:
+        flag.default = False
+    return flag
+
+
+def add_shortcuts(command: Any) -> None:
+    """Let each parameter of a built command try `convert` first."""
+    declared = signature(command.callback).parameters
+    for parameter in command.params:
+        annotation = declared[parameter.name].annotation
+        if len(getattr(annotation, "__metadata__", ())) == 1:
+            parameter.process_value = _shortcut(parameter, *get_args(annotation))
+
+
+def _shortcut(parameter: Any, kind: Any, settings: Any) -> Callable[[Any, Any], Any]:
+    process_value = parameter.process_value
+    if get_origin(kind) in {Union, UnionType}:
+        [kind] = (each for each in get_args(kind) if each is not NoneType)
+
+    def process(context: Any, value: Any) -> Any:
+        if parameter.required and value in (None, (), []):
+            return process_value(context, value)
+        try:
+            converted = convert(value, kind, settings)
+        except (ValueError, typer.BadParameter):
+            return process_value(context, value)
+        if parameter.callback is None:
+            return converted
+        return parameter.callback(context, parameter, converted)
+
+    return process
+
+
+def convert(value: Any, kind: Any, settings: Any) -> Any:
+    """Raises: ValueError or typer.BadParameter for a value that typer has to convert or refuse."""
+    if get_origin(kind) is list and isinstance(value, list | tuple | None):
+        [item] = get_args(kind)
+        return () if value is None else [convert(each, item, settings) for each in value]
+    if value is None:
+        return None
+    if settings.parser is not None:
+        return settings.parser(value)
+    if kind in {str, bool} and type(value) is kind:
+        return value
+    text = str(value)
+    if kind is int and text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX:
+        number = int(text)
+        is_too_low = settings.min is not None and number < settings.min
+        is_too_high = settings.max is not None and number > settings.max
+        if not (is_too_low or is_too_high):
+            return number
+    raise ValueError(value)
