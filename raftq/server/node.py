@@ -33,30 +33,34 @@ from raftq.queue.effects import Available, DeadLettered, Effect, Ended, Expired,
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.access.control import AccessControl
 from raftq.server.access.forwarding import ForwardingAccess
-from raftq.server.admin import keys, message_states
+from raftq.server.admin import (
+    cluster,
+    federation,
+    group_operations,
+    growth,
+    keys,
+    message_states,
+    messages,
+    offsets,
+    sessions,
+)
 from raftq.server.admin.abandon import AbandonOperation
-from raftq.server.admin.cluster import ClusterOperations
-from raftq.server.admin.fan_out import FanOut
-from raftq.server.admin.federation import FederationOperations
-from raftq.server.admin.group_operations import GroupOperations
-from raftq.server.admin.growth import QueueGrowth
+from raftq.server.admin.describe import DescribeOperation
+from raftq.server.admin.group_description import GroupDescription
 from raftq.server.admin.join import JoinOperation
 from raftq.server.admin.log_export import LogExport
-from raftq.server.admin.messages import MessageOperations
 from raftq.server.admin.metadata_proposer import MetadataProposer
-from raftq.server.admin.offsets import OffsetOperations
-from raftq.server.admin.old_receivers import OldReceivers
 from raftq.server.admin.partition_export import PartitionExport
 from raftq.server.admin.partition_import import PartitionImport
 from raftq.server.admin.partition_moves import PartitionMoveOperations
 from raftq.server.admin.queue_stats import QueueStatsOperation
 from raftq.server.admin.queues import QueueOperations
 from raftq.server.admin.scaling import ScalingOperations
-from raftq.server.admin.sessions import SessionOperations
 from raftq.server.admin.status import StatusOperations
 from raftq.server.admin.why import WhyOperation
 from raftq.server.backup.catalog import BackupCatalog
 from raftq.server.backup.cuts import BackupCuts
+from raftq.server.compat.old_clients import OldClients
 from raftq.server.context import NodeConfig, NodeContext
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.disk_pressure import DiskPressure
@@ -85,6 +89,7 @@ from raftq.server.listener import ClientListener
 from raftq.server.metadata_view import MetadataView
 from raftq.server.replicas import recover
 from raftq.server.replicas.store import ReplicaStore
+from raftq.server.routing.announcements import LeaderAnnouncements
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.router import Router
@@ -93,9 +98,21 @@ from raftq.server.standby.partitions import StandbyPartitions
 from raftq.server.standby.queues import StandbyQueues
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
-from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
+
+_HANDLER_MODULES = (
+    cluster,
+    federation,
+    group_operations,
+    growth,
+    keys,
+    message_states,
+    messages,
+    offsets,
+    sessions,
+)
+"""Their handlers are plain functions, which need only their call."""
 
 
 class Node:
@@ -168,7 +185,8 @@ class Node:
         calls = self.calls = Calls(context, router)
         dispatcher = self.dispatcher = OperationDispatcher(context, router, calls)
         operations = self.operations = dispatcher.callbacks
-        operations.register(ops.LEADERS, router.leaders.handle)
+        add = dispatcher.add
+        add(LeaderAnnouncements(context, calls))
         self.replicas = ReplicaStore(context, observer=self)
         stats = self.stats = NodeStats(context, router.leaders.announced)
         health = self.health = GroupHealth(context, router, calls)
@@ -210,33 +228,20 @@ class Node:
         )
         dispatcher.add(QueueHistoryController(context, router, calls))
 
-        fan_out = FanOut(router)
-        self.metadata_proposer = MetadataProposer(context, router, operations, dispatcher.changes)
+        self.metadata_proposer = MetadataProposer(context, router, dispatcher.changes)
         self.log_export = LogExport(context, router, operations)
-        self.growth = QueueGrowth(context, router, operations, stats.old_clients)
-        QueueOperations(context, router, operations, self.metadata_proposer, self.growth, health)
-        ClusterOperations(context, router, operations, self.metadata_proposer)
-        FederationOperations(context, router, operations, self.metadata_proposer)
-        ScalingOperations(
-            context, router, operations, self.metadata_proposer, self.controller, health, moves
-        )
-        AbandonOperation(
-            context, router, operations, self.metadata_proposer, self.controller, survey
-        )
-        self.join = JoinOperation(
-            context, router, operations, self.metadata_proposer, self.membership
-        )
-        StatusOperations(context, router, operations, stats, self.replicas, health)
-        SessionOperations(context, router, operations)
-        MessageOperations(context, router, operations, fan_out, stats)
-        dispatcher.add(message_states)
-        dispatcher.add(keys)
-        OffsetOperations(context, operations, fan_out)
-        QueueStatsOperation(context, router, operations, stats)
-        WhyOperation(context, router, operations, stats, health)
-        GroupOperations(
-            context, router, operations, stats, self.receive_handler, self.dead_letter_forwarder
-        )
+        for module in _HANDLER_MODULES:
+            add(module)
+        growth.QueueGrowth(context, router, calls)
+        add(QueueOperations(health, add(OldClients(stats.old_clients, stats.old_receivers))))
+        add(ScalingOperations(self.controller, health, moves))
+        add(AbandonOperation(self.controller, survey))
+        self.join = add(JoinOperation(context, router, self.membership))
+        add(StatusOperations(context, router, stats, self.replicas, health))
+        add(DescribeOperation(stats))
+        add(GroupDescription(stats, self.receive_handler, self.dead_letter_forwarder))
+        add(QueueStatsOperation(stats))
+        add(WhyOperation(stats, health))
 
         self._build_moves(context)
 
@@ -265,7 +270,6 @@ class Node:
         StandbyQueues(context, router, operations, self.metadata_proposer)
         control, mover = self.move_control, self.partition_mover
         PartitionMoveOperations(context, router, operations, self.metadata_proposer, control, mover)
-        OldReceivers(context, operations, self.stats.old_receivers)
 
     @property
     def stopped(self) -> bool:

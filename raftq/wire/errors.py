@@ -42,6 +42,8 @@ class Moved(Exception):
 
 
 WireError = RaftqError | NotLeader | Moved
+WIRE_ERRORS = (RaftqError, NotLeader, Moved)
+"""The same, for `except`."""
 
 
 def encode_error(error: WireError, reword: Callable[[str], str] = str) -> bytes:

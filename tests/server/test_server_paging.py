@@ -20,8 +20,8 @@ pytestmark = pytest.mark.sampled
 def world(monkeypatch):
     for name, size in {
         "queues.PAGE_BYTES": 1_000,
-        "messages.PAGE_SUBSCRIPTIONS": 5,
-        "group_operations.PAGE_SUBSCRIPTIONS": 3,
+        "describe.PAGE_SUBSCRIPTIONS": 5,
+        "group_description.PAGE_SUBSCRIPTIONS": 3,
         "queue_stats.PAGE_SUBSCRIPTIONS": 2,
         "offsets.PAGE_CURSOR_PARTITIONS": 3,
         "status.PAGE_GROUPS": 2,
@@ -75,7 +75,7 @@ def test_why_fetches_only_the_subscription_in_question(world, monkeypatch):
     for number in range(12):
         admin.control(do="subscribe", name="wide", subscription=f"s{number}", start="earliest")
     world.call(lambda c: c.send_many("wide", [b"x"] * 7))
-    monkeypatch.setattr("raftq.server.admin.fan_out.MAX_ANSWER_BYTES", 2_000)
+    monkeypatch.setattr("raftq.server.routing.calls.MAX_ANSWER_BYTES", 2_000)
     [reason] = admin.control(do="why", name="wide", subscription="s3")["reasons"]
     assert reason["facts"].get("ready") == 7
     with pytest.raises(InvalidArgument, match="only default, s0, s1"):

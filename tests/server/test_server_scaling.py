@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter
 from math import ceil
-from unittest.mock import Mock
 
 import pytest
 from server_world import CLIENT_PORT, PEER_PORT, World
@@ -316,7 +315,7 @@ def test_a_node_that_missed_a_join_learns_of_the_new_leader(three):
 def test_a_withdrawn_announcement_does_not_hide_another_leader(late_term):
     leaders = LeaderDirectory(None)
     for node, groups in (("n3", [[6, 3, []]]), ("n5", [[6, late_term, []]]), ("n5", [])):
-        leaders.handle(Mock(), {"node": node, "groups": groups})
+        leaders.replace(node, groups)
     assert leaders.announced(6).node == "n3"
 
 

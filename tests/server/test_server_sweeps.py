@@ -11,9 +11,11 @@ from raftq.errors import InvalidArgument, QueueFull, RaftqError
 from raftq.limits import FEATURE_LEVEL
 from raftq.queue.administration import operations
 from raftq.queue.administration import sweeps as steps
+from raftq.queue.commands.reader import decode
 from raftq.queue.producing import admit
 from raftq.queue.state import sweeps
-from raftq.server.admin import fan_out, queues, reasons, sweep
+from raftq.server.admin import queues, reasons, sweep
+from raftq.server.routing.calls import Calls
 from raftq.wire.errors import NotLeader
 
 pytestmark = pytest.mark.slow
@@ -196,17 +198,19 @@ def test_a_refused_redrive_says_whether_it_did_anything(world, is_partial, outco
 
 @pytest.mark.parametrize("in_steps", [False, True])
 def test_a_purge_that_misses_a_partition_has_an_unknown_outcome(world, monkeypatch, in_steps):
-    send_each = fan_out.send_each
+    send = Calls.send
 
-    def without_last_leader(router, parts, on_reply):
-        send_each(router, parts[:-1], on_reply)
-        on_reply(len(parts) - 1, NotLeader(None))
+    def without_last_leader(self, fields, done=lambda _: None, *, node=None):
+        if "header" in fields and decode(fields["header"]).partition == 1:
+            done(NotLeader(None))
+        else:
+            send(self, fields, done, node=node)
 
     async def scenario(client):
         await client.create_queue("jobs", partitions=2)
         await client.send_many("jobs", [b"x"] * 20, keys=[b"%d" % at for at in range(20)])
         with monkeypatch.context() as patch:
-            patch.setattr(sweep if in_steps else fan_out, "send_each", without_last_leader)
+            patch.setattr(Calls, "send", without_last_leader)
             patch.setattr(sweep, "_RETRY_MICROS", 0)
             if not in_steps:
                 patch.setattr(levels, "SWEEPS", levels.Rule(FEATURE_LEVEL + 1, "sweeps"))

@@ -1,100 +1,49 @@
 """`abandon_groups`: gives up queue groups of which no replica survives, and restarts them empty."""
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 
-from raftq import levels
-from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument
 from raftq.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition
-from raftq.metadata import Group, MetadataMachine, encode
+from raftq.metadata import Group, MetadataMachine
 from raftq.metadata.commands import AbandonGroup
 from raftq.metadata.lost_moves import returns_to_source
 from raftq.placement.plan import plan_replicas
-from raftq.server.admin.metadata_proposer import MetadataProposer
-from raftq.server.context import NodeContext
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.planning import ClusterView
 from raftq.server.controller.survey import Copy, Findings, ReplicaSurvey
-from raftq.server.routing.answering import answer_map, answer_with
-from raftq.server.routing.eager import EagerTasks
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _WORKS = "it has a quorum"
 
 
+@dataclass
 class AbandonOperation:
-    """Served by the metadata leader."""
+    """Decides by a survey of all linked nodes."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        proposer: MetadataProposer,
-        controller: ClusterController,
-        survey: ReplicaSurvey,
-    ) -> None:
-        self._context = context
-        self._router = router
-        self._proposer = proposer
-        self._controller = controller
-        self._survey = survey
-        operations.register(ops.ABANDON_GROUPS, self._serve)
+    controller: ClusterController
+    survey: ReplicaSurvey
 
-    def _serve(self, request: Request[ops.Abandoned], fields: ops.Abandon) -> None:
-        if self._router.leading(METADATA_GROUP) is None:
-            self._router.forward(request, METADATA_GROUP)
-            return
-        machine = self._router.metadata()
-        self._check_level(machine)
+    @serves(ops.ABANDON_GROUPS)
+    async def _abandon(self, call: ServerCall, fields: ops.Abandon) -> ops.Abandoned:
+        machine, named = call.metadata, fields["groups"]
         lost = _declared_lost(machine, fields.get("lost") or "")
-        named = fields["groups"]
         if named:
             records = _named_groups(machine, named)
         else:
-            leaders = self._controller.view(machine).leaders
+            leaders = self.controller.view(machine).leaders
             led = [group for group, leader in leaders.items() if leader.node not in lost]
             records = [g for g in machine.groups() if g.group and g.group not in led]
-
-        async def serve() -> None:
-            findings = await self._survey.run([record.group for record in records], closed=True)
-            try:
-                view = self._controller.view(machine)
-                chosen, kept = _choose(machine, records, findings, lost, is_named=bool(named))
-                commands = _commands(view, chosen)
-                response = _response(machine, commands, kept)
-                self._commit(request, [] if fields.get("dry_run") else commands, response)
-            except RaftqError as error:
-                request.fail(error)
-
-        EagerTasks(self._context.loop).run(serve())
-
-    def _check_level(self, machine: MetadataMachine) -> None:
-        if levels.ABANDONED_GROUPS.at(machine.level):
-            return
-        supported = self._context.host.levels.supported()
-        rule = levels.ABANDONED_GROUPS
-        if behind := [name for name, level in supported.items() if not rule.at(level or 0)]:
-            raise UnsupportedVersion(
-                f"{rule.requirement}, which waits for "
-                f"{', '.join(behind)}; upgrade every node, and replace those that are lost"
-            )
-        raise Busy("the feature level is being activated", retry_after=0.1)
-
-    def _commit(
-        self,
-        request: Request[ops.Abandoned],
-        commands: Sequence[AbandonGroup],
-        response: ops.Abandoned,
-    ) -> None:
-        if commands:
-            rest = answer_with(request, lambda *_: self._commit(request, commands[1:], response))
-            self._proposer.propose(request, encode(commands[0]), rest)
-        else:
-            leader = self._context.host.groups[METADATA_GROUP]
-            leader.read(answer_map(request, lambda _: response))
+        findings = await self.survey.run([record.group for record in records], closed=True)
+        chosen, kept = _choose(machine, records, findings, lost, is_named=bool(named))
+        commands = _commands(self.controller.view(machine), chosen)
+        response = _response(machine, commands, kept)
+        for command in () if fields.get("dry_run") else commands:
+            await call.change(command)
+        await call.read()
+        return response
 
 
 def _declared_lost(machine: MetadataMachine, names: str) -> set[str]:

@@ -9,17 +9,15 @@ from raftq.errors import Busy, ClusterMismatch, InvalidArgument, RaftqError, Uns
 from raftq.host.copies import rival
 from raftq.host.roster import adoption, encode_roster, removal_text
 from raftq.ids import METADATA_GROUP
-from raftq.metadata import JoinNode, encode
+from raftq.metadata import JoinNode
 from raftq.observability.logs import logger
 from raftq.server.admin.discovery import Connect, Discovery
-from raftq.server.admin.metadata_proposer import MetadataProposer
-from raftq.server.admin.scaling import check_level
+from raftq.server.admin.scaling import check_started
 from raftq.server.context import NodeContext
 from raftq.server.controller.members import MembershipController
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 from raftq.wire.handshake import pack_history, unpack_history
 
@@ -39,24 +37,15 @@ Send = Callable[[ops.Join, float], Awaitable[ops.Joined]]
 class JoinOperation:
     """A repeated request gets the same response, so either end may crash at any point."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        proposer: MetadataProposer,
-        members: MembershipController,
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, members: MembershipController) -> None:
         self._context = context
         self._router = router
-        self._proposer = proposer
         self._members = members
         self._joining: asyncio.Task[None] | None = None
         self._is_wiped = False
-        operations.register(ops.JOIN_NODE, self._serve)
-        context.events.closed.listen(self.stop)
+        context.events.closed.listen(self._stop)
 
-    def stop(self) -> None:
+    def _stop(self) -> None:
         if self._joining is not None:
             self._joining.cancel()
 
@@ -165,8 +154,9 @@ class JoinOperation:
         elif host.identity.state == "active":
             self._members.learn(response)
 
-    def _serve(self, request: Request[ops.Joined], fields: ops.Join) -> None:
-        check_level(self._context)
+    @serves(ops.JOIN_NODE)
+    async def _serve(self, call: ServerCall, fields: ops.Join) -> ops.Joined:
+        check_started(call)
         identity, name = self._context.host.identity, fields["name"]
         if fields["cluster"] not in ("", f"{identity.cluster:032x}"):
             raise ClusterMismatch(
@@ -186,23 +176,18 @@ class JoinOperation:
             self._context.host.guard.check_history(name, fields["incarnation"], history)
         address = (fields["host"], fields["port"])
         holder = next((m for m in identity.members if (m.host, m.port) == address), None)
-        if holder is not None and (holder.name, holder.incarnation) == (
-            name,
-            fields["incarnation"],
-        ):
-            # Respond without a quorum, which may depend on the caller.
-            request.answer_map(self._response(fields))
-        elif self._router.leading(METADATA_GROUP) is None:
-            self._router.forward(request, METADATA_GROUP)
-        elif holder is not None and holder.name != name:
+        if holder and holder.name == name and holder.incarnation == fields["incarnation"]:
+            return self._response(fields)  # Without a quorum, which may depend on the caller.
+        call.lead(METADATA_GROUP)
+        if holder is not None and holder.name != name:
             raise InvalidArgument(
                 f"node {holder.name!r} already has the peer address {holder.host}:{holder.port}"
             )
-        elif self._awaits_replacement(fields, is_same_address=holder is not None):
+        if self._awaits_replacement(fields, is_same_address=holder is not None):
             self._context.host.links.note_candidate(name, fields["incarnation"])
-            request.answer_map({"waiting": True})
-        else:
-            self._propose(request, fields)
+            return {"waiting": True}
+        await call.change(self._command(fields))
+        return self._response(fields)
 
     def _awaits_replacement(self, fields: ops.Join, *, is_same_address: bool) -> bool:
         """Whether an empty node has the name of a member that is gone."""
@@ -217,7 +202,7 @@ class JoinOperation:
             and (is_same_address or not is_running)
         )
 
-    def _propose(self, request: Request, fields: ops.Join) -> None:
+    def _command(self, fields: ops.Join) -> JoinNode:
         name, host = fields["name"], self._context.host
         known = self._router.metadata().node(name)
         if fields["cluster"] and known is None:
@@ -228,15 +213,13 @@ class JoinOperation:
                 f"node {name!r} is already running at another address; never start a copy of a "
                 "data directory"
             )
-        command = JoinNode(
+        return JoinNode(
             name=name,
             incarnation=fields["incarnation"],
             host=fields["host"],
             port=fields["port"],
             labels=fields["labels"],
         )
-        done = answer_map(request, lambda _: self._response(fields))
-        self._proposer.propose(request, encode(command), done)
 
     def _response(self, fields: ops.Join) -> ops.Joined:
         identity = self._members.current(self._router.metadata())

@@ -14,8 +14,8 @@ from raftq.limits import MAX_ADOPTED_MESSAGES, MIB
 from raftq.queue.administration.queries import largest_keys
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
-from raftq.server.admin.fan_out import by_group
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.fan_out import by_group
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import check_available, hosted
 from raftq.wire import operations as ops

@@ -15,7 +15,6 @@ _HELD: Final = ("ready", "delayed", "in_flight", "dead")
 
 @serves(ops.MESSAGE_STATES)
 async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops.MessageStates:
-    assert call.partition is not None, "the request names it"
     machine, (queue, number), name = call.machine, call.partition, fields["subscription"]
     partition = next((each for each in machine.partitions_of(queue) if each.number == number), None)
     if partition is None:

@@ -9,18 +9,17 @@ the leader of group 0 waits until the queue's state in the metadata shows that.
 
 from collections.abc import Callable
 
-from raftq.errors import Busy, ProtocolError, RaftqError
+from raftq.errors import Busy, RaftqError
 from raftq.host import Done, Group, LogPosition
 from raftq.host.delays.monitor import Timeout
 from raftq.ids import METADATA_GROUP
 from raftq.metadata import QueueReply
 from raftq.server.context import NodeContext
-from raftq.server.routing.answering import answer_map, answer_with
+from raftq.server.routing.answering import answer_with
 from raftq.server.routing.metadata_changes import ChangeFilter
-from raftq.server.routing.operations import Fields, OperationHandler, Operations
+from raftq.server.routing.operations import Fields, OperationHandler
 from raftq.server.routing.request import Reply, Request
 from raftq.server.routing.router import Router
-from raftq.wire import operations as ops
 
 _WAIT_SECONDS = 2.0
 """How long a request waits for its change to take effect before it fails with Busy, at least."""
@@ -37,9 +36,7 @@ Waiter = Callable[[], bool]
 class MetadataProposer:
     """Holds the requests that wait for a metadata change."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, operations: Operations, changes: ChangeFilter
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, changes: ChangeFilter) -> None:
         self._context = context
         self._router = router
         self._filter = changes
@@ -47,13 +44,6 @@ class MetadataProposer:
         context.events.deposed.listen(self.deposed)
         context.events.closed.listen(self.stop)
         self._waiters: list[tuple[Request, Waiter, Timeout]] = []
-        operations.register(ops.PROPOSE_METADATA, self._propose_metadata)
-
-    def _propose_metadata(self, request: Request[ops.Empty], fields: ops.Proposal) -> None:
-        command = fields["command"]
-        if type(command) is not bytes:
-            raise ProtocolError("propose_metadata needs the bytes of a command")
-        self.propose(request, command, answer_map(request, lambda _: {}))
 
     def propose(self, request: Request, header: bytes, done: Done) -> None:
         group = self._router.leading(METADATA_GROUP)

@@ -1,5 +1,6 @@
-"""Operations on offsets: lookup by time, subscriptions, cursors and cancellation (see `fan_out.py`)."""
+"""Operations on offsets: lookup by time, subscriptions, cursors and cancellation."""
 
+from functools import partial
 from typing import Any
 
 from raftq.errors import OffsetOutOfRange
@@ -7,160 +8,113 @@ from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
-from raftq.server.admin.fan_out import SESSIONLESS, FanOut, by_group
 from raftq.server.admin.paging import PAGE_CURSOR_PARTITIONS
-from raftq.server.context import NodeContext
+from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.wire import control
+from raftq.server.routing.fan_out import SESSIONLESS, by_group, each_partition
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 
-class OffsetOperations:
-    """Handles operations on subscriptions, cursors and single offsets."""
+@serves(ops.OFFSETS_AT)
+async def _offsets_at(call: ServerCall, fields: ops.FindOffsets) -> ops.FoundOffsets:
+    rows = await _find_offsets(call, call.queue(fields["name"]), fields["time"])
+    return {"offsets": [row[:3] for row in rows]}
 
-    def __init__(self, context: NodeContext, operations: Operations, fan_out: FanOut) -> None:
-        self._context = context
-        self._fan_out = fan_out
-        operations.register(ops.SUBSCRIBE, self._subscribe)
-        operations.register(ops.UNSUBSCRIBE, self._unsubscribe)
-        operations.register(ops.CANCEL, self._cancel)
-        operations.register(ops.OFFSETS_AT, self._offsets_at)
-        operations.register(ops.CURSORS, self._cursors)
-        operations.register(ops.COMMIT_CURSOR, self._commit_cursor)
-        operations.register(ops.DROP_CURSOR, self._drop_cursor)
 
-    def _offsets_at(self, request: Request[ops.FoundOffsets], fields: ops.FindOffsets) -> None:
-        queue = self._context.metadata.queue(fields["name"])
-        parts = [ops.GROUP_OFFSETS_AT(**part, time=fields["time"]) for part in by_group(queue)]
-        self._fan_out.respond(
-            request, parts, lambda replies: {"offsets": [row[:3] for row in offsets_in(replies)]}
-        )
+async def _find_offsets(call: ServerCall, queue: Queue, time: int) -> list[ops.GroupOffset]:
+    parts = [ops.GROUP_OFFSETS_AT(**part, time=time) for part in by_group(queue)]
+    return sorted(row for reply in await call.cluster.gather(parts) for row in reply["offsets"])
 
-    def _subscribe(self, request: Request[ops.Empty], fields: ops.Subscribe) -> None:
-        queue = self._context.metadata.queue(fields["name"])
-        name = control.check_subscription(fields["subscription"])
 
-        def propose(starts: list[Any]) -> None:
-            self._fan_out.each_partition(
-                request,
-                queue,
-                lambda queue, partition: commands.encode_subscribe(
-                    *SESSIONLESS,
-                    queue=queue,
-                    partition=partition,
-                    subscription=name,
-                    start=starts[partition],
-                    expires_us=fields.get("expires_after") or 0,
-                ),
-                lambda _: {},
-            )
+@serves(ops.SUBSCRIBE)
+async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
+    queue, name, start = call.queue(fields["name"]), fields["subscription"], fields["start"]
+    starts: list[Any] = [start] * len(queue.groups)
+    if isinstance(start, dict):
+        # The first offset may advance before the command applies, so propose "earliest".
+        rows = await _find_offsets(call, queue, start["time"])
+        starts = ["earliest" if is_earliest else offset for _, offset, _, is_earliest in rows]
+    elif isinstance(start, int):
+        # Check first: if one partition refused, the others would keep the subscription.
+        replies = await call.cluster.gather([ops.GROUP_DESCRIBE(**p) for p in by_group(queue)])
+        _check_start(queue, name, start, [row for each in replies for row in each["partitions"]])
 
-        start = fields["start"]
-        if isinstance(start, dict):
-            parts = [ops.GROUP_OFFSETS_AT(**part, time=start["time"]) for part in by_group(queue)]
-            # The first offset may advance before the command applies, so propose "earliest".
-            self._fan_out.gather(
-                request,
-                parts,
-                lambda replies: propose(
-                    [
-                        "earliest" if is_earliest else offset
-                        for _, offset, _, is_earliest in offsets_in(replies)
-                    ]
-                ),
-            )
-        elif isinstance(start, int):
-
-            def checked(replies: list[ops.GroupPart]) -> None:
-                # Check first: if one partition refused, the others would keep the subscription.
-                _check_start(
-                    queue, name, start, [row for each in replies for row in each["partitions"]]
-                )
-                propose([start] * len(queue.groups))
-
-            self._fan_out.gather(
-                request, [ops.GROUP_DESCRIBE(**part) for part in by_group(queue)], checked
-            )
-        else:
-            propose([start] * len(queue.groups))
-
-    def _unsubscribe(self, request: Request[ops.Empty], fields: ops.OfSubscription) -> None:
-        queue = self._context.metadata.queue(fields["name"])
-        self._fan_out.each_partition(
-            request,
-            queue,
-            lambda queue, partition: commands.encode_unsubscribe(
-                *SESSIONLESS,
-                queue=queue,
-                partition=partition,
-                subscription=fields["subscription"],
-            ),
-            lambda _: {},
-        )
-
-    def _cancel(self, request: Request[ops.Cancelled], fields: ops.Cancel) -> None:
-        queue = self._context.metadata.queue(fields["name"])
-        chosen: dict[int, list[int]] = {}
-        for partition, offset in fields["offsets"]:
-            chosen.setdefault(partition, []).append(offset)
-        check_partitions(queue, chosen)
-        parts = [
-            ops.GROUP_PROPOSE(
-                group=queue.groups[partition],
-                header=encode_cancel(
-                    *SESSIONLESS, queue=queue.queue, partition=Partition(partition), offsets=offsets
-                ),
-            )
-            for partition, offsets in chosen.items()
-        ]
-        self._fan_out.respond(
-            request, parts, lambda replies: {"cancelled": sum(reply["count"] for reply in replies)}
-        )
-
-    def _cursors(self, request: Request[ops.Cursors], fields: ops.GetCursors) -> None:
-        queue, after = self._context.metadata.queue(fields["name"]), fields.get("after")
-        parts, found = by_group(queue), ops.Cursors(cursors={})
-        if after is not None:
-            last = after + PAGE_CURSOR_PARTITIONS
-            found["next"] = last if last + 1 < len(queue.groups) else None
-            for part in parts:
-                part["partitions"] = [each for each in part["partitions"] if after < each <= last]
-
-        def join(replies: list[ops.GroupCursors]) -> ops.Cursors:
-            rows = [row for reply in replies for row in reply["cursors"]]
-            for partition, cursor, offset in sorted(rows):
-                found["cursors"].setdefault(cursor, []).append([partition, offset])
-            return found
-
-        self._fan_out.respond(
-            request, [ops.GROUP_CURSORS(**part) for part in parts if part["partitions"]], join
-        )
-
-    def _commit_cursor(self, request: Request[ops.Empty], fields: ops.CommitCursor) -> None:
-        queue = self._context.metadata.queue(fields["name"])
-        partition = Partition(fields["partition"])
-        check_partitions(queue, [partition])
-        header = encode_set_cursor(
+    def header(partition: Partition) -> bytes:
+        return commands.encode_subscribe(
             *SESSIONLESS,
             queue=queue.queue,
             partition=partition,
-            cursor=fields["cursor"],
-            offset=fields["offset"],
+            subscription=name,
+            start=starts[partition],
+            expires_us=fields.get("expires_after") or 0,
         )
-        part = ops.GROUP_PROPOSE(group=queue.groups[partition], header=header)
-        self._fan_out.respond(request, [part], lambda _: {})
 
-    def _drop_cursor(self, request: Request[ops.Empty], fields: ops.DropCursor) -> None:
-        self._fan_out.each_partition(
-            request,
-            self._context.metadata.queue(fields["name"]),
-            lambda queue, partition: encode_set_cursor(
-                *SESSIONLESS, queue=queue, partition=partition, cursor=fields["cursor"], offset=None
-            ),
-            lambda _: {},
-        )
+    await call.cluster.gather(each_partition(queue, header))
+    return {}
+
+
+@serves(ops.UNSUBSCRIBE)
+async def _unsubscribe(call: ServerCall, fields: ops.OfSubscription) -> ops.Empty:
+    queue, name = call.queue(fields["name"]), fields["subscription"]
+    encode = partial(
+        commands.encode_unsubscribe, *SESSIONLESS, queue=queue.queue, subscription=name
+    )
+    await call.cluster.gather(each_partition(queue, lambda number: encode(partition=number)))
+    return {}
+
+
+@serves(ops.CANCEL)
+async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
+    queue = call.queue(fields["name"])
+    chosen: dict[Partition, list[int]] = {}
+    for partition, offset in fields["offsets"]:
+        chosen.setdefault(Partition(partition), []).append(offset)
+    check_partitions(queue, chosen)
+    encode = partial(encode_cancel, *SESSIONLESS, queue=queue.queue)
+    parts = [
+        ops.GROUP_PROPOSE(group=queue.groups[at], header=encode(partition=at, offsets=offsets))
+        for at, offsets in chosen.items()
+    ]
+    return {"cancelled": sum(reply["count"] for reply in await call.cluster.gather(parts))}
+
+
+@serves(ops.CURSORS)
+async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
+    queue, after = call.queue(fields["name"]), fields.get("after")
+    parts, found = by_group(queue), ops.Cursors(cursors={})
+    if after is not None:
+        last = after + PAGE_CURSOR_PARTITIONS
+        found["next"] = last if last + 1 < len(queue.groups) else None
+        for part in parts:
+            part["partitions"] = [each for each in part["partitions"] if after < each <= last]
+    replies = await call.cluster.gather([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]])
+    for partition, cursor, offset in sorted(row for reply in replies for row in reply["cursors"]):
+        found["cursors"].setdefault(cursor, []).append([partition, offset])
+    return found
+
+
+@serves(ops.COMMIT_CURSOR)
+async def _commit_cursor(call: ServerCall, fields: ops.CommitCursor) -> ops.Empty:
+    queue, number = call.queue(fields["name"]), Partition(fields["partition"])
+    check_partitions(queue, [number])
+    header = _set_cursor(queue, fields["cursor"], fields["offset"], number)
+    await call.cluster.gather([ops.GROUP_PROPOSE(group=queue.groups[number], header=header)])
+    return {}
+
+
+@serves(ops.DROP_CURSOR)
+async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
+    queue = call.queue(fields["name"])
+    header = partial(_set_cursor, queue, fields["cursor"], None)
+    await call.cluster.gather(each_partition(queue, header))
+    return {}
+
+
+def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: Partition) -> bytes:
+    return encode_set_cursor(
+        *SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset
+    )
 
 
 def _check_start(
@@ -175,7 +129,3 @@ def _check_start(
                 f"{end}: a subscription cannot start at {start} in every partition; use a "
                 "time, 'earliest' or 'latest'"
             )
-
-
-def offsets_in(replies: list[ops.GroupOffsets]) -> list[ops.GroupOffset]:
-    return sorted(row for reply in replies for row in reply["offsets"])

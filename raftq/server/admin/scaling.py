@@ -1,126 +1,72 @@
 """Operations that rebalance, drain and remove, and that preview their effect."""
 
-from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
 
 from raftq import levels
-from raftq.errors import Busy, InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId
-from raftq.metadata import Command, ConfigureCluster, DrainNode, MetadataMachine, Node, encode
+from raftq.metadata import Command, ConfigureCluster, DrainNode, MetadataMachine, Node
 from raftq.metadata.commands import ReportRebalance, StartRebalance
 from raftq.metadata.records import Departure
 from raftq.placement.partitions import Bundle, Relocation
-from raftq.server.admin.metadata_proposer import MetadataProposer
-from raftq.server.context import NodeContext
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.move_control import MoveControl
 from raftq.server.controller.planning import ClusterView, impact, obstacle, plan
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.eager import EagerTasks
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.executors import require
 from raftq.server.routing.leaders import voter_nodes
-from raftq.server.routing.operations import Fields, OperationHandler, Operations
-from raftq.server.routing.request import Reply, Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.quorums import Survey
 from raftq.wire import operations as ops
 
-Decision = tuple[Command | None, Reply]
-"""What to commit, unless it is a dry run, and the response."""
-Decide = Callable[[MetadataMachine, ClusterView, Fields], Decision[Reply]]
 
-
-def check_level(context: NodeContext) -> None:
-    """Raises: UnsupportedVersion, or Busy while the level is being activated."""
-    identity, machine = context.host.identity, context.metadata.machine
-    if identity.state == "active" and not levels.SCALING.at(identity.level):
-        raise UnsupportedVersion(
-            f"{levels.SCALING.requirement}; upgrade every node and remove --max-feature-level"
-        )
-    if machine is None or not levels.SCALING.at(machine.level) or len(machine.groups()) < 2:
+def check_started(call: ServerCall) -> None:
+    """Raises: Busy until the cluster has its first queue group."""
+    if len(call.metadata.groups()) < 2:
         raise Busy("the cluster is still starting", retry_after=0.1)
 
 
+@dataclass
 class ScalingOperations:
-    """All but `transfer_leader` are served by the metadata leader."""
+    """Each plans with the controller's view, and responds with the steps that will follow."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        proposer: MetadataProposer,
-        controller: ClusterController,
-        health: GroupHealth,
-        moves: MoveControl,
-    ) -> None:
-        self._moves = moves
-        self._health = health
-        self._context = context
-        self._router = router
-        self._proposer = proposer
-        self._controller = controller
-        operations.register(ops.REBALANCE, self._rebalance)
-        operations.register(ops.DRAIN_NODE, self._decided(_drain))
-        operations.register(ops.REMOVE_NODE, self._decided(_remove))
-        operations.register(ops.CONFIGURE_CLUSTER, self._decided(_configure))
-        operations.register(ops.CLUSTER_PROGRESS, self._decided(self._progress))
-        operations.register(ops.WHAT_IF, self._what_if)
-        operations.register(ops.TRANSFER_LEADER, self._transfer)
+    controller: ClusterController
+    health: GroupHealth
+    moves: MoveControl
 
-    def _decided(self, decide: Decide[Fields, Reply]) -> OperationHandler[Reply, Fields]:
-        return partial(self._serve, decide)
+    def _view(self, call: ServerCall) -> ClusterView:
+        check_started(call)
+        return self.controller.view(call.metadata)
 
-    def _serve(
-        self, decide: Decide[Fields, Reply], request: Request[Reply], fields: Fields
-    ) -> None:
-        check_level(self._context)
-        leader = self._router.leading(METADATA_GROUP)
-        if leader is None:
-            self._router.forward(request, METADATA_GROUP)
-            return
-        machine = self._router.metadata()
-        command, response = decide(machine, self._controller.view(machine), fields)
-        done = answer_map(request, lambda _: response)
-        if command is None or fields.get("dry_run"):
-            leader.read(done)
-        else:
-            self._proposer.propose(request, encode(command), done)
-
-    def _rebalance(self, request: Request[ops.RebalancePlan], fields: ops.Rebalance) -> None:
-        check_level(self._context)
-        if self._router.leading(METADATA_GROUP) is None or not levels.PARTITION_MOVES.at(
-            self._router.metadata().level
-        ):
-            self._serve(_rebalance_replicas, request, fields)
-        elif fields.get("cancel"):
-            self._serve(_cancel_rebalance, request, fields)
-        else:
-            self._moves.serve(request, self._rebalance_all(request, fields))
-
-    async def _rebalance_all(
-        self, request: Request[ops.RebalancePlan], fields: ops.Rebalance
-    ) -> None:
-        """The partition moves are a forecast: they are planned again once the replicas are in place."""
-        machine, force = self._router.metadata(), bool(fields.get("force"))
-        view = self._controller.view(machine)
+    @serves(ops.REBALANCE)
+    async def _rebalance(self, call: ServerCall, fields: ops.Rebalance) -> ops.RebalancePlan:
+        view, machine, force = self._view(call), call.metadata, bool(fields.get("force"))
+        if force or fields.get("cancel"):
+            require(call.context, levels.PARTITION_MOVES, machine.level)
+        if fields.get("cancel"):
+            problems = ("it was cancelled on request",)
+            report = ReportRebalance(machine.rebalance.number, problems, is_finished=True)
+            await _commit(call, report, fields)
+            return {"steps": []}
         steps = _steps(view, balance=True)
+        if not levels.PARTITION_MOVES.at(machine.level):
+            await _commit(call, ConfigureCluster(rebalancing=True), fields)
+            return {"steps": steps}
+        # The partition moves are a forecast: they are planned again once the replicas are in place.
         groups = {g.group: g.planned_nodes for g in view.groups.values() if g.is_on_ring}
         for step in steps:
             is_new = step["group"] not in view.groups
             if is_new or (step["action"] == "move" and step["group"] in groups):
                 groups[step["group"]] = tuple(step["after"])
-        planned = await self._moves.spreader.plan(groups, force=force)
+        planned = await self.moves.spreader.plan(groups, force=force)
         steps += self._partition_steps(machine, planned.moves, groups)
-        response: ops.RebalancePlan = {
-            "steps": steps,
-            "notes": planned.notes,
-            "problems": planned.problems,
-        }
-        self._serve(lambda *_: (StartRebalance(force), response), request, fields)
+        await _commit(call, StartRebalance(force), fields)
+        return {"steps": steps, "notes": planned.notes, "problems": planned.problems}
 
     def _partition_steps(
         self,
@@ -134,7 +80,7 @@ class ScalingOperations:
                 Bundle(tuple((p.queue, p.partition) for p in row.parts), row.parts[0].source),
                 row.parts[0].target,
             )
-            for row in self._moves.watch.running()
+            for row in self.moves.watch.running()
         ]
         return [
             {
@@ -154,36 +100,46 @@ class ScalingOperations:
             for position, (bundle, target) in enumerate([*running, *waiting])
         ]
 
-    def _what_if(self, request: Request[ops.Impact], fields: ops.WhatIf) -> None:
+    @serves(ops.DRAIN_NODE)
+    async def _drain(self, call: ServerCall, fields: ops.DrainNode) -> ops.NodePlan:
+        view, node = self._view(call), _member(call.metadata, fields["name"])
+        departure = "" if fields.get("cancel") else node.departure or "drain"
+        return await _depart(call, fields, view, node, departure)
+
+    @serves(ops.REMOVE_NODE)
+    async def _remove(self, call: ServerCall, fields: ops.ChangeNode) -> ops.NodePlan:
+        view, machine, name = self._view(call), call.metadata, fields["name"]
+        if machine.node(name) is None and any(n.name == name for n in machine.removed_nodes()):
+            await call.read()
+            return {"node": name, "steps": []}
+        return await _depart(call, fields, view, _member(machine, name), "remove")
+
+    @serves(ops.CONFIGURE_CLUSTER)
+    async def _configure(self, call: ServerCall, fields: ops.Configure) -> ops.NewSettings:
+        command, response = _configured(self._view(call), fields)
+        await _commit(call, command, fields)
+        return response
+
+    @serves(ops.WHAT_IF)
+    async def _what_if(self, call: ServerCall, fields: ops.WhatIf) -> ops.Impact:
         """Queries the nodes directly, because a replica may have just lost its vote."""
+        survey = await self.health.survey()
+        call.lead(METADATA_GROUP)
+        await call.read()
+        return _impact(survey, call.metadata, self._view(call), fields)
 
-        async def serve() -> None:
-            survey = await self._health.survey()
-            try:
-                self._serve(partial(_what_if, survey), request, fields)
-            except RaftqError as error:
-                request.fail(error)
-
-        check_level(self._context)
-        if self._router.leading(METADATA_GROUP) is None:
-            self._router.forward(request, METADATA_GROUP)
-        else:
-            EagerTasks(self._context.loop).run(serve())
-
-    def _progress(
-        self, machine: MetadataMachine, view: ClusterView, _fields: ops.Empty
-    ) -> Decision[ops.ClusterProgress]:
-        leader = self._context.host.groups[METADATA_GROUP]
-        departing = {}
+    @serves(ops.CLUSTER_PROGRESS)
+    async def _progress(self, call: ServerCall, _fields: ops.Empty) -> ops.ClusterProgress:
+        view, machine, departing = self._view(call), call.metadata, {}
         for node in machine.nodes():
             if node.departure == "remove":
-                reason = self._controller.removal_obstacle(view, leader, node.name)
+                reason = self.controller.removal_obstacle(view, call.group, node.name)
                 departing[node.name] = reason or "it is being removed"
             elif node.departure and _groups_on(view, node.name):
                 departing[node.name] = "it still has replicas"
         rebalancing = view.settings.rebalancing
-        moves = self._partition_steps(machine, self._moves.spreader.waiting, {})
-        return None, {
+        moves = self._partition_steps(machine, self.moves.spreader.waiting, {})
+        return {
             "steps": _steps(view, balance=rebalancing) + moves,
             "problems": list(machine.rebalance.problems),
             "rebalancing": rebalancing,
@@ -191,28 +147,35 @@ class ScalingOperations:
             "staying": [node.name for node in view.nodes if not node.is_draining],
         }
 
-    def _transfer(self, request: Request[ops.Leader], fields: ops.Transfer) -> None:
-        check_level(self._context)
+    @serves(ops.TRANSFER_LEADER)
+    async def _transfer(self, call: ServerCall, fields: ops.Transfer) -> ops.Leader:
+        check_started(call)
         number, name = fields["group"], fields["name"]
-        if self._router.metadata().group(number) is None:
+        if call.metadata.group(number) is None:
             raise InvalidArgument(f"there is no group {number}; see `raftq cluster status`")
-        group = self._router.leading(number)
-        if group is None:
-            self._router.forward(request, number)
-            return
-        own, voters = self._context.config.name, voter_nodes(group)
+        group = call.lead(number)
+        own, voters = call.context.config.name, voter_nodes(group)
         if name not in voters:
             raise InvalidArgument(
                 f"node {name!r} does not vote in group {number}; choose one of {', '.join(voters)}"
             )
         if name != own:
-            if not self._context.host.links.link(name).is_up:
+            if not call.context.host.links.link(name).is_up:
                 raise InvalidArgument(f"node {name!r} is down and cannot lead group {number}")
             if not group.leadership_transfer.has_transferee_on(name):
                 raise Busy(f"node {name!r} has not caught up in group {number}", retry_after=0.2)
             if not fields.get("dry_run"):
                 group.transfer(name)
-        request.answer_map({"group": number, "leader": own})
+        return {"group": number, "leader": own}
+
+
+async def _commit(call: ServerCall, command: Command | None, fields: Mapping[str, object]) -> None:
+    """If nothing is to change, only confirm that the plan was made by the leader."""
+    if command is None or fields.get("dry_run"):
+        call.lead(METADATA_GROUP)
+        await call.read()
+    else:
+        await call.change(command)
 
 
 def _steps(view: ClusterView, *, balance: bool) -> list[ops.PlannedStep]:
@@ -246,48 +209,16 @@ def _groups_on(view: ClusterView, name: str) -> list[GroupId]:
     ]
 
 
-def _rebalance_replicas(
-    _machine: MetadataMachine, view: ClusterView, fields: ops.Rebalance
-) -> Decision[ops.RebalancePlan]:
-    if fields.get("force") or fields.get("cancel"):
-        raise UnsupportedVersion(
-            f"moving partitions needs feature level {levels.PARTITION_MOVES.level}; upgrade every node"
-        )
-    return ConfigureCluster(rebalancing=True), {"steps": _steps(view, balance=True)}
-
-
-def _cancel_rebalance(
-    machine: MetadataMachine, _view: ClusterView, _fields: ops.Rebalance
-) -> Decision[ops.RebalancePlan]:
-    problems = ("it was cancelled on request",)
-    return ReportRebalance(machine.rebalance.number, problems, is_finished=True), {"steps": []}
-
-
-def _drain(
-    machine: MetadataMachine, view: ClusterView, fields: ops.DrainNode
-) -> Decision[ops.NodePlan]:
-    node = _member(machine, fields["name"])
-    return _depart(machine, view, node, "" if fields.get("cancel") else node.departure or "drain")
-
-
-def _remove(
-    machine: MetadataMachine, view: ClusterView, fields: ops.ChangeNode
-) -> Decision[ops.NodePlan]:
-    name = fields["name"]
-    if machine.node(name) is None and any(each.name == name for each in machine.removed_nodes()):
-        return None, {"node": name, "steps": []}
-    return _depart(machine, view, _member(machine, name), "remove")
-
-
-def _depart(
-    machine: MetadataMachine, view: ClusterView, node: Node, departure: Departure
-) -> Decision[ops.NodePlan]:
+async def _depart(
+    call: ServerCall, fields: ops.ChangeNode, view: ClusterView, node: Node, departure: Departure
+) -> ops.NodePlan:
     if departure and node.is_staying:
         is_lost = departure == "remove" and node.name not in view.up
-        _check_drain(machine, view, node.name, is_lost=is_lost)
+        _check_drain(call.metadata, view, node.name, is_lost=is_lost)
     steps = _steps(view.draining(node.name, is_draining=bool(departure)), balance=False)
     command = DrainNode(name=node.name, incarnation=node.incarnation, departure=departure)
-    return command, {"node": node.name, "steps": steps}
+    await _commit(call, command, fields)
+    return {"node": node.name, "steps": steps}
 
 
 def _check_drain(machine: MetadataMachine, view: ClusterView, name: str, *, is_lost: bool) -> None:
@@ -314,9 +245,7 @@ def _check_drain(machine: MetadataMachine, view: ClusterView, name: str, *, is_l
             )
 
 
-def _configure(
-    _machine: MetadataMachine, view: ClusterView, fields: ops.Configure
-) -> Decision[ops.NewSettings]:
+def _configured(view: ClusterView, fields: ops.Configure) -> tuple[Command | None, ops.NewSettings]:
     given: dict[str, Any] = {k: v for k, v in fields.items() if k != "dry_run" and v is not None}
     factor, nodes = given.get("replication_factor", 1), sum(not n.is_draining for n in view.nodes)
     if factor not in (1, 3, 5):
@@ -342,9 +271,9 @@ def _configure(
     }
 
 
-def _what_if(
+def _impact(
     survey: Survey, machine: MetadataMachine, view: ClusterView, fields: ops.WhatIf
-) -> Decision[ops.Impact]:
+) -> ops.Impact:
     names = [_member(machine, name).name for name in fields["names"].split(",")]
     groups: list[ops.GroupImpact] = []
     for quorum in (survey.quorum(each) for each in machine.groups() if each.state == "active"):
@@ -360,7 +289,7 @@ def _what_if(
                 }
             )
     lost = {each["group"] for each in groups if not each["quorum"]}
-    return None, {
+    return {
         "nodes": names,
         "down": [node.name for node in view.nodes if not node.is_up],
         "safe": not lost,

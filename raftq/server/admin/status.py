@@ -18,16 +18,16 @@ from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level
 from raftq.server.replicas.manifest import moved_aside
 from raftq.server.replicas.store import ReplicaStore
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.eager import Signal
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
 from raftq.version import VERSION
 from raftq.wire import cbor
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 _MOVES_MAX: Final = 100
 _NODE_STATES: Final = {"": "active", "drain": "draining", "remove": "removing"}
@@ -40,7 +40,6 @@ class StatusOperations:
         self,
         context: NodeContext,
         router: Router,
-        operations: Operations,
         stats: NodeStats,
         replicas: ReplicaStore,
         health: GroupHealth,
@@ -51,20 +50,16 @@ class StatusOperations:
         self._stats = stats
         self._replicas = replicas
         self._encoded_routes: tuple[ops.Routes, bytes] | None = None
-        operations.register(ops.METADATA, self._metadata)
-        operations.register(ops.STATUS, self._status)
-        operations.register(ops.DIGEST, self._digest)
 
-    def _metadata(self, request: Request[ops.Routes], fields: ops.GetRoutes) -> None:
+    @serves(ops.METADATA)
+    async def _metadata(self, call: ServerCall, fields: ops.GetRoutes) -> ops.Routes:
         name = fields.get("queue")
-        if name is None and not fields.get("fresh"):
-            request.answer(FrameKind.CONTROLLED, self._cluster_routes())
-        elif not fields.get("fresh"):
-            request.answer_map(self._routes(name))
-        elif (group := self._router.leading(METADATA_GROUP)) is None:
-            self._router.forward(request, METADATA_GROUP)
-        else:
-            group.read(answer_map(request, lambda _: self._routes(name)))
+        if fields.get("fresh"):
+            call.lead(METADATA_GROUP)
+            await call.read()
+        elif name is None:
+            call.answer_encoded(self._cluster_routes())
+        return self._routes(name)
 
     def _cluster_routes(self) -> bytes:
         """The encoded routes without a queue. Every client polls them, and they rarely change."""
@@ -151,8 +146,9 @@ class StatusOperations:
             "state": _NODE_STATES[node.departure] if node else "joining",
         }
 
-    def _status(self, request: Request[ops.Status], fields: ops.PageRequest) -> None:
-        context = self._context
+    @serves(ops.STATUS)
+    async def _status(self, call: ServerCall, fields: ops.PageRequest) -> ops.Status:
+        context, request = self._context, call.request
         machine = context.metadata.machine
         identity = context.host.identity
         up = {*context.host.links.up(), identity.name}
@@ -197,19 +193,20 @@ class StatusOperations:
             status["rebalancing"] = machine.settings.rebalancing
         if after is not None:
             status["next"] = page[-1] if page.stop < end else None
-        request.answer_map(status)
+        return status
 
-    def _digest(self, request: Request[ops.Digest], fields: ops.GroupRequest) -> None:
+    @serves(ops.DIGEST)
+    async def _digest(self, _call: ServerCall, fields: ops.GroupRequest) -> ops.Digest:
         group = self._context.host.groups.get(fields["group"])
         if group is None:
             raise Busy(f"group {fields['group']} has no replica on this node", retry_after=1.0)
         index = group.applied_index
         chain = group.log.chain(index) or bytes(16)
-
-        def answer(digest: bytes) -> None:
-            request.answer_map({"applied_index": index, "digest": digest, "chain": chain})
-
-        group.snapshotter.digest(answer, request.fail)
+        outcome = Signal[bytes | Exception](loop=self._context.loop)
+        group.snapshotter.digest(outcome.set, outcome.set)
+        if isinstance(digest := await outcome, Exception):
+            raise digest
+        return {"applied_index": index, "digest": digest, "chain": chain}
 
 
 def _unfinished_moves(machine: MetadataMachine, request: Request) -> list[ops.MoveStatus]:

@@ -6,10 +6,12 @@ client's retry finds it. A long sweep spans several requests: each reports that 
 refused with Busy if the client does not identify its calls.
 """
 
+import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
+from raftq.backoff import Backoff
 from raftq.errors import Busy, QueueFull, RaftqError
 from raftq.ids import Partition
 from raftq.limits import SECOND
@@ -19,21 +21,17 @@ from raftq.queue.commands.sweep import (
     COUNT_DEAD,
     HAND_OVER,
     POLL,
+    START,
     START_ANONYMOUS,
-    STARTS,
     Sweep,
     encode_sweep,
 )
-from raftq.server.admin.fan_out import send_each
-from raftq.server.context import NodeContext
 from raftq.server.routing.calls import whole_error
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
-from raftq.wire import errors
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
+from raftq.wire.errors import WireError
 
-_FIRST_PAUSE_SECONDS: Final = 0.002
-_PAUSE_SECONDS: Final = 0.02
+_POLLING: Final = Backoff(first=0.002, limit=0.02)
 _RETRY_MICROS: Final = 3 * SECOND
 """How long a group may fail, as in an election, before the client gets the error."""
 _ATTEMPT_MICROS: Final = 4 * SECOND
@@ -44,138 +42,127 @@ Selection = Mapping[int, tuple[tuple[int, int], ...]]
 
 
 class SweepCall:
-    """One request. `done` gets the messages by dead-letter reason and whether more follow, and must respond."""
+    """One request's share of a sweep."""
 
     def __init__(
         self,
-        context: NodeContext,
-        router: Router,
-        request: Request,
+        call: ServerCall,
+        fields: ops.LongCall,
         queue: Queue,
-        command: Sweep,
-        selection: Selection | None,
-        done: Callable[[dict[str, int], bool], None],
-        *,
-        wait_us: int | None,
+        subscription: str,
+        action: int,
+        reason: str = "",
+        selection: Selection | None = None,
     ) -> None:
-        self._context, self._router, self._request = context, router, request
-        self._queue, self._command, self._done = queue, command, done
+        self._call, self._context, self._queue = call, call.context, queue
+        given, wait_us = fields.get("call"), fields.get("wait_us")
+        number = given or call.context.environment.entropy.bits(64) or 1
+        phase = START if given else START_ANONYMOUS
+        self._start = Sweep(queue.queue, Partition(0), subscription, number, action, phase, reason)
+        wait_us = (
+            min(wait_us, _ATTEMPT_MICROS) if given and wait_us is not None else _ATTEMPT_MICROS
+        )
+        self._until = call.context.now() + wait_us
         self._is_whole = selection is None
         self._selection = dict(selection or dict.fromkeys(range(len(queue.groups)), ()))
         self._counts: dict[int, dict[str, int]] = {}
         """The latest counts of each partition in which the sweep has started."""
         self._ended: set[int] = set()
         self._refusal: RaftqError | None = None
-        self._is_closing = False
-        self._is_handing_over = False
-        self._waiting = 0
-        self._failure: errors.WireError | None = None
-        """An error of this round that may pass."""
         self._is_uncertain = False
         """A part had an unknown outcome."""
         self._failing_since: int | None = None
-        wait_us = _ATTEMPT_MICROS if wait_us is None else min(wait_us, _ATTEMPT_MICROS)
-        self._until = context.environment.clock.monotonic() + wait_us
-        self._pause = _FIRST_PAUSE_SECONDS
 
-    def send_round(self) -> None:
-        if self._context.stopped:
-            return
-        if self._request.is_cancelled and not self._is_closing:
-            self._request.fail(RaftqError("the request was cancelled", outcome="unknown"))
-            return
-        self._add_new_partitions()
+    async def run(self) -> tuple[dict[str, int], bool]:
+        """The messages by dead-letter reason, and whether the sweep is still running."""
+        pauses = _POLLING.pauses()
+        while True:
+            failure = await self._round(POLL)
+            if len(self._ended) == len(self._selection):
+                break
+            # Without counts no total can be lost yet, and the client needs the cause in time.
+            if failure is not None and (not self._counts or self._has_failed_too_long()):
+                # Partitions that have started go on without this request.
+                raise self._error(failure, self._is_uncertain or bool(self._counts))
+            if self._context.now() >= self._until and self._start.phase == START_ANONYMOUS:
+                await self._round(HAND_OVER)
+                done, name = sum(self._total().values()), self._queue.name
+                text = f"queue {name!r} is still working on this call, after {done} messages"
+                raise Busy(f"{text}; repeat it to wait for the end", outcome="unknown")
+            if self._context.now() >= self._until and failure is None:
+                return self._total(), True
+            await asyncio.sleep(next(pauses))
+        self._check_cancelled()
+        self._failing_since = None
+        for pause in pauses:
+            if (failure := await self._round(CLOSE)) is None or self._has_failed_too_long():
+                break
+            await asyncio.sleep(pause)
+        if self._refusal is not None:
+            # Closing has reported every count, unless it failed.
+            raise self._error(self._refusal, failure is not None or bool(self._total()))
+        return self._total(), False
+
+    async def _round(self, phase: int) -> WireError | None:
+        """Send a command to each partition. Returns an error that may pass."""
+        if phase != CLOSE:
+            self._check_cancelled()
+            self._add_new_partitions()
         # Partitions that have ended are polled too, or the sweep would count as abandoned there.
-        numbers = list(self._selection)
-        self._waiting, self._failure = len(numbers), None
-        parts = [self._part(number) for number in numbers]
-        send_each(self._router, parts, lambda at, reply: self._on_reply(numbers[at], reply))
+        parts, failure = [self._part(number, phase) for number in self._selection], None
+        for number, reply in zip(
+            self._selection, await self._call.cluster.each(parts), strict=True
+        ):
+            self._is_uncertain |= isinstance(reply, RaftqError) and reply.outcome == "unknown"
+            if not isinstance(reply, WireError):
+                if reply["counts"] is not None:
+                    self._counts[number] = reply["counts"]
+                if reply["done"]:
+                    self._ended.add(number)
+            elif isinstance(reply, RaftqError) and (
+                isinstance(reply, QueueFull) or not reply.retriable
+            ):
+                self._ended.add(number)
+                self._refusal = self._refusal or (None if phase == CLOSE else reply)
+            else:
+                failure = reply
+        if failure is None:
+            self._failing_since = None
+        elif self._failing_since is None:
+            self._failing_since = self._context.now()
+        return failure
+
+    def _check_cancelled(self) -> None:
+        if self._call.request.is_cancelled:
+            raise RaftqError("the request was cancelled", outcome="unknown")
+
+    def _has_failed_too_long(self) -> bool:
+        since, limit = self._failing_since, self._context.host.delays.stretch(_RETRY_MICROS)
+        return since is not None and self._context.now() >= since + limit
 
     def _add_new_partitions(self) -> None:
-        """While it is starting, the sweep follows a queue that grows."""
-        if self._is_whole and not self._is_closing and len(self._counts) < len(self._selection):
-            try:
-                queue = self._context.metadata.queue(self._queue.name)
-            except RaftqError:
-                return  # The groups report that it is gone.
-            if queue.queue == self._queue.queue:
-                self._queue = queue
-                self._selection = dict.fromkeys(range(len(queue.groups)), ())
+        """While it is starting, the sweep follows a queue that grows. Groups report one that is gone."""
+        if self._is_whole and len(self._counts) < len(self._selection):
+            self._queue = self._call.metadata.queue_by_id(self._queue.queue) or self._queue
+            self._selection = dict.fromkeys(range(len(self._queue.groups)), ())
 
-    def _part(self, number: int) -> ops.Call[ops.Swept]:
-        command = self._command._replace(partition=Partition(number))
-        if self._is_handing_over:
-            command = command._replace(phase=HAND_OVER)
-        elif self._is_closing or number in self._counts or number in self._ended:
-            command = command._replace(phase=CLOSE if self._is_closing else POLL)
-        else:
-            command = command._replace(ranges=self._selection[number])
-        group, header = self._queue.groups[number], encode_sweep(command)
-        if self._is_whole and command.phase in STARTS:
+    def _part(self, number: int, phase: int) -> ops.Call[ops.Swept]:
+        """A partition that would be polled for the first time gets the start."""
+        command, group = (
+            self._start._replace(partition=Partition(number)),
+            self._queue.groups[number],
+        )
+        if phase != POLL or number in self._counts or number in self._ended:
+            return ops.GROUP_SWEEP(group=group, header=encode_sweep(command._replace(phase=phase)))
+        header = encode_sweep(command._replace(ranges=self._selection[number]))
+        if self._is_whole:
             whole = (self._queue.queue, len(self._queue.groups))
             return ops.GROUP_SWEEP(group=group, header=header, whole=whole)
         return ops.GROUP_SWEEP(group=group, header=header)
 
-    def _on_reply(self, number: int, reply: ops.Swept | errors.WireError) -> None:
-        self._is_uncertain |= isinstance(reply, RaftqError) and reply.outcome == "unknown"
-        if not isinstance(reply, BaseException):
-            if reply["counts"] is not None:
-                self._counts[number] = reply["counts"]
-            if reply["done"]:
-                self._ended.add(number)
-        elif isinstance(reply, RaftqError) and (
-            isinstance(reply, QueueFull) or not reply.retriable
-        ):
-            self._ended.add(number)
-            self._refusal = self._refusal or (None if self._is_closing else reply)
-        else:
-            self._failure = reply
-        self._waiting -= 1
-        if not self._waiting:
-            self._end_round()
-
-    def _end_round(self) -> None:
-        now, failure = self._context.environment.clock.monotonic(), self._failure
-        if failure is None:
-            self._failing_since = None
-        elif self._failing_since is None:
-            self._failing_since = now
-        limit = self._context.host.delays.stretch(_RETRY_MICROS)
-        gives_up = self._failing_since is not None and now >= self._failing_since + limit
-        if failure is not None and not self._counts and not self._is_closing:
-            gives_up = True  # No total can be lost yet, and the client needs the cause in time.
-        if self._is_closing and (failure is None or gives_up):
-            self._respond()
-        elif self._is_handing_over:
-            done, name = sum(self._total().values()), self._queue.name
-            text = f"queue {name!r} is still working on this call, after {done} messages"
-            self._request.fail(Busy(f"{text}; repeat it to wait for the end", outcome="unknown"))
-        elif not self._is_closing and len(self._ended) == len(self._selection):
-            self._is_closing, self._failing_since = not self._request.is_cancelled, None
-            self.send_round()
-        elif gives_up and failure is not None:
-            # Partitions that have started go on without this request.
-            self._fail(failure, may_have_effect=self._is_uncertain or bool(self._counts))
-        elif now >= self._until and not self._is_closing and self._command.phase == START_ANONYMOUS:
-            self._is_handing_over = True
-            self.send_round()
-        elif now >= self._until and not self._is_closing and failure is None:
-            self._done(self._total(), True)
-        else:
-            self._context.loop.call_later(self._pause, self.send_round)
-            self._pause = min(2 * self._pause, _PAUSE_SECONDS)
-
-    def _respond(self) -> None:
-        if self._refusal is not None:
-            # Closing has reported every count, unless it failed.
-            has_effect = self._failure is not None or bool(self._total())
-            self._fail(self._refusal, may_have_effect=has_effect)
-        else:
-            self._done(self._total(), False)
-
-    def _fail(self, error: errors.WireError, *, may_have_effect: bool) -> None:
-        is_dry_run = self._command.action == COUNT_DEAD
-        self._request.fail(whole_error(error, may_have_effect=may_have_effect and not is_dry_run))
+    def _error(self, error: WireError, may_have_effect: bool) -> WireError:
+        is_dry_run = self._start.action == COUNT_DEAD
+        return whole_error(error, may_have_effect=may_have_effect and not is_dry_run)
 
     def _total(self) -> dict[str, int]:
         total = Counter[str]()

@@ -5,13 +5,13 @@ reported as a reason instead of failing the request. The rest comes from the nod
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 
-from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.queue.config import QueueConfig
-from raftq.server.admin.fan_out import by_group, send_each
 from raftq.server.admin.reasons import (
     Connected,
     Damage,
@@ -23,9 +23,9 @@ from raftq.server.admin.reasons import (
 )
 from raftq.server.admin.subscription_status import joined_by_name
 from raftq.server.context import NodeContext
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.fan_out import by_group
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import FRESH_MICROS, NodeStats
 from raftq.wire import errors
@@ -34,60 +34,29 @@ from raftq.wire import operations as ops
 Reply = ops.GroupPart | errors.WireError
 
 
+@dataclass
 class WhyOperation:
     """Handles `why`."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        stats: NodeStats,
-        health: GroupHealth,
-    ) -> None:
-        self._health = health
-        self._context = context
-        self._router = router
-        self._stats = stats
-        operations.register(ops.WHY, self.answer)
+    stats: NodeStats
+    health: GroupHealth
 
-    def answer(self, request: Request[ops.Findings], fields: ops.OfSubscription) -> None:
-        queue = self._context.metadata.queue(fields["name"])
-        backup = self._context.metadata.restoring_from(queue)
-        if backup or queue.queue in self._context.metadata.standbys:
-            # Another node may not know yet that the queue is in service.
-            if self._router.leading(METADATA_GROUP) is None:
-                self._router.forward(request, METADATA_GROUP)
-            else:
-                code, text, facts = restoring(queue.name, backup) if backup else standby(queue.name)
-                request.answer_map({"reasons": [{"code": code, "text": text, "facts": facts}]})
-            return
-        collector = _Collector(self._context, self._stats, self._health, queue)
-        parts = by_group(collector.queue)
-        replies: dict[int, Reply] = {}
-
-        def on_reply(position: int, reply: Reply) -> None:
-            replies[position] = reply
-            if len(replies) < len(parts):
-                return
-            try:
-                found = collector.situation(
-                    fields["subscription"],
-                    [(part, replies[number]) for number, part in enumerate(parts)],
-                )
-                request.answer_map(
-                    {
-                        "reasons": [
-                            {"code": code, "text": text, "facts": facts}
-                            for code, text, facts in reasons(found)
-                        ]
-                    }
-                )
-            except RaftqError as error:
-                request.fail(error)
-
-        calls = [ops.GROUP_DESCRIBE(**part, only=fields["subscription"]) for part in parts]
-        send_each(self._router, calls, on_reply)
+    @serves(ops.WHY)
+    async def _why(self, call: ServerCall, fields: ops.OfSubscription) -> ops.Findings:
+        queue, name = call.queue(fields["name"]), fields["subscription"]
+        backup = call.context.metadata.restoring_from(queue)
+        if backup or queue.queue in call.context.metadata.standbys:
+            call.lead(METADATA_GROUP)  # Another node may not know yet that the queue is in service.
+            found = [restoring(queue.name, backup) if backup else standby(queue.name)]
+        else:
+            collector = _Collector(call.context, self.stats, self.health, queue)
+            parts = by_group(queue)
+            replies = await call.cluster.each([ops.GROUP_DESCRIBE(**p, only=name) for p in parts])
+            situation = collector.situation(name, list(zip(parts, replies, strict=True)))
+            found = list(reasons(situation))
+        return {
+            "reasons": [{"code": code, "text": text, "facts": facts} for code, text, facts in found]
+        }
 
 
 class _Collector:

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import ModuleType
 from typing import Any, Generic, TypeVar, overload
 
-from raftq.errors import Busy, RaftqError
+from raftq.errors import Busy
 from raftq.observability.logs import logger
 from raftq.security.permissions import NODE_USER
 from raftq.server.context import NodeContext
@@ -113,7 +113,7 @@ class OperationDispatcher:
             pass
         except asyncio.CancelledError:
             request.fail(Busy("the node is stopping; retry on another", outcome="unknown"))
-        except (RaftqError, errors.NotLeader, errors.Moved) as error:
+        except errors.WIRE_ERRORS as error:
             if call.has_waited:
                 request.fail(error)
             else:

@@ -71,7 +71,8 @@ def _lead_partition(call: ServerCall, fields: Mapping[str, Any]) -> None:
 
     A partition that this node does not know is in the `group` of the request, if it has one.
     """
-    key, call.partition = _partition_of(call, fields), None
+    key = _partition_of(call, fields)
+    call.partition = key or call.partition
     if key is not None and (known := call.context.metadata.group_of(*key)) is not None:
         call.lead_partition(known, *key)
     elif key is None or "group" in fields:

@@ -2,15 +2,10 @@
 
 from typing import NamedTuple
 
-from raftq import levels
 from raftq.host import Group
 from raftq.ids import GroupId
-from raftq.raft import Role
 from raftq.server.context import NodeContext
-from raftq.server.routing.request import Request
-from raftq.wire import cbor
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 
 class Leadership(NamedTuple):
@@ -34,10 +29,6 @@ class LeaderDirectory:
         self._announced: dict[GroupId, Leadership] = {}
         self._claims: dict[str, list[ops.LedGroup]] = {}
         """Each node's last announcement. All are kept, because none is repeated."""
-        self._sent: dict[str, list[ops.LedGroup]] = {}
-        context.events.tick.listen(lambda _: self.announce())
-        context.events.led.listen(lambda _: self.announce())
-        context.events.link_lost.listen(self.link_lost)
 
     def announced(self, group: GroupId) -> Leadership | None:
         return self._announced.get(group)
@@ -54,36 +45,9 @@ class LeaderDirectory:
             )
         return self._announced.get(group)
 
-    def announce(self) -> None:
-        """Send each peer the queue groups led here in which it has no vote, if they have changed."""
-        host = self._context.host
-        if not levels.LEADER_ANNOUNCEMENTS.at(host.identity.level):
-            return
-        led = [group for group in host.groups.values() if group.leading and group.group]
-        rows = [
-            (group.group, group.raft.term, voter_nodes(group))
-            for group in led
-            if group.raft.role is Role.LEADER
-        ]
-        for node in host.links.up():
-            relevant = [row for row in rows if node not in row[2]]
-            if relevant != self._sent.get(node, []):
-                self._sent[node] = relevant
-                body = cbor.encode(ops.LEADERS(node=host.identity.name, groups=relevant))
-                host.links.link(node).request(FrameKind.CONTROL, 1, body, lambda _kind, _body: None)
-
-    def handle(self, request: Request[ops.Empty], fields: ops.Announcement) -> None:
-        """The internal operation `leaders`, which replaces all that a node announced before."""
-        self._claims[fields["node"]] = fields["groups"]
-        self._merge()
-        request.answer_map({})
-
-    def link_lost(self, node: str) -> None:
-        self._sent.pop(node, None)
-        self._claims.pop(node, None)
-        self._merge()
-
-    def _merge(self) -> None:
+    def replace(self, announcer: str, groups: list[ops.LedGroup]) -> None:
+        """An announcement replaces all that its node announced before."""
+        self._claims[announcer] = groups
         self._announced = {}
         for node, rows in self._claims.items():
             for group, term, voters in rows:

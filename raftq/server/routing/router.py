@@ -226,7 +226,8 @@ class Router:
         return any(each.kind not in CANCELLABLE for each in self._forwarded.values())
 
     def _link_lost(self, node: str) -> None:
-        """Cancel the requests that the node forwarded."""
+        """Forget the node's announcements, and cancel the requests that it forwarded."""
+        self.leaders.replace(node, [])
         for key in [key for key in self._forwarded if key[0] == node]:
             request = self._forwarded.pop(key, None)
             if request is not None:

@@ -15,12 +15,13 @@ from raftq.server.routing.eager import Signal
 from raftq.server.routing.metadata_changes import LEADERLESS, ChangeFilter, MetadataWaiters
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.wire.frames import FrameKind
 
 _Reply = TypeVar("_Reply")
 
 
 class HandedOver(BaseException):
-    """Ends a handler whose request was forwarded, held or refused by the router.
+    """Ends a handler whose request needs no reply from it: it is forwarded, held or answered.
 
     Like CancelledError it is no Exception, so that a handler cannot catch it by accident.
     """
@@ -47,8 +48,8 @@ class ServerCall:
 
     group: Group
     """The group that this node leads, as the operation's executor or after `lead`."""
-    partition: tuple[QueueId, Partition] | None
-    """Of an operation for a partition's leader; None if only the request's `group` was known."""
+    partition = (QueueId(0), Partition(0))
+    """That of an operation for a partition's leader. By default it is of no queue."""
 
     def __init__(self, shared: Shared, request: Request) -> None:
         self._shared = shared
@@ -85,7 +86,7 @@ class ServerCall:
         """Like `lead`. While the partition is moving, the request waits and then starts over."""
         if (group := self.router.lead_partition(self.request, number, queue, partition)) is None:
             raise HandedOver
-        self.group, self.partition = group, (queue, partition)
+        self.group = group
         return group
 
     def restart(self) -> NoReturn:
@@ -96,6 +97,11 @@ class ServerCall:
     def fail(self, error: RaftqError) -> NoReturn:
         """Respond at once with a QueueNotFound that is certain; see `Router.refuse` for the others."""
         self.request.fail(error)
+        raise HandedOver
+
+    def answer_encoded(self, reply: bytes) -> NoReturn:
+        """Respond with a reply that is kept in its encoded form, and end the handler."""
+        self.request.answer(FrameKind.CONTROLLED, reply)
         raise HandedOver
 
     # --- The group. These raise the error that it replies with. ---

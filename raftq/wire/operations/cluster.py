@@ -2,6 +2,7 @@
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
+from raftq import levels
 from raftq.ids import GroupId, NodeIncarnation, ReplicaId
 from raftq.limits import MAX_NODE_NAME
 from raftq.wire.operations.declaration import (
@@ -242,7 +243,7 @@ class Joined(Roster, total=False):
     waiting: bool
 
 
-JOIN_NODE = Operation("join_node", Join, Joined, "admin", "metadata leader")
+JOIN_NODE = Operation("join_node", Join, Joined, "admin", "any node", needs=levels.SCALING)
 """A node with data gets the first four fields. An empty data directory also gets the fields from `do`
 ("adopt") to `relocation`. A wiped member gets only `waiting`."""
 
@@ -279,7 +280,9 @@ class RebalancePlan(Plan, total=False):
     problems: list[str]
 
 
-REBALANCE = Operation("rebalance", Rebalance, RebalancePlan, "admin", "metadata leader")
+REBALANCE = Operation(
+    "rebalance", Rebalance, RebalancePlan, "admin", "metadata leader", needs=levels.SCALING
+)
 """Evens out replicas and leaders and, from feature level 3, partitions. `notes` say what transactions keep
 together, which `force` ignores. `problems` say why the groups will stay uneven. After `cancel`, no further
 partition move starts."""
@@ -292,9 +295,13 @@ class DrainNode(ChangeNode, total=False):
 
 
 NodePlan = TypedDict("NodePlan", {"node": str, "steps": list[PlannedStep]})
-DRAIN_NODE = Operation("drain_node", DrainNode, NodePlan, "admin", "metadata leader")
+DRAIN_NODE = Operation(
+    "drain_node", DrainNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING
+)
 """Moves all replicas off a node, or with `cancel` lets it hold replicas again."""
-REMOVE_NODE = Operation("remove_node", ChangeNode, NodePlan, "admin", "metadata leader")
+REMOVE_NODE = Operation(
+    "remove_node", ChangeNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING
+)
 """Drains a node, then removes it permanently."""
 
 
@@ -318,7 +325,7 @@ class ClusterSettings(TypedDict):
 
 NewSettings = TypedDict("NewSettings", {"settings": ClusterSettings, "steps": list[PlannedStep]})
 CONFIGURE_CLUSTER = Operation(
-    "configure_cluster", Configure, NewSettings, "admin", "metadata leader"
+    "configure_cluster", Configure, NewSettings, "admin", "metadata leader", needs=levels.SCALING
 )
 """Changes the given settings and returns all of them."""
 
@@ -331,7 +338,14 @@ class ClusterProgress(Plan):
 
 
 CLUSTER_PROGRESS = Operation(
-    "cluster_progress", Empty, ClusterProgress, "admin", "metadata leader", audit="denials"
+    "cluster_progress",
+    Empty,
+    ClusterProgress,
+    "admin",
+    "metadata leader",
+    needs=levels.SCALING,
+    linearizable=True,
+    audit="denials",
 )
 """The remaining steps. `departing` says what each leaving node waits for, and `problems` what the last
 rebalance could not do."""
@@ -356,7 +370,7 @@ class Impact(TypedDict):
 
 
 WhatIf = TypedDict("WhatIf", {"names": Annotated[str, Field(low=1, high=65_535)]})
-WHAT_IF = Operation("what_if", WhatIf, Impact, "admin", "metadata leader")
+WHAT_IF = Operation("what_if", WhatIf, Impact, "admin", "metadata leader", needs=levels.SCALING)
 """The groups and queues that would lose quorum if the comma-separated nodes failed."""
 
 
@@ -385,7 +399,9 @@ class Abandoned(TypedDict):
     kept: list[KeptGroup]
 
 
-ABANDON_GROUPS = Operation("abandon_groups", Abandon, Abandoned, "admin", "metadata leader")
+ABANDON_GROUPS = Operation(
+    "abandon_groups", Abandon, Abandoned, "admin", "metadata leader", needs=levels.ABANDONED_GROUPS
+)
 """Gives up groups of which no replica survives. Each row has a group and its next generation, or 0;
 no rows mean every lost group. `lost` names nodes, comma-separated."""
 
@@ -395,5 +411,7 @@ class Transfer(GroupRequest, ChangeNode):
 
 
 Leader = TypedDict("Leader", {"group": GroupId, "leader": str})
-TRANSFER_LEADER = Operation("transfer_leader", Transfer, Leader, "admin", "group leader")
+TRANSFER_LEADER = Operation(
+    "transfer_leader", Transfer, Leader, "admin", "any node", needs=levels.SCALING
+)
 """Starts a leadership transfer to the node `name`. `leader` is the leader when the request arrived."""

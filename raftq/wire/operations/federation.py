@@ -39,7 +39,7 @@ class Registry(TypedDict):
 
 
 GetRegistry = TypedDict("GetRegistry", {"name": QueueName | None, "after": int | None}, total=False)
-FEDERATION = Operation("federation", GetRegistry, Registry, "authenticated", "metadata leader")
+FEDERATION = Operation("federation", GetRegistry, Registry, "authenticated", "any node")
 """One queue and its clusters, or all clusters. With `after` (0, then `next` until it is null), a page
 of the queues."""
 
@@ -140,14 +140,18 @@ class Unsettled(TypedDict):
     holds: NotRequired[list[Annotated[tuple[str, int, str], "name, offset, target"]] | None]
 
 
-UNSETTLED = Operation("unsettled", FromOffset, Unsettled, "receive", "group leader")
+UNSETTLED = Operation(
+    "unsettled", FromOffset, Unsettled, "receive", "partition leader", linearizable=True
+)
 """`ranges` are the offsets that some subscription needs, dead letters included. `repeated` lists the
 discarded duplicates, and is complete from `recorded_from` on. `options` are in microseconds and bytes;
 `earlier_options` gives them for older offsets, or null where they are unknown. `holds` is null below
 feature level 3. Release 0.2.0 has none of the six optional fields."""
 
 Undelivered = TypedDict("Undelivered", {"ranges": list[OffsetRange], "dropped": int})
-UNDELIVERED = Operation("undelivered", FromOffset, Undelivered, "receive", "group leader")
+UNDELIVERED = Operation(
+    "undelivered", FromOffset, Undelivered, "receive", "partition leader", linearizable=True
+)
 """One page of the messages that no subscription gets, and how many overflow has ever discarded."""
 
 OfHold = TypedDict("OfHold", {"name": QueueName, "hold": Word})
@@ -172,6 +176,6 @@ class SubscribePartition(OfPartition):
 
 
 SUBSCRIBE_PARTITION = Operation(
-    "subscribe_partition", SubscribePartition, Empty, "receive", "group leader"
+    "subscribe_partition", SubscribePartition, Empty, "receive", "any node"
 )
 """Subscribes on one partition, by default at its end. An `expires_after` of 0 means never."""

@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from typing import Annotated, NotRequired, TypedDict
 
+from raftq import levels
 from raftq.ids import GroupId, NodeIncarnation, QueueId, ReplicaId, Term
 from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
@@ -25,18 +26,22 @@ class Propose(TypedDict):
     whole: NotRequired[Annotated[tuple[QueueId, int], "queue, partitions"]]
 
 
-GROUP_PROPOSE = Operation("group_propose", Propose, Count, "node", "group leader")
+GROUP_PROPOSE = Operation("group_propose", Propose, Count, "node", "partition leader")
 """Applies a queue command and returns how many messages it affected. With `whole`, it fails with Busy
 if the queue has grown beyond that many partitions."""
 
 Swept = TypedDict("Swept", {"done": bool, "counts": dict[str, int] | None})
-GROUP_SWEEP = Operation("group_sweep", Propose, Swept, "node", "group leader")
+GROUP_SWEEP = Operation(
+    "group_sweep", Propose, Swept, "node", "partition leader", needs=levels.SWEEPS
+)
 """Like `group_propose`, for the command that starts, polls or closes a purge or redrive. Returns the
 messages taken so far, by dead-letter reason. Needs feature level 3."""
 
 InGroup = TypedDict("InGroup", {"group": GroupId, "queue": QueueId, "partitions": list[int]})
 
-GROUP_BACKLOG = Operation("group_backlog", InGroup, Count, "node", "group leader")
+GROUP_BACKLOG = Operation(
+    "group_backlog", InGroup, Count, "node", "group leader", linearizable=True
+)
 """The messages that a change of `semantics`, or of a FIFO queue's `delay`, would visit. Counting may stop
 above the limit. Needs feature level 3."""
 GROUP_ADOPTED = Operation(
@@ -69,7 +74,9 @@ class GroupPart(TypedDict):
     subscriptions: NotRequired[list[str]]
 
 
-GROUP_DESCRIBE = Operation("group_describe", DescribeInGroup, GroupPart, "node", "group leader")
+GROUP_DESCRIBE = Operation(
+    "group_describe", DescribeInGroup, GroupPart, "node", "group leader", linearizable=True
+)
 """One group's part of `describe_queue`. `only` leaves out the counts of other subscriptions, and lists
 the names of all in `subscriptions`."""
 
@@ -85,7 +92,9 @@ class GetLetters(TypedDict):
 
 
 LetterPage = TypedDict("LetterPage", {"letters": list[Letter], "next": int | None})
-GROUP_LETTERS = Operation("group_letters", GetLetters, LetterPage, "node", "group leader")
+GROUP_LETTERS = Operation(
+    "group_letters", GetLetters, LetterPage, "node", "partition leader", linearizable=True
+)
 """One partition's part of `dead_letters`. An empty `reason` means any."""
 
 
@@ -95,12 +104,16 @@ class AtTime(InGroup):
 
 GroupOffset = Annotated[tuple[int, int, bool, bool], "partition, offset, complete, is_earliest"]
 GroupOffsets = TypedDict("GroupOffsets", {"offsets": list[GroupOffset]})
-GROUP_OFFSETS_AT = Operation("group_offsets_at", AtTime, GroupOffsets, "node", "group leader")
+GROUP_OFFSETS_AT = Operation(
+    "group_offsets_at", AtTime, GroupOffsets, "node", "group leader", linearizable=True
+)
 """One group's part of `offsets_at`."""
 
 CursorRow = Annotated[tuple[int, str, int], "partition, cursor, offset"]
 GroupCursors = TypedDict("GroupCursors", {"cursors": list[CursorRow]})
-GROUP_CURSORS = Operation("group_cursors", InGroup, GroupCursors, "node", "group leader")
+GROUP_CURSORS = Operation(
+    "group_cursors", InGroup, GroupCursors, "node", "group leader", linearizable=True
+)
 """One group's part of `cursors`."""
 
 
@@ -121,7 +134,9 @@ class Subscribed(TypedDict):
     holds: NotRequired[list[Annotated[tuple[str, str], "name, target"]]]
 
 
-GROUP_SUBSCRIPTIONS = Operation("group_subscriptions", InGroup, Subscribed, "node", "group leader")
+GROUP_SUBSCRIPTIONS = Operation(
+    "group_subscriptions", InGroup, Subscribed, "node", "group leader", linearizable=True
+)
 """What the new partitions of a growing queue must start with."""
 OfQueueId = TypedDict("OfQueueId", {"queue": QueueId})
 OLD_CONSUMERS = Operation("old_consumers", OfQueueId, Count, "node")
@@ -133,7 +148,7 @@ class OpenForwarder(OpenProducer, total=False):
 
 
 OPEN_NODE_PRODUCER = Operation(
-    "open_node_producer", OpenForwarder, ProducerState, "node", "group leader"
+    "open_node_producer", OpenForwarder, ProducerState, "node", "partition leader"
 )
 """`open_producer` for forwarding dead letters on behalf of the user with this id."""
 
@@ -153,7 +168,9 @@ METADATA_VERSION = Operation(
     "metadata_version", Empty, Version, "node", "metadata leader", linearizable=True
 )
 """A linearizable read of the metadata's version."""
-FEDERATION_PAGE = Operation("federation_page", GetRegistry, Registry, "node", "metadata leader")
+FEDERATION_PAGE = Operation(
+    "federation_page", GetRegistry, Registry, "node", "metadata leader", linearizable=True
+)
 """`federation`, before it is filtered by the caller's permissions."""
 
 LedGroup = Annotated[tuple[GroupId, Term, tuple[str, ...]], "group, term, voters"]

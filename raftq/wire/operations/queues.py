@@ -130,7 +130,9 @@ CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metada
 """`config` holds the [options of a queue](reference/queue-options.md), with durations in seconds. Naming a
 `dead_letter_queue` also needs the send permission on that queue. From feature level 3 an administrator
 may name another user as the `creator`, and give the `ties` of a queue that is being restored."""
-UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader")
+UPDATE_QUEUE = Operation(
+    "update_queue", ConfigureQueue, Configured, "manage", "metadata leader", linearizable=True
+)
 """Changes the options in `config` and keeps the others."""
 
 
@@ -140,7 +142,9 @@ class UpdateLabels(QueueRequest):
 
 
 Labelled = TypedDict("Labelled", {"queue": QueueDefinition | None})
-UPDATE_LABELS = Operation("update_labels", UpdateLabels, Labelled, "manage", "metadata leader")
+UPDATE_LABELS = Operation(
+    "update_labels", UpdateLabels, Labelled, "manage", "metadata leader", linearizable=True
+)
 """If a label differs from `expected`, nothing changes and `queue` is null. In both maps null means
 that there is no such label."""
 
@@ -150,7 +154,9 @@ class DeleteQueue(QueueRequest):
     id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
 
 
-DELETE_QUEUE = Operation("delete_queue", DeleteQueue, Empty, "manage", "metadata leader")
+DELETE_QUEUE = Operation(
+    "delete_queue", DeleteQueue, Empty, "manage", "metadata leader", linearizable=True
+)
 """With `id`, a queue that was created again under the same name is not deleted."""
 
 Queues = TypedDict("Queues", {"queues": list[QueueDefinition], "next": NotRequired[int | None]})
@@ -448,7 +454,7 @@ class CommitCursor(QueueRequest):
     offset: int
 
 
-COMMIT_CURSOR = Operation("commit_cursor", CommitCursor, Empty, "receive", "group leader")
+COMMIT_CURSOR = Operation("commit_cursor", CommitCursor, Empty, "receive", "any node")
 """`offset` is the next message to read. A cursor never moves back and does not extend retention."""
 
 DropCursor = TypedDict("DropCursor", {"name": QueueName, "cursor": CursorName})

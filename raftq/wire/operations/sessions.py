@@ -71,7 +71,7 @@ class ProducerState(TypedDict):
     evicted_time: NotRequired[int]
 
 
-OPEN_PRODUCER = Operation("open_producer", OpenProducer, ProducerState, "send", "group leader")
+OPEN_PRODUCER = Operation("open_producer", OpenProducer, ProducerState, "send", "partition leader")
 """Opens the next epoch if `epoch` is current or the [producer](#producers) is unknown. Otherwise
 `opened` is false and nothing changes. `last_sequence` is -1 if nothing was published. Batches up to
 the producer time `evicted_time` may be stored and forgotten. A retry with the same random `opener`

@@ -1,0 +1,110 @@
+"""`group_describe`: a leader's report on its partitions of a queue, for `describe_queue` and `why`."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from raftq.errors import Busy
+from raftq.host import Group
+from raftq.ids import Partition, QueueId
+from raftq.queue.administration.queries import PartitionStats, describe_partition
+from raftq.queue.machine import QueueMachine
+from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
+from raftq.server.admin.subscription_status import subscription_statuses
+from raftq.server.dead_letters.forwarder import DeadLetterForwarder
+from raftq.server.handlers.receive import ReceiveHandler
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
+from raftq.server.stats.hosted import check_available, frozen
+from raftq.server.stats.presence import NodeStats
+from raftq.wire import operations as ops
+
+
+@dataclass
+class GroupDescription:
+    """Reports counts from the applied state, and activity from the leader's memory."""
+
+    stats: NodeStats
+    receives: ReceiveHandler
+    forwarder: DeadLetterForwarder
+
+    @serves(ops.GROUP_DESCRIBE)
+    async def _group_describe(self, call: ServerCall, fields: ops.DescribeInGroup) -> ops.GroupPart:
+        after, only = fields.get("after"), fields.get("subscription")
+        numbers = (each for each in fields["partitions"] if after is None or each > after)
+        found: Iterable[PartitionStats] = (
+            _stats_of(call.machine, fields["queue"], Partition(each)) for each in numbers
+        )
+        if "only" in fields:
+            return self._one_subscription(call, list(found), fields["only"])
+        statuses = {}
+        if after is None or after < 0:
+            found = list(found)
+            statuses = self._statuses(call.group, found)
+        if after is not None:
+            found = take_page(found, lambda each: len(each.subscriptions), PAGE_SUBSCRIPTIONS)
+        return {
+            "partitions": [self._row(call, stats) for stats in found],
+            "outlooks": {name: each for name, each in statuses.items() if only in {None, name}},
+        }
+
+    def _one_subscription(
+        self, call: ServerCall, partitions: list[PartitionStats], name: str
+    ) -> ops.GroupPart:
+        """One row for each partition always fits a response."""
+        names = {each.name for stats in partitions for each in stats.subscriptions}
+        narrowed = [_narrowed(stats, name) for stats in partitions]
+        rows = [self._row(call, stats) for stats in narrowed]
+        for row in rows:
+            row["not_forwarded"] = {k: v for k, v in row["not_forwarded"].items() if k == name}
+        statuses = self._statuses(call.group, narrowed)
+        return {"partitions": rows, "outlooks": statuses, "subscriptions": sorted(names)}
+
+    def _statuses(
+        self, group: Group, partitions: Iterable[PartitionStats]
+    ) -> dict[str, ops.SubscriptionStatus]:
+        stats, waiting = self.stats, self.receives.waiting
+        return subscription_statuses(stats.counts, stats.lease_activity, waiting, group, partitions)
+
+    def _row(self, call: ServerCall, stats: PartitionStats) -> ops.PartitionStatus:
+        row: ops.PartitionStatus = {
+            "partition": stats.partition,
+            "group": call.group.group,
+            "leader": call.context.config.name,
+            "first_offset": stats.first_offset,
+            "next_offset": stats.next_offset,
+            "released": stats.released,
+            "subscriptions": {
+                counts.name: {
+                    "ready": counts.ready,
+                    "in_flight": counts.in_flight,
+                    "delayed": counts.delayed,
+                    "settled": counts.settled,
+                    "dead": counts.dead,
+                    "discarded": counts.discarded,
+                }
+                for counts in stats.subscriptions
+            },
+            "not_forwarded": self.forwarder.problems(call.group, stats.queue, stats.partition),
+        }
+        transit = call.machine.transit(stats.queue, stats.partition)
+        if transit is not None and transit.standby is None:
+            row["moving"] = True
+        return row
+
+
+def _stats_of(machine: QueueMachine, queue: QueueId, number: Partition) -> PartitionStats:
+    """Raises: Busy, QueueNotFound."""
+    if (stats := machine.describe(queue, number)) is not None:
+        return stats
+    if found := frozen(machine, queue, number):
+        return describe_partition(found)
+    check_available(machine, queue, [number])
+    raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
+
+
+def _narrowed(stats: PartitionStats, name: str) -> PartitionStats:
+    kept = [at for at, each in enumerate(stats.subscriptions) if each.name == name]
+    return stats._replace(
+        subscriptions=tuple(stats.subscriptions[at] for at in kept),
+        statuses=tuple(stats.statuses[at] for at in kept),
+    )

@@ -1,0 +1,57 @@
+"""Purge and redrive below feature level 3, where each partition does all the work in one command."""
+
+from collections import Counter
+from collections.abc import Mapping
+
+from raftq.ids import Partition
+from raftq.metadata import Queue
+from raftq.queue import commands
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.fan_out import SESSIONLESS, each_partition
+from raftq.wire import control
+from raftq.wire import operations as ops
+
+
+async def purge(cluster: Calls, queue: Queue, subscription: str, *, dead: bool) -> int:
+    def header(partition: Partition) -> bytes:
+        return commands.encode_purge(
+            *SESSIONLESS,
+            queue=queue.queue,
+            partition=partition,
+            subscription=subscription,
+            dead=dead,
+        )
+
+    replies = await cluster.gather(each_partition(queue, header), writes=True)
+    return sum(reply["count"] for reply in replies)
+
+
+async def redrive(
+    cluster: Calls,
+    queue: Queue,
+    fields: ops.Redrive,
+    selection: Mapping[int, tuple[tuple[int, int], ...]],
+) -> dict[str, int]:
+    """The messages by reason. A command reports only its total, so each reason gets its own."""
+    reasons = (only,) if (only := fields.get("reason")) else control.REASONS
+    asked = [(number, reason) for number in selection for reason in reasons]
+    parts = [
+        ops.GROUP_PROPOSE(
+            group=queue.groups[number],
+            header=commands.encode_redrive(
+                *SESSIONLESS,
+                queue=queue.queue,
+                partition=Partition(number),
+                subscription=fields["subscription"],
+                reason=reason,
+                ranges=selection[number],
+                dry_run=fields["dry_run"],
+            ),
+        )
+        for number, reason in asked
+    ]
+    counts = Counter[str]()
+    replies = await cluster.gather(parts, writes=not fields["dry_run"])
+    for (_, reason), reply in zip(asked, replies, strict=True):
+        counts[reason] += reply["count"]
+    return dict(+counts)
