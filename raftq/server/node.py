@@ -81,6 +81,7 @@ from raftq.server.handlers.leases import LeaseOperations
 from raftq.server.handlers.publish import PublishHandler
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.handlers.receive import ReceiveHandler
+from raftq.server.handlers.relay import imported
 from raftq.server.handlers.relay.guests import GuestOperations
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.settle import SettleHandler
@@ -193,17 +194,18 @@ class Node:
 
         self.coalescer = PublishCoalescer(context, router, stats)
         self.publish_handler = PublishHandler(context, router, stats, self.coalescer)
-        relay = self.relay = Relay(context, router)
-        GuestOperations(relay, operations)
-        self.receive_handler = ReceiveHandler(context, router, stats, relay)
+        relay = Relay(context, router, calls)
+        dispatcher.add(GuestOperations(relay))
+        dispatcher.add(imported)
+        self.receive_handler = ReceiveHandler(context, router, calls, stats, relay)
         self.settle_handler = SettleHandler(router, stats, relay)
-        self.transaction_handler = TransactionHandler(context, router, stats, relay)
+        self.transaction_handler = TransactionHandler(context, router, calls, stats, relay)
         self.read_handler = ReadHandler(context, router)
-        self.disconnect_handler = DisconnectHandler(context, router, operations, relay)
-        LeaseOperations(context, router, operations, stats, relay)
+        self.disconnect_handler = dispatcher.add(DisconnectHandler(context, calls, relay))
+        dispatcher.add(LeaseOperations(context, stats, relay))
         self.access = AccessControl(context, router, dispatcher, calls)
         forwarding = dispatcher.add(ForwardingAccess(self.access.services))
-        self.dead_letter_forwarder = DeadLetterForwarder(context, router, health, forwarding)
+        self.dead_letter_forwarder = DeadLetterForwarder(context, calls, health, forwarding)
 
         self.disk_pressure = dispatcher.add(DiskPressure(context, calls, stats.rows))
         dispatcher.add(LeaderBalancer(context, calls, stats, self.disk_pressure))

@@ -84,8 +84,8 @@ class MetadataLease:
         current = self._round = _Round(self._context.now(), self._waiting, timer)
         self._waiting = []
         # Waiters make proposals, so leave the group's Ready loop first.
-        answered = partial(self._context.loop.call_soon, self._answered, current)
-        self._calls.send(ops.METADATA_VERSION(), answered)
+        soon, answered = self._context.loop.call_soon, partial(self._answered, current)
+        self._calls.send(ops.METADATA_VERSION(), lambda reply: soon(answered, reply))
 
     def _answered(self, asked: _Round, reply: ops.Version | WireError) -> None:
         if isinstance(reply, WireError):

@@ -30,7 +30,8 @@ for longer than the target remembers a producer, the outcome is lost and the bat
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -42,7 +43,6 @@ from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotFound, Raf
 from raftq.host import Group
 from raftq.ids import GroupId, Partition, ProducerId, QueueId
 from raftq.limits import KIB, MAX_HEADERS_BYTES
-from raftq.machine import Buffer
 from raftq.metadata import MetadataMachine, Queue
 from raftq.observability.logs import logger
 from raftq.queue.administration.queries import Outgoing
@@ -55,14 +55,14 @@ from raftq.queue.commands.forward import (
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Forwarded
 from raftq.queue.structures.ranges import RangeSet
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters import sqs
 from raftq.server.dead_letters.read import read_letters
 from raftq.server.dead_letters.rights import Charge, ForwardingRights
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.eager import Signal
 from raftq.server.stats.group_health import GroupHealth
-from raftq.wire import cbor, errors, requests
+from raftq.wire import errors, requests
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
 
@@ -102,22 +102,21 @@ class DeadLetterForwarder:
     """Starts and stops the forwarding tasks of one node."""
 
     def __init__(
-        self, context: NodeContext, router: Router, health: GroupHealth, access: ForwardingRights
+        self, context: NodeContext, calls: Calls, health: GroupHealth, access: ForwardingRights
     ) -> None:
         self._access = access
         self._health = health
         self._context = context
-        self._router = router
+        self._calls = calls
         self._forwarders: dict[GroupId, dict[Source, _SubscriptionForwarder]] = {}
         self._slots = asyncio.Semaphore(_BATCHES_MAX)
         self._reporting: set[tuple[GroupId, QueueId, Partition]] = set()
         self._rescan: asyncio.TimerHandle | None = None
-        context.events.led.listen(lambda _: self.scan())
+        context.events.led.listen(self.scan)
         context.events.metadata_changed.listen(self.scan)
-        context.events.deposed.listen(self.deposed)
-        context.events.closing.listen(self.stop)
+        context.events.deposed.listen(self._deposed)
 
-    def scan(self) -> None:
+    def scan(self, _led: Group | None = None) -> None:
         """Start any forwarding that is due, after an election or a change of the queues."""
         for group in self._context.host.groups.values():
             if group.leading and isinstance(group.machine, QueueMachine):
@@ -153,16 +152,15 @@ class DeadLetterForwarder:
 
     def wake(self, group: Group, source: Source) -> None:
         """Start a task for the source, unless one is running or there is nothing to forward."""
-        assert isinstance(group.machine, QueueMachine)
         forwarders = self._forwarders.setdefault(group.group, {})
         forwarder = forwarders.get(source)
         if forwarder is not None and not forwarder.task.done():
             return
-        if group.machine.outgoing(*source, limit=1) is not None:
+        if machine_of(group).outgoing(*source, limit=1) is not None:
             forwarder = forwarders[source] = forwarder or _SubscriptionForwarder(
-                self._context, self._router, self._health, self._access, group, source
+                self._context, self._calls, self._health, self._access, group, source
             )
-            forwarder.task = self._context.loop.create_task(forwarder.run(self._slots))
+            forwarder.task = self._calls.spawn(forwarder.run(self._slots))
 
     def problems(self, group: Group, queue: QueueId, partition: Partition) -> dict[str, str]:
         """Why forwarding is stalled, by subscription."""
@@ -178,13 +176,9 @@ class DeadLetterForwarder:
         for source in [each for each in forwarders if each[:2] == (queue, partition)]:
             forwarders.pop(source).task.cancel()
 
-    def deposed(self, group: Group) -> None:
+    def _deposed(self, group: Group) -> None:
         for forwarder in self._forwarders.pop(group.group, {}).values():
             forwarder.task.cancel()
-
-    def stop(self) -> None:
-        for group in self._context.host.groups.values():
-            self.deposed(group)
 
 
 def producer_of(source: Source) -> ProducerId:
@@ -210,21 +204,20 @@ class _SubscriptionForwarder:
     def __init__(
         self,
         context: NodeContext,
-        router: Router,
+        calls: Calls,
         health: GroupHealth,
         access: ForwardingRights,
         group: Group,
         source: Source,
     ) -> None:
-        assert isinstance(group.machine, QueueMachine)
         self._access = access
         self._health = health
         self.problem: str | None = None
         self._source = source
         self._context = context
-        self._router = router
+        self._calls = calls
         self._group = group
-        self._machine = group.machine
+        self._machine = machine_of(group)
         self._producer_id = producer_of(source)
         self._producer: _Producer | None = None
         """None while the next sequence number is unknown."""
@@ -351,8 +344,8 @@ class _SubscriptionForwarder:
             else:
                 user = own.forwarder.user
                 request = ops.OPEN_NODE_PRODUCER(**fields, user=user, epoch=reply["epoch"])
-            body = await self._request(FrameKind.CONTROL, cbor.encode(request))
-            reply = ops.OPEN_PRODUCER.decode_reply(body)
+            with _at_target():
+                reply = await self._calls.call_as(None, request)
         following = reply["last_sequence"] + 1
         self._producer = _Producer(queue, partition, reply["epoch"], following)
         return self._producer
@@ -368,9 +361,10 @@ class _SubscriptionForwarder:
         """Returns the error, if any. The batch may have been stored despite it."""
         producer, self._producer = self._producer, None
         assert producer is not None, "the producer was opened first"
-        publish = requests.Publish(requests.ACKS_QUORUM, 0, data)
+        parts = requests.encode_publish(requests.Publish(requests.ACKS_QUORUM, 0, data))
         try:
-            await self._request(FrameKind.PUBLISH, *requests.encode_publish(publish))
+            with _at_target():
+                await self._calls.request_as(None, FrameKind.PUBLISH, *parts)
         except RaftqError as error:
             self._batch_limit = 1
             return error
@@ -388,35 +382,15 @@ class _SubscriptionForwarder:
         await self._forward(following, ())
         return shipment.has_arrived_before(following)
 
-    # --- Requests -------------------------------------------------------------------------------
-
     async def _forward(self, shipment: Shipment, ranges: Ranges) -> Ranges:
-        future: asyncio.Future[object] = self._context.loop.create_future()
+        outcome = Signal[object](loop=self._context.loop)
         header = encode_forward(*self._source, shipment, ranges)
-        self._group.propose(header, b"", lambda reply, _: _complete(future, reply), reserve=True)
-        reply = await future
+        self._group.propose(header, b"", lambda reply, _: outcome.set(reply), reserve=True)
+        reply = await outcome
         if isinstance(reply, RaftqError):
             raise reply
         assert isinstance(reply, Forwarded)
         return reply.ranges
-
-    async def _request(self, kind: int, *parts: Buffer) -> memoryview:
-        """Send a request to the target's leader, as a client would. Raises: RaftqError."""
-        future: asyncio.Future[tuple[int, bytes]] = self._context.loop.create_future()
-        self._router.submit_internal(
-            Request(
-                kind,
-                memoryview(b"".join(parts)),
-                lambda kind, body: _complete(future, (kind, b"".join(body))),
-            )
-        )
-        kind, body = await future
-        if kind != FrameKind.ERROR:
-            return memoryview(body)
-        error = errors.decode_error(body)
-        if isinstance(error, RaftqError):
-            raise error
-        raise Busy("the target partition's group has no leader") from error
 
     # --- Building a batch -----------------------------------------------------------------------
 
@@ -474,7 +448,10 @@ def _add_origin(letter: Letter, origin: dict[str, str], more: dict[str, str | in
     return size
 
 
-def _complete(future: asyncio.Future[Any], result: object) -> None:
-    """The waiting task may have been cancelled."""
-    if not future.done():
-        future.set_result(result)
+@contextmanager
+def _at_target() -> Iterator[None]:
+    """Turns a redirect from the target's group into Busy, which has it as its cause."""
+    try:
+        yield
+    except (errors.NotLeader, errors.Moved) as error:
+        raise Busy("the target partition's group has no leader") from error

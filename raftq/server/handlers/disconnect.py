@@ -15,18 +15,15 @@ from raftq.errors import Busy
 from raftq.host import Group
 from raftq.ids import GroupId, SessionId
 from raftq.limits import RELEASE_DELAY_MICROS
-from raftq.machine import Buffer
 from raftq.queue import commands
 from raftq.server.context import NodeContext
 from raftq.server.handlers.relay.releases import release_guests
 from raftq.server.handlers.relay.sending import Relay
-from raftq.server.routing.answering import answer_with
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
-from raftq.wire import cbor
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
+from raftq.wire.errors import WireError
 
 _ATTEMPTS = 20
 _PAUSE_SECONDS = 0.25
@@ -35,23 +32,19 @@ _PAUSE_SECONDS = 0.25
 class DisconnectHandler:
     """Sends and retries RELEASE commands."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, operations: Operations, relay: Relay
-    ) -> None:
+    def __init__(self, context: NodeContext, calls: Calls, relay: Relay) -> None:
         self._relay = relay
         self._context = context
-        self._router = router
+        self._calls = calls
         self._timers: set[TimerHandle] = set()
         self._led_since: dict[GroupId, int] = {}
-        operations.register(ops.RELEASE, self.apply)
-        operations.register(ops.CLOSE_SESSION, self._close_session)
-        context.events.led.listen(self.led)
-        context.events.closed.listen(self.stop)
+        context.events.led.listen(self._led)
+        context.events.closed.listen(self._stop)
 
-    def led(self, group: Group) -> None:
+    def _led(self, group: Group) -> None:
         self._led_since[group.group] = self._context.now()
 
-    def stop(self) -> None:
+    def _stop(self) -> None:
         """Cancel the pending releases."""
         for timer in self._timers:
             timer.cancel()
@@ -74,41 +67,31 @@ class DisconnectHandler:
 
     def release(self, group: int, session: int, attachment: int, *, goodbye: bool) -> None:
         """Requeue the session's messages, unless it has a newer attachment."""
-        body = cbor.encode(
-            ops.RELEASE(
-                group=GroupId(group),
-                session=SessionId(session),
-                attachment=attachment,
-                goodbye=goodbye,
-            )
+        fields = ops.RELEASE(
+            group=GroupId(group), session=SessionId(session), attachment=attachment, goodbye=goodbye
         )
-        self._send(body, _ATTEMPTS)
+        self._send(fields, _ATTEMPTS)
 
-    def _send(self, body: bytes, attempts: int) -> None:
-        def answered(kind: int, _parts: tuple[Buffer, ...]) -> None:
-            if kind == FrameKind.ERROR and attempts > 1:
-                self.later(_PAUSE_SECONDS, lambda: self._send(body, attempts - 1))
+    def _send(self, fields: ops.Call[ops.Empty], attempts: int) -> None:
+        def answered(reply: object) -> None:
+            if isinstance(reply, WireError) and attempts > 1:
+                self.later(_PAUSE_SECONDS, lambda: self._send(fields, attempts - 1))
 
         if not self._context.stopped:
-            request = Request(FrameKind.CONTROL, memoryview(body), answered)
-            self._router.submit_internal(request)
+            self._calls.send(fields, answered)
 
-    def _close_session(self, request: Request[ops.Empty], fields: ops.OfSession) -> None:
-        self.apply(request, {**fields, "goodbye": True})
+    @serves(ops.CLOSE_SESSION)
+    async def _close_session(self, call: ServerCall, fields: ops.OfSession) -> ops.Empty:
+        return await self._release(call, {**fields, "goodbye": True})
 
-    def apply(self, request: Request[ops.Empty], fields: ops.Release) -> None:
-        """Handle the internal operation `release`: propose it, or forward it to the leader."""
-        group_id = self._router.queue_group(fields["group"])
-        group = self._router.leading(group_id)
-        if group is None:
-            self._router.forward(request, group_id)
-            return
-        is_new = self._context.now() < self._led_since.get(group_id, 0) + self.reattach_micros()
-        if is_new and not fields["goodbye"]:
-            raise Busy(f"group {group_id} has a new leader, and its clients may still reattach")
-
-        header = commands.encode_release(
-            fields["session"], fields["attachment"], goodbye=bool(fields["goodbye"])
-        )
-        done = answer_with(request, lambda *_: release_guests(self._relay, group, request, fields))
-        group.propose(header, b"", done, reserve=True)
+    @serves(ops.RELEASE)
+    async def _release(self, call: ServerCall, fields: ops.Release) -> ops.Empty:
+        """Nothing waits before the proposal, which keeps its order with the session's commands."""
+        number, goodbye = call.group.group, bool(fields["goodbye"])
+        is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_micros()
+        if is_new and not goodbye:
+            raise Busy(f"group {number} has a new leader, and its clients may still reattach")
+        header = commands.encode_release(fields["session"], fields["attachment"], goodbye=goodbye)
+        await call.propose(header)
+        await release_guests(self._relay, call.group, fields)
+        return {}

@@ -9,8 +9,8 @@ from typing import Final
 from raftq.host import Group
 from raftq.ids import Micros
 from raftq.limits import LAZY_ACK_MICROS, SECOND
-from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
+from raftq.server.context import machine_of
 from raftq.wire import requests
 
 _RANGES_MAX: Final = 16
@@ -24,8 +24,7 @@ def hold_micros(group: Group, settle: requests.Settle) -> Micros:
     """How long the request may wait for another entry; 0 if it needs one now."""
     if settle.action != requests.ACK or not settle.time_us or len(settle.items) > _RANGES_MAX:
         return Micros(0)
-    assert isinstance(group.machine, QueueMachine)
-    partitions = {each.number: each for each in group.machine.partitions_of(settle.queue)}
+    partitions = {each.number: each for each in machine_of(group).partitions_of(settle.queue)}
     hold = min(settle.time_us, LAZY_ACK_MICROS)
     safe_until = group.raft.log_time() + hold + _EXPIRY_MARGIN_MICROS
     is_applied = group.applied_index == group.raft.last_index

@@ -1,9 +1,8 @@
 """Operations on leases. Clients wait for messages with an ordinary notify-only RECEIVE."""
 
-from collections.abc import Callable, Coroutine
-from functools import partial
+from collections.abc import Awaitable, Callable
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.host import Group
@@ -24,10 +23,8 @@ from raftq.server.handlers.delivered_batches import OpenBatches, stored
 from raftq.server.handlers.relay.leases import RelayedLeases
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.standbys import check_in_service
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import leases, requests
 from raftq.wire import operations as ops
@@ -38,52 +35,52 @@ _Fields = TypeVar("_Fields", bound=ops.OfLeases)
 class LeaseOperations:
     """Handles `lease`, `settle_leases` and `purge_leases`."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        stats: NodeStats,
-        relay: Relay,
-    ) -> None:
+    def __init__(self, context: NodeContext, stats: NodeStats, relay: Relay) -> None:
         self._relay = relay
         self._context = context
-        self._router = router
         self._recent = OpenBatches()
         self._stats = stats
-        operations.register(ops.LEASE, partial(self._serve, self._lease, RelayedLeases.lease))
-        operations.register(ops.SETTLE_LEASES, self._check_rows)
-        operations.register(
-            ops.PURGE_LEASES, partial(self._serve, self._purge, RelayedLeases.purge)
-        )
 
-    def _serve(
+    @serves(ops.LEASE)
+    async def _lease(self, call: ServerCall, fields: ops.Lease) -> ops.Leased:
+        return await self._serve(call, fields, self._lease_here, RelayedLeases.lease)
+
+    @serves(ops.SETTLE_LEASES)
+    async def _settle(self, call: ServerCall, fields: ops.SettleLeases) -> ops.Settled:
+        _check_rows(fields["leases"])
+        return await self._serve(call, fields, self._settle_here, RelayedLeases.settle)
+
+    @serves(ops.PURGE_LEASES)
+    async def _purge(self, call: ServerCall, fields: ops.OfLeases) -> ops.PurgedLeases:
+        return await self._serve(call, fields, _purge_here, RelayedLeases.purge)
+
+    async def _serve(
         self,
-        here: Callable[[Group, Request, _Fields], None],
-        relayed: Callable[[RelayedLeases, _Fields], Coroutine[Any, Any, None]],
-        request: Request,
+        call: ServerCall,
         fields: _Fields,
-    ) -> None:
-        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
-            return
-        queue = fields["queue"]
+        here: Callable[[ServerCall, _Fields], Awaitable[ops.Reply]],
+        relayed: Callable[[RelayedLeases, _Fields], Awaitable[ops.Reply]],
+    ) -> ops.Reply:
+        group, queue = call.group, fields["queue"]
         check_in_service(self._context.metadata, group, queue)
         if self._relay.is_moving(group, queue):
-            work = partial(relayed, RelayedLeases(self._relay, group, request, here), fields)
-            self._relay.serve(request, work)
-            return
-        if not machine_of(group).has_queue(queue):
-            known = self._router.metadata().queue_by_id(queue)
+            try:
+                return await relayed(RelayedLeases(self._relay, call, here), fields)
+            except QueueNotFound as error:
+                call.fail(error)
+        if not call.machine.has_queue(queue):
+            known = call.metadata.queue_by_id(queue)
             if known is not None and known.state == "creating":
                 raise Busy(f"queue {known.name!r} is being created")
             raise QueueNotFound(f"queue {queue} was deleted, or is not in group {group.group}")
-        here(group, request, fields)
+        return await here(call, fields)
 
-    def _lease(self, group: Group, request: Request[ops.Leased], fields: ops.Lease) -> None:
+    async def _lease_here(self, call: ServerCall, fields: ops.Lease) -> ops.Leased:
         self._stats.lease_activity.note(fields["queue"], fields["subscription"])
-        machine, visibility = machine_of(group), fields.get("visibility")
+        machine, visibility = call.machine, fields.get("visibility")
         key = b"" if machine.lease_key else self._context.environment.entropy.bits(128).to_bytes(16)
-        user = request.user_id.to_bytes(4)  # Repeating another user's request id yields nothing.
+        # Repeating another user's request id yields nothing.
+        user = call.request.user_id.to_bytes(4)
         command = TakeLeases(
             fields["queue"],
             fields["subscription"],
@@ -93,13 +90,10 @@ class LeaseOperations:
             key,
         )
         if machine.has_nothing_to_lease(command):
-            request.answer_map(self._leased(group, command, Leased(())))
-        else:
-            done = answer_map(request, lambda reply: self._leased(group, command, reply))
-            group.propose(encode_take(command), b"", done, reserve=True)
+            return self._leased(call.group, command, Leased(()))
+        return self._leased(call.group, command, await call.propose(encode_take(command), Leased))
 
-    def _leased(self, group: Group, command: TakeLeases, reply: object) -> ops.Leased:
-        assert isinstance(reply, Leased)
+    def _leased(self, group: Group, command: TakeLeases, reply: Leased) -> ops.Leased:
         queue, name, machine = command.queue, command.subscription, machine_of(group)
         rows, deliveries = [], []
         runs: dict[Partition, list[Range]] = {}
@@ -126,21 +120,8 @@ class LeaseOperations:
             "delivered": b"".join(requests.encode_delivered(delivered)),
         }
 
-    def _check_rows(self, request: Request[ops.Settled], fields: ops.SettleLeases) -> None:
-        if len(fields["leases"]) % leases.ROW.size:
-            raise InvalidArgument(f"leases must consist of rows of {leases.ROW.size} bytes")
-        actions = [action for _, action in leases.ROW.iter_unpack(fields["leases"])]
-        if (
-            len({each == leases.ACK for each in actions}) > 1
-            or min(actions, default=0) < leases.ACK
-        ):
-            raise InvalidArgument("leases must be either all acks or all visibility timeouts")
-        self._serve(self._settle, RelayedLeases.settle, request, fields)
-
-    def _settle(
-        self, group: Group, request: Request[ops.Settled], fields: ops.SettleLeases
-    ) -> None:
-        queue, name, machine = fields["queue"], fields["subscription"], machine_of(group)
+    async def _settle_here(self, call: ServerCall, fields: ops.SettleLeases) -> ops.Settled:
+        queue, name, machine = fields["queue"], fields["subscription"], call.machine
         rows = list(leases.ROW.iter_unpack(fields["leases"]))
         results = [leases.INVALID] * len(rows)
         changes = {
@@ -148,32 +129,30 @@ class LeaseOperations:
             for position, (data, action) in enumerate(rows)
             if (handle := _verified(machine, data, queue, name))
         }
-
-        def settled(reply: object) -> ops.Settled:
-            assert isinstance(reply, LeasesSettled)
-            for (position, change), result in zip(changes.items(), reply.results, strict=True):
-                results[position] = OK if result == ACKED_LATE else result
-                if results[position] == OK and change.action == leases.ACK:
-                    self._stats.counts.settled(queue, Partition(change.partition), name, 1)
+        if not changes:
             return {"results": results}
+        self._stats.lease_activity.note(queue, name)
+        header = encode_settle(SettleLeases(queue, name, tuple(changes.values())))
+        reply = await call.propose(header, LeasesSettled)
+        for (position, change), result in zip(changes.items(), reply.results, strict=True):
+            results[position] = OK if result == ACKED_LATE else result
+            if results[position] == OK and change.action == leases.ACK:
+                self._stats.counts.settled(queue, Partition(change.partition), name, 1)
+        return {"results": results}
 
-        if changes:
-            self._stats.lease_activity.note(queue, name)
-            header = encode_settle(SettleLeases(queue, name, tuple(changes.values())))
-            group.propose(header, b"", answer_map(request, settled), reserve=True)
-        else:
-            request.answer_map({"results": results})
 
-    def _purge(
-        self, group: Group, request: Request[ops.PurgedLeases], fields: ops.OfLeases
-    ) -> None:
+async def _purge_here(call: ServerCall, fields: ops.OfLeases) -> ops.PurgedLeases:
+    command = call.machine.lease_purge(fields["queue"], fields["subscription"])
+    reply = await call.propose(encode_settle(command), LeasesSettled)
+    return {"purged": reply.results.count(OK), "found": len(reply.results)}
 
-        def purged(reply: object) -> ops.PurgedLeases:
-            assert isinstance(reply, LeasesSettled)
-            return {"purged": reply.results.count(OK), "found": len(reply.results)}
 
-        command = machine_of(group).lease_purge(fields["queue"], fields["subscription"])
-        group.propose(encode_settle(command), b"", answer_map(request, purged), reserve=True)
+def _check_rows(rows: bytes) -> None:
+    if len(rows) % leases.ROW.size:
+        raise InvalidArgument(f"leases must consist of rows of {leases.ROW.size} bytes")
+    actions = [action for _, action in leases.ROW.iter_unpack(rows)]
+    if len({each == leases.ACK for each in actions}) > 1 or min(actions, default=0) < leases.ACK:
+        raise InvalidArgument("leases must be either all acks or all visibility timeouts")
 
 
 def _verified(

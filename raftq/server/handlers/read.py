@@ -10,8 +10,7 @@ from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.host import Group
 from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_WAIT_MICROS
-from raftq.queue.machine import QueueMachine
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.wire import reading
@@ -30,9 +29,9 @@ class ReadHandler:
         self._waiting: dict[GroupId, dict[PartitionKey, Readers]] = {}
         """By group and partition. All readers of a partition wait at the same offset, its end."""
         router.serve(FrameKind.READ, self.handle)
-        context.events.applied.listen(self.applied)
-        context.events.deposed.listen(self.deposed)
-        context.events.closed.listen(self.stop)
+        context.events.applied.listen(self._applied)
+        context.events.deposed.listen(self._deposed)
+        context.events.closed.listen(self._stop)
 
     def handle(self, request: Request) -> None:
         read = reading.decode_read(request.body)
@@ -66,19 +65,18 @@ class ReadHandler:
         partitions = self._waiting.setdefault(group.group, {})
         partitions.setdefault(key, {})[request] = (read, timer)
 
-    def applied(self, group: Group) -> None:
+    def _applied(self, group: Group) -> None:
         """Respond to the waiting readers whose partition has grown or was deleted."""
         if not (partitions := self._waiting.get(group.group)):
             return
-        assert isinstance(group.machine, QueueMachine)
         for key, readers in list(partitions.items()):
             read, _ = next(iter(readers.values()))
-            if group.machine.next_offset(*key) == read.offset:
+            if machine_of(group).next_offset(*key) == read.offset:
                 continue
             del partitions[key]
             for request, (read, timer) in readers.items():
                 timer.cancel()
-                if group.machine.unavailable(*key):
+                if machine_of(group).unavailable(*key):
                     self._route_again(request, read, timer.when() - self._context.loop.time())
                     continue
                 try:
@@ -91,13 +89,13 @@ class ReadHandler:
         request.body, request.on_cancel = memoryview(b"".join(reading.encode_read(rest))), None
         self._router.handle(request)
 
-    def deposed(self, group: Group) -> None:
+    def _deposed(self, group: Group) -> None:
         for readers in self._waiting.pop(group.group, {}).values():
             for request, (_, timer) in readers.items():
                 timer.cancel()
                 request.fail(group.redirect())
 
-    def stop(self) -> None:
+    def _stop(self) -> None:
         """Drop the waiting readers without a response; their connections are closing."""
         for partitions in self._waiting.values():
             for readers in partitions.values():
@@ -107,8 +105,7 @@ class ReadHandler:
 
     def _serve(self, group: Group, request: Request, read: reading.Read, *, at_end: bool) -> bool:
         """Respond if there are messages, or with none if `at_end`; returns whether it responded."""
-        machine = group.machine
-        assert isinstance(machine, QueueMachine)
+        machine = machine_of(group)
         next_offset = machine.next_offset(read.queue, read.partition)
         if next_offset is None:
             raise QueueNotFound(f"partition {read.partition} is not open in its group yet")
@@ -136,10 +133,9 @@ class ReadHandler:
 
 def first_readable(group: Group, queue: QueueId, partition: Partition, end: Offset) -> Offset:
     """The first readable offset; `end` if the log holds no message."""
-    assert isinstance(group.machine, QueueMachine)
     held = group.log.offsets(queue, partition)
     first = min(held[0], end) if held is not None else end
-    return max(first, Offset(group.machine.readable_from(queue, partition)))
+    return max(first, Offset(machine_of(group).readable_from(queue, partition)))
 
 
 def offset_at(
@@ -150,11 +146,10 @@ def offset_at(
 
     Raises: QueueNotFound, ReplicaDamaged.
     """
-    assert isinstance(group.machine, QueueMachine)
-    end = group.machine.next_offset(queue, partition)
+    end = machine_of(group).next_offset(queue, partition)
     if end is None:
         raise QueueNotFound(f"partition {partition} is not open in its group yet")
-    extent, lead = group.log.extent, group.machine.lead
+    extent, lead = group.log.extent, machine_of(group).lead
     # How far log time ran ahead of the wall clock is unknown for earlier times. Without that
     # correction the offset is too early, never too late.
     if lead is not None and time >= lead.wall:

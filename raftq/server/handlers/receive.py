@@ -16,7 +16,6 @@ from raftq.limits import (
     MAX_WAIT_MICROS,
     VISIBILITY_MICROS_MAX,
 )
-from raftq.machine import Buffer
 from raftq.observability.histogram import Histogram
 from raftq.queue import commands
 from raftq.queue.machine import QueueMachine
@@ -27,12 +26,13 @@ from raftq.server.handlers.dispatch import NOTHING, Dispatcher
 from raftq.server.handlers.relay.receives import RelayedReceives
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.standbys import check_in_service
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
-from raftq.wire import cbor, control, errors, requests
+from raftq.wire import control, requests
 from raftq.wire import operations as ops
-from raftq.wire.errors import Moved
+from raftq.wire.errors import Moved, WireError
 from raftq.wire.frames import FrameKind
 
 ENDED_KEPT = 1_000
@@ -44,12 +44,13 @@ class ReceiveHandler:
     """Handles RECEIVE."""
 
     def __init__(
-        self, context: NodeContext, router: Router, stats: NodeStats, relay: Relay
+        self, context: NodeContext, router: Router, calls: Calls, stats: NodeStats, relay: Relay
     ) -> None:
         self._relay = relay
         self._relayed = RelayedReceives(relay, self._serve)
         self._context = context
         self._router = router
+        self._calls = calls
         self._stats = stats
         self._recent = OpenBatches()
         self.dispatcher = Dispatcher(context, self._respond)
@@ -57,9 +58,9 @@ class ReceiveHandler:
         """Recently deleted subscriptions, which their former consumers must not create again."""
         self.delivery_ages = Histogram()
         router.serve(FrameKind.RECEIVE, self.handle)
-        context.events.led.listen(self.led)
-        context.events.deposed.listen(self.deposed)
-        context.events.metadata_changed.listen(self.queues_changed)
+        context.events.led.listen(self._led)
+        context.events.deposed.listen(self._deposed)
+        context.events.metadata_changed.listen(self._queues_changed)
         context.events.closed.listen(self.dispatcher.stop)
 
     def handle(self, request: Request) -> None:
@@ -152,18 +153,16 @@ class ReceiveHandler:
     def _subscribe_everywhere(self, request: Request, queue: str, subscription: str) -> None:
         """For a queue that has grown or is growing: the client may not know every partition."""
 
-        def answered(kind: int, body: tuple[Buffer, ...]) -> None:
+        def answered(reply: object) -> None:
             if request.is_answered:
                 return
-            if kind != FrameKind.ERROR:
+            if not isinstance(reply, WireError):
                 self._router.handle(request)
                 return
-            error = errors.decode_error(memoryview(b"".join(body)))
-            request.fail(error if isinstance(error, RaftqError) else Busy("a group has no leader"))
+            request.fail(reply if isinstance(reply, RaftqError) else Busy("a group has no leader"))
 
         fields = ops.SUBSCRIBE(name=queue, subscription=subscription, start="earliest")
-        body = memoryview(cbor.encode(fields))
-        self._router.submit_internal(Request(FrameKind.CONTROL, body, answered))
+        self._calls.send(fields, answered)
 
     def _receive(self, group: Group, request: Request, receive: requests.Receive) -> None:
         machine = machine_of(group)
@@ -217,11 +216,11 @@ class ReceiveHandler:
 
     # --- Events -------------------------------------------------------------------------------
 
-    def led(self, group: Group) -> None:
+    def _led(self, group: Group) -> None:
         if isinstance(group.machine, QueueMachine):
             group.set_trailer(partial(self.dispatcher.trailer, group))
 
-    def queues_changed(self) -> None:
+    def _queues_changed(self) -> None:
         """End the receives of queues that were deleted or moved, and the watches of those that have grown."""
         machine, dispatcher = self._context.metadata.machine, self.dispatcher
         assert machine is not None, "called after a metadata change"
@@ -266,7 +265,7 @@ class ReceiveHandler:
         waiters = self.dispatcher.find(group, queue, subscription)
         return waiters.consumers() if waiters else 0
 
-    def deposed(self, group: Group) -> None:
+    def _deposed(self, group: Group) -> None:
         self._ended = {key: None for key in self._ended if key[0] != group.group}
         self.dispatcher.deposed(group)
 

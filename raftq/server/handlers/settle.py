@@ -4,8 +4,8 @@ from raftq.host import Group, LogPosition
 from raftq.ids import Offset, Partition
 from raftq.limits import MAX_ACK_RANGES
 from raftq.queue import commands
-from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import PartlySettled, Settled
+from raftq.server.context import machine_of
 from raftq.server.handlers.lazy_acks import hold_micros
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.relay.settles import away_partitions, settle_away
@@ -95,12 +95,11 @@ def _names_a_receive(settle: requests.Settle) -> bool:
 
 def _received(group: Group, settle: requests.Settle) -> tuple[requests.Item, ...]:
     """One range of each delivery of that receive, which is enough to extend the delivery."""
-    assert isinstance(group.machine, QueueMachine)
     return tuple(
         requests.Item(
             each.partition, each.delivery, Offset(each.ranges[0].start), Offset(each.ranges[0].stop)
         )
-        for each in group.machine.received(settle.session, settle.items[0].start)
+        for each in machine_of(group).received(settle.session, settle.items[0].start)
         if (each.queue, each.subscription) == (settle.queue, settle.subscription)
     )[:MAX_ACK_RANGES]
 

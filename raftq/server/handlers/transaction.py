@@ -18,6 +18,7 @@ from raftq.server.handlers.relay.sending import Relay, attached
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.handlers.transaction_use import TransactionUseReporter
 from raftq.server.routing.answering import answer_with
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
@@ -29,7 +30,7 @@ class TransactionHandler:
     """Handles COMMIT. A transaction without publishes frees space, so it may use the disk's reserve."""
 
     def __init__(
-        self, context: NodeContext, router: Router, stats: NodeStats, relay: Relay
+        self, context: NodeContext, router: Router, calls: Calls, stats: NodeStats, relay: Relay
     ) -> None:
         self._relay = relay
         self._proposed: dict[tuple[GroupId, int, int], int] = {}
@@ -37,7 +38,7 @@ class TransactionHandler:
         self._context = context
         self._router = router
         self._stats = stats
-        self._use = TransactionUseReporter(context, router)
+        self._use = TransactionUseReporter(context, calls)
         router.serve(FrameKind.COMMIT, self.handle)
 
     def handle(self, request: Request) -> None:

@@ -6,15 +6,11 @@ from typing import Final
 from raftq import levels
 from raftq.batch import KEYS, Header
 from raftq.ids import QueueId
-from raftq.machine import Buffer
 from raftq.metadata import encode, transactions
 from raftq.metadata.commands import MAX_TRANSACTION_QUEUES, RecordTransaction
 from raftq.server.context import NodeContext
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
-from raftq.wire import cbor
+from raftq.server.routing.calls import Calls
 from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 from raftq.wire.transactions import Acks
 
 _REPORTS_MAX: Final = 64
@@ -35,9 +31,9 @@ def reach_of(acks: Sequence[Acks], batches: Sequence[Header]) -> int:
 class TransactionUseReporter:
     """Runs on the leaders of queue groups, from feature level 3."""
 
-    def __init__(self, context: NodeContext, router: Router) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
-        self._router = router
+        self._calls = calls
         self._in_flight: set[RecordTransaction] = set()
 
     def committed(self, acks: Sequence[Acks], batches: Sequence[Header]) -> None:
@@ -58,9 +54,5 @@ class TransactionUseReporter:
         if command in self._in_flight or len(self._in_flight) >= _REPORTS_MAX:
             return
         self._in_flight.add(command)
-
-        def answered(_kind: int, _parts: tuple[Buffer, ...]) -> None:
-            self._in_flight.discard(command)
-
-        body = cbor.encode(ops.PROPOSE_METADATA(command=encode(command)))
-        self._router.submit_internal(Request(FrameKind.CONTROL, memoryview(body), answered))
+        fields = ops.PROPOSE_METADATA(command=encode(command))
+        self._calls.send(fields, lambda _: self._in_flight.discard(command))

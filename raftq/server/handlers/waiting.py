@@ -11,8 +11,7 @@ from typing import Final
 from raftq.host import Group
 from raftq.ids import QueueId, SessionId
 from raftq.queue.config import BY_KEY
-from raftq.queue.machine import QueueMachine
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.request import Request
 from raftq.wire.requests import Receive
 
@@ -53,9 +52,8 @@ class Waiters:
     )  # fmt: skip
 
     def __init__(self, group: Group, queue: QueueId, name: str, placement: int) -> None:
-        assert isinstance(group.machine, QueueMachine)
         self.group = group
-        self.machine = group.machine
+        self.machine = machine_of(group)
         self.queue = queue
         self.name = name
         self.placement = placement

@@ -19,6 +19,7 @@ from raftq.server.context import NodeContext
 from raftq.server.routing.eager import Signal
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
+from raftq.server.routing.subrequest import Subrequest
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.errors import NotLeader, WireError, decode_error
@@ -137,6 +138,19 @@ class Calls:
         if isinstance(reply, WireError):
             raise Busy("no leader can be reached; see `raftq cluster status`")
         return reply
+
+    # --- One request without a time limit. These raise the WireError that comes back. -----------
+
+    async def request_as(self, parent: Request | None, kind: int, *parts: Buffer) -> memoryview:
+        """Like `request`, as the user of `parent`, or else as this node."""
+        sent = Subrequest(parent, kind, *parts)
+        (self._router.handle if parent else self._router.submit_internal)(sent.request)
+        return await sent.body()
+
+    async def call_as(self, parent: Request | None, fields: ops.Call[Reply]) -> Reply:
+        """`request_as` for a CONTROL operation."""
+        body = await self.request_as(parent, FrameKind.CONTROL, cbor.encode(fields))
+        return cast("Reply", cbor.decode(body, max_bytes=MAX_ANSWER_BYTES))
 
     # --- Several requests at once ---------------------------------------------------------------
 

@@ -83,6 +83,8 @@ class EagerTask:
     def _wake(self, future: asyncio.Future[Any]) -> None:
         if future is self._awaited:
             self.step()
+        elif not future.cancelled():
+            future.exception()  # A cancelled `gather` ends with one, which asyncio would log.
 
     def cancel(self) -> None:
         if self._awaited is not None:

@@ -9,7 +9,7 @@ from raftq.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
 from raftq.presence import Row
 from raftq.presence.facts import CONSUMERS
 from raftq.queue.administration import backlog
-from raftq.queue.machine import QueueMachine
+from raftq.server.context import machine_of
 from raftq.server.stats.hosted import hosted
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.server.stats.limits import holding_limit
@@ -88,9 +88,8 @@ def sample_queue(
     rates: RateCounters | None = None,
 ) -> QueueSample:
     """These partitions of the queue, or all that are open, in a group that this node leads."""
-    assert isinstance(group.machine, QueueMachine)
     total = QueueSample()
-    machine = group.machine
+    machine = machine_of(group)
     partitions = (
         machine.partitions_of(queue) if numbers is None else hosted(machine, queue, numbers)
     )

@@ -3,38 +3,38 @@
 A request with a placement is served from its group's own partitions only. Relayed requests have one.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 from xxhash import xxh3_64_intdigest
 
 from raftq.errors import Busy
-from raftq.host import Group
+from raftq.host import Redirect
 from raftq.ids import GroupId, Partition
 from raftq.limits import MAX_LEASES
 from raftq.metadata import Queue
 from raftq.server.context import machine_of
 from raftq.server.handlers.dispatch import NOTHING
-from raftq.server.handlers.relay.sending import Relay, Sent, decode_reply
-from raftq.server.routing.request import Request
+from raftq.server.handlers.relay.sending import Relay, without_leader_hint
+from raftq.server.routing.request import as_wire_error
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import leases
 from raftq.wire import operations as ops
 from raftq.wire.errors import Moved
-from raftq.wire.frames import FrameKind
 
-Serve = Callable[[Group, Request, Any], None]
+Serve = Callable[[ServerCall, Any], Awaitable[Any]]
 
 
 class RelayedLeases:
     """One request. `serve_here` handles it with the partitions that are in service in its group."""
 
-    def __init__(self, relay: Relay, group: Group, request: Request, serve_here: Serve) -> None:
+    def __init__(self, relay: Relay, call: ServerCall, serve_here: Serve) -> None:
         self._relay = relay
-        self._group = group
-        self._request = request
+        self._call = call
+        self._group = call.group
         self._serve_here = serve_here
 
-    async def lease(self, fields: ops.Lease) -> None:
+    async def lease(self, fields: ops.Lease) -> ops.Leased:
         is_served = False
 
         async def attempt() -> ops.Leased | None:
@@ -50,7 +50,7 @@ class RelayedLeases:
             seed = xxh3_64_intdigest(fields["request_id"].encode())
             for target in sorted(targets, key=lambda each: xxh3_64_intdigest(b"%d" % each, seed)):
                 try:
-                    reply = await self._call(ops.LEASE, target, fields, queue)
+                    reply = await self._ask(ops.LEASE, target, fields, queue)
                 except Busy as error:
                     problem = error
                     continue
@@ -69,9 +69,9 @@ class RelayedLeases:
             found = None
         if found is None and _is_outdated(fields, self._relay.queue(fields["queue"])):
             raise Moved
-        self._request.answer_map(found or {"leases": b"", "delivered": b"".join(NOTHING)})
+        return found or {"leases": b"", "delivered": b"".join(NOTHING)}
 
-    async def settle(self, fields: ops.SettleLeases) -> None:
+    async def settle(self, fields: ops.SettleLeases) -> ops.Settled:
         data, size = fields["leases"], leases.ROW.size
         left = {at // size: data[at : at + size] for at in range(0, len(data), size)}
         results = [leases.INVALID] * len(left)
@@ -89,15 +89,15 @@ class RelayedLeases:
             for target, positions in by_group.items():
                 part = fields.copy()
                 part["leases"] = b"".join([left[each] for each in positions])
-                reply = await self._call(ops.SETTLE_LEASES, target, part, queue)
+                reply = await self._ask(ops.SETTLE_LEASES, target, part, queue)
                 for position, result in zip(positions, reply["results"], strict=True):
                     results[position] = result
                     del left[position]
 
         await self._relay.retry(attempt)
-        self._request.answer_map({"results": results})
+        return {"results": results}
 
-    async def purge(self, fields: ops.OfLeases) -> None:
+    async def purge(self, fields: ops.OfLeases) -> ops.PurgedLeases:
         purged = found = 0
 
         async def attempt() -> None:
@@ -109,11 +109,11 @@ class RelayedLeases:
             if _is_outdated(fields, queue):
                 raise Moved
             for target in targets:
-                reply = await self._call(ops.PURGE_LEASES, target, fields, queue)
+                reply = await self._ask(ops.PURGE_LEASES, target, fields, queue)
                 purged, found = purged + reply["purged"], found + reply["found"]
 
         await self._relay.retry(attempt)
-        self._request.answer_map({"purged": purged, "found": min(found, MAX_LEASES)})
+        return {"purged": purged, "found": min(found, MAX_LEASES)}
 
     def _groups(self, fields: ops.OfLeases, queue: Queue) -> tuple[list[GroupId], Busy | None]:
         """The groups to ask, and the error for partitions that are changing groups."""
@@ -124,7 +124,7 @@ class RelayedLeases:
         places, fenced = relay.places(group, queue.queue, partitions)
         return list(places), fenced
 
-    async def _call(
+    async def _ask(
         self,
         operation: ops.Operation[..., Any, ops.Reply],
         target: GroupId,
@@ -133,12 +133,14 @@ class RelayedLeases:
     ) -> ops.Reply:
         if target != self._group.group:
             relayed = operation(**{**fields, "group": target, "placement": queue.placement})
-            return await self._relay.call(relayed, self._request)
+            return await self._relay.call(relayed, self._call.request)
         if not machine_of(self._group).has_queue(queue.queue) or not self._group.leading:
             raise Moved
-        sent = Sent(self._request, FrameKind.CONTROL)
-        self._serve_here(self._group, sent.request, fields)
-        return cast("ops.Reply", decode_reply(await sent.body()))
+        with without_leader_hint():
+            try:
+                return cast("ops.Reply", await self._serve_here(self._call, fields))
+            except Redirect as error:
+                raise as_wire_error(error) from None
 
 
 def _is_outdated(fields: ops.OfLeases, queue: Queue) -> bool:

@@ -32,11 +32,12 @@ from raftq.server.handlers.relay.sending import (
     HOLD_MICROS,
     Caller,
     Relay,
-    Sent,
     attached,
     results,
+    without_leader_hint,
 )
 from raftq.server.routing.request import Request
+from raftq.server.routing.subrequest import Subrequest
 from raftq.wire import operations as ops
 from raftq.wire import requests
 from raftq.wire.errors import Moved
@@ -219,7 +220,7 @@ class RelayedReceives:
                 watch = _as_watch(
                     receive._replace(wait_us=0), target, asked, self._relay.queue(receive.queue)
                 )
-                await self._send(group, None, watch).body()
+                await _body(self._send(group, None, watch))
                 survey["ready"] += survey["missing"]
 
         await results(starmap(ask, ({group.group: []} | places).items()))
@@ -242,15 +243,15 @@ class RelayedReceives:
         async def send(session: SessionId) -> memoryview | None:
             if request.is_cancelled:
                 return None  # Its session may have been released already.
-            return await self._send(group, request, receive._replace(session=session)).body()
+            return await _body(self._send(group, request, receive._replace(session=session)))
 
         if receive.group == group.group:
             return await send(caller.session)
         key = (receive.queue, receive.partitions[0])
         return await self._relay.as_guest(caller, receive.group, key, send)
 
-    def _send(self, group: Group, parent: Request | None, receive: Receive) -> Sent:
-        sent = Sent(parent, FrameKind.RECEIVE, *requests.encode_receive(receive))
+    def _send(self, group: Group, parent: Request | None, receive: Receive) -> Subrequest:
+        sent = Subrequest(parent, FrameKind.RECEIVE, *requests.encode_receive(receive))
         if receive.group != group.group:
             self._relay.router.handle(sent.request)
         elif group.leading:
@@ -281,9 +282,9 @@ class RelayedReceives:
             self._send(group, request, _as_watch(receive, target, partitions, queue))
             for target, partitions in places.items()
         ]
-        ended: asyncio.Future[Sent | None] = self._relay.context.loop.create_future()
+        ended: asyncio.Future[Subrequest | None] = self._relay.context.loop.create_future()
 
-        def end(watch: Sent | None, _: object = None) -> None:
+        def end(watch: Subrequest | None, _: object = None) -> None:
             if not ended.done():
                 ended.set_result(watch)
 
@@ -297,8 +298,13 @@ class RelayedReceives:
                 watch.request.cancel()
         if first is None:
             return False
-        await first.body()
+        await _body(first)
         return fenced is not None or first.response.result()[0] == FrameKind.READY
+
+
+async def _body(sent: Subrequest) -> memoryview:
+    with without_leader_hint():
+        return await sent.body()
 
 
 def _is_outdated(receive: Receive, queue: Queue) -> bool:

@@ -8,24 +8,13 @@ from raftq.ids import GroupId, Partition
 from raftq.queue.consuming.session_commands import CLOSED
 from raftq.server.context import machine_of
 from raftq.server.handlers.relay.sending import Key, Relay, results
-from raftq.server.routing.request import Request
 from raftq.wire import operations as ops
 
 
-def release_guests(
-    relay: Relay, group: Group, request: Request[ops.Empty], fields: ops.Release
-) -> None:
-    """Finish a request whose session itself was released."""
-    left = dict.fromkeys(_partitions(relay, group, fields))
-
-    async def release() -> None:
+async def release_guests(relay: Relay, group: Group, fields: ops.Release) -> None:
+    """For a session that was just released. It returns at once if that can have no guests."""
+    if left := dict.fromkeys(_partitions(relay, group, fields)):
         await relay.retry(partial(_attempt, relay, group, fields, left))
-        request.answer_map({})
-
-    if left:
-        relay.serve(request, release)
-    else:
-        request.answer_map({})
 
 
 def _partitions(relay: Relay, group: Group, fields: ops.Release) -> list[Key]:

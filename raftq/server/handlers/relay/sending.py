@@ -1,14 +1,15 @@
 """Sends a client's request on to the group that has its partition now."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from raftq.backoff import Backoff
 from raftq.errors import Busy, QueueNotFound, RaftqError, SessionExpired
 from raftq.host import Group
 from raftq.ids import GroupId, Partition, QueueId, SessionId
-from raftq.limits import MAX_ANSWER_BYTES, SECOND, SESSION_EXPIRES_MICROS
+from raftq.limits import SECOND, SESSION_EXPIRES_MICROS
 from raftq.machine import Buffer
 from raftq.metadata import Queue
 from raftq.observability.logs import logger
@@ -18,12 +19,12 @@ from raftq.queue.moving.guests import guest_id, origin_of
 from raftq.queue.state.sessions import Session, taken_over, unknown_session
 from raftq.queue.state.transit import VERIFIED
 from raftq.server.context import NodeContext, machine_of
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
-from raftq.wire import cbor, errors
+from raftq.wire import errors
 from raftq.wire import operations as ops
 from raftq.wire.errors import Moved, NotLeader
-from raftq.wire.frames import FrameKind
 from raftq.wire.requests import Receive, Settle
 from raftq.wire.transactions import Commit
 
@@ -53,45 +54,25 @@ class Caller(NamedTuple):
     owner: int
 
 
-class Sent:
-    """A request of this node, whose response can be awaited."""
-
-    def __init__(self, parent: Request | None, kind: int, *parts: Buffer) -> None:
-        """It is made as the user of `parent`."""
-        self.response: asyncio.Future[tuple[int, bytes]] = (
-            asyncio.get_running_loop().create_future()
-        )
-        self.request: Request = Request(kind, memoryview(b"".join(parts)), self._answered)
-        self.request.is_internal = True
-        if parent is not None:
-            self.request.user_id, self.request.principal = parent.user_id, parent.principal
-            self.request.name_queues = parent.name_queues
-
-    def _answered(self, kind: int, parts: tuple[Buffer, ...]) -> None:
-        if not self.response.done():
-            self.response.set_result((kind, b"".join(parts)))
-
-    async def body(self) -> memoryview:
-        """Raises: the error that came back."""
-        kind, body = await self.response
-        if kind != FrameKind.ERROR:
-            return memoryview(body)
-        error = errors.decode_error(body)
-        # The client would take the hint for one about its own group.
-        raise Busy(_UNREACHABLE) if isinstance(error, NotLeader) else error
+@contextmanager
+def without_leader_hint() -> Iterator[None]:
+    """Turns NotLeader into Busy: the client would take the hint for one about its own group."""
+    try:
+        yield
+    except NotLeader:
+        raise Busy(_UNREACHABLE) from None
 
 
 class Relay:
-    """Owns the tasks that relay requests. Its coroutines raise `FAILURES`."""
+    """What all kinds of relayed requests share. Its coroutines raise `FAILURES`."""
 
-    def __init__(self, context: NodeContext, router: Router) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: Calls) -> None:
         self.context = context
         self.router = router
-        self._tasks: dict[asyncio.Task[None], None] = {}
-        context.events.closed.listen(self.stop)
+        self._calls = calls
 
     def serve(self, request: Request, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `work`, which responds to the request or raises its error."""
+        """For the data path: run `work`, which responds to the request or raises its error."""
 
         async def run() -> None:
             try:
@@ -102,10 +83,7 @@ class Relay:
                 if not request.is_answered:
                     request.fail(error)
 
-        if not self.context.stopped:
-            task = self.context.loop.create_task(run())
-            self._tasks[task] = None
-            task.add_done_callback(self._tasks.pop)
+        self._calls.spawn(run())
 
     def serve_command(
         self,
@@ -129,10 +107,6 @@ class Relay:
 
         request.replace_error(retry_if_overtaken)
         self.serve(request, work)
-
-    def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
 
     # --- Where partitions are -----------------------------------------------------------------
 
@@ -212,15 +186,13 @@ class Relay:
 
     async def send(self, parent: Request, kind: int, *parts: Buffer) -> memoryview:
         """Send a request as the user of `parent`, and return the body of its response."""
-        sent = Sent(parent, kind, *parts)
-        self.router.handle(sent.request)
-        return await sent.body()
+        with without_leader_hint():
+            return await self._calls.request_as(parent, kind, *parts)
 
     async def call(self, fields: ops.Call[ops.Reply], parent: Request | None = None) -> ops.Reply:
         """Call an operation as the user of `parent`, or else as this node."""
-        sent = Sent(parent, FrameKind.CONTROL, cbor.encode(fields))
-        (self.router.handle if parent else self.router.submit_internal)(sent.request)
-        return cast("ops.Reply", decode_reply(await sent.body()))
+        with without_leader_hint():
+            return await self._calls.call_as(parent, fields)
 
     async def retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat an attempt while it is refused because of a fence or an election.
@@ -302,10 +274,6 @@ def attached(group: Group, session: SessionId, attachment: int) -> Session:
     if found.attachment != attachment:
         raise taken_over(found, attachment)
     return found
-
-
-def decode_reply(body: memoryview) -> dict[str, Any]:
-    return cbor.decode(body, max_bytes=MAX_ANSWER_BYTES)
 
 
 def deleted(queue: QueueId) -> QueueNotFound:

@@ -1,0 +1,33 @@
+"""A request that a node makes while it serves another, or for itself, and whose response it awaits."""
+
+import asyncio
+
+from raftq.machine import Buffer
+from raftq.server.routing.request import Request
+from raftq.wire.errors import decode_error
+from raftq.wire.frames import FrameKind
+
+
+class Subrequest:
+    """Made as the user of `parent`. Its maker passes `request` to the router or to a handler."""
+
+    def __init__(self, parent: Request | None, kind: int, *parts: Buffer) -> None:
+        self.response: asyncio.Future[tuple[int, bytes]] = (
+            asyncio.get_running_loop().create_future()
+        )
+        self.request: Request = Request(kind, memoryview(b"".join(parts)), self._answered)
+        self.request.is_internal = True
+        if parent is not None:
+            self.request.user_id, self.request.principal = parent.user_id, parent.principal
+            self.request.name_queues = parent.name_queues
+
+    def _answered(self, kind: int, parts: tuple[Buffer, ...]) -> None:
+        if not self.response.done():
+            self.response.set_result((kind, b"".join(parts)))
+
+    async def body(self) -> memoryview:
+        """Raises: the WireError that came back."""
+        kind, body = await self.response
+        if kind == FrameKind.ERROR:
+            raise decode_error(body)
+        return memoryview(body)
