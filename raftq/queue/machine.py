@@ -13,11 +13,20 @@ from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta, Moved
 from raftq.queue import commands, feature_level
-from raftq.queue.administration import operations, queries, reconfigure, retention, sweeps, tick
+from raftq.queue.administration import (
+    compat,
+    operations,
+    queries,
+    reconfigure,
+    retention,
+    sweeps,
+    tick,
+)
 from raftq.queue.administration.owners import Owners, claim, open_as
 from raftq.queue.administration.queries import Outgoing, PartitionStats, Standing
 from raftq.queue.administration.unsettled import undelivered, unsettled
 from raftq.queue.commands import layout
+from raftq.queue.commands.core import Tick
 from raftq.queue.commands.lead import encode_set_lead
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.queue.commands.move import Move
@@ -32,7 +41,7 @@ from raftq.queue.moving import backups, dispatch, guests, loading, standby, targ
 from raftq.queue.producing import apply_budget
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.producing.publish import publish, publish_plain
-from raftq.queue.replies import Delivery, Received, StoredReply
+from raftq.queue.replies import Delivery, Received, StoredReply, Ticked
 from raftq.queue.snapshots import encoding
 from raftq.queue.state.dead_letters import DeadLetter
 from raftq.queue.state.group import Item, State
@@ -44,8 +53,13 @@ from raftq.queue.state.sessions import Session
 from raftq.queue.state.transit import Transit
 from raftq.queue.structures.chunks import Steps, finish, run
 
+
+def _tick(state: State, meta: Meta, _: Tick) -> Result[Ticked]:
+    return (tick.tick if state.has(levels.TIMERS_IN_STEPS) else compat.tick)(state, meta)
+
+
 _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
-    layout.TICK: tick.tick,
+    layout.TICK: _tick,
     layout.SET_LEAD: tick.set_lead,
     layout.CONFIGURE: operations.configure,
     layout.ADD_PARTITION: operations.configure,

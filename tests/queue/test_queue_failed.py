@@ -11,7 +11,7 @@ from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, replay
 from raftq.errors import Busy, InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.machine import Meta
 from raftq.queue import commands
-from raftq.queue.administration import operations, tick
+from raftq.queue.administration import compat, operations
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.sweep import (
     CLOSE,
@@ -423,7 +423,7 @@ def test_a_message_that_arrives_expired_needs_no_tick(ordering):
 
 
 def test_retries_wake_together_below_level_3(monkeypatch):
-    monkeypatch.setattr(tick, "TICK_WORK", 300)
+    monkeypatch.setattr(compat, "TICK_WORK", 300)
     world = Unchecked(backoff=60, partitions=2)
     client = Client(world)
     for partition in range(2):

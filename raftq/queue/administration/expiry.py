@@ -3,7 +3,6 @@
 from itertools import islice
 from typing import Final
 
-from raftq import levels
 from raftq.machine import Meta
 from raftq.queue.consuming.settle import DELIVERY_WORK, NOT_FAILED, expire, requeue
 from raftq.queue.effects import Effect
@@ -23,8 +22,18 @@ def end_lifetimes(
     Adjacent batches are merged first, so that each range is withdrawn once.
     """
     state.touch(partition)
-    is_stepped = state.has(levels.TIMERS_IN_STEPS)
-    ended, work = (_pop_step if is_stepped else _pop_due)(partition, meta.log_time, most)
+    ended, work = _pop_step(partition, meta.log_time, most)
+    pieces, effects = end_messages(state, meta, partition, ended)
+    for schedule in partition.lifetimes, partition.arrivals:
+        schedule.forget_some(partition.is_gone, most // _EXPIRY_WORK + 1)
+    state.watch_schedules(partition)
+    return work + pieces, [*effects, *partition.freed]
+
+
+def end_messages(
+    state: State, meta: Meta, partition: Partition, ended: RangeSet
+) -> tuple[int, list[Effect]]:
+    """Expire these messages in every subscription; return the work done and the effects."""
     effects: list[Effect] = []
     pieces = 0
     for start, stop in ended:
@@ -36,33 +45,19 @@ def end_lifetimes(
     for part in ended if partition.config.is_sqs else ():
         pieces += _end_leases(state, meta, partition, part, effects) * DELIVERY_WORK
     partition.trim()
-    for schedule in partition.lifetimes, partition.arrivals:
-        if is_stepped:
-            schedule.forget_some(partition.is_gone, most // _EXPIRY_WORK + 1)
-        else:
-            schedule.forget(partition.is_gone)
-    state.watch_schedules(partition)
-    return work + pieces * is_stepped, [*effects, *partition.freed]
+    return pieces, effects
 
 
-def _note(ended: RangeSet, start: int, stop: int) -> None:
+def note_ended(ended: RangeSet, start: int, stop: int) -> None:
     for part in list(ended.missing(start, stop)):  # Both schedules may have a message.
         ended.add(*part)
 
 
-def _pop_due(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]:
-    """Below feature level 3: remove whole entries from the schedules; return their messages and the work."""
-    ended, work = RangeSet(), 0
-    while (first := partition.next_expiry()) and first[0] <= now and work < most:
-        start, stop = first[2].pop()
-        _note(ended, start, stop)
-        # With per-key ordering, each message is looked up in its key's FIFO.
-        work += 1 if partition.traits.keys is None else stop - start
-    return ended, work
-
-
 def _pop_step(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]:
-    """Like `_pop_due`, but a long entry is cut where it has too many spans or leases."""
+    """Remove due entries from the schedules; return their messages and the work.
+
+    A long entry is cut where it has too many spans or leases.
+    """
     ended, entries = RangeSet(), 0
     each = _EXPIRY_WORK * len(partition.subscriptions)
     left = max(most // each, 1)
@@ -73,7 +68,7 @@ def _pop_step(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]
         if stop - start > left:
             stop = _reach(partition, start, stop, left)
         first[2].remove_first_part(entry, stop)
-        _note(ended, start, stop)
+        note_ended(ended, start, stop)
         left -= stop - start
         entries += 1
     # Each call also scans the schedules, so it counts as a part of the step at least.

@@ -2,30 +2,25 @@
 
 Rules:
 1. Only a tick fires timers. A delivery past its deadline is still held until a tick expires it.
-2. A tick does a bounded amount of work. The rest stays due, so the next tick follows at once. From feature
-   level 3, a queue gets at most half of the work that is left, so that it cannot hold up the timers of others.
+2. A tick does a bounded amount of work. The rest stays due, so the next tick follows at once. A queue gets
+   at most half of the work that is left, so that it cannot hold up the timers of others.
    While ticks are behind, each starts with the timers or the sweeps of one queue, drawn evenly. So later timers
    and the steps of sweeps do not wait for the whole backlog, however many queues have one.
 3. After a leader change every delivery has at least min(visibility, 5 s, gap) left, because consumers could not
    acknowledge during the gap. This applies once per delivery, or constant elections would prevent expiry.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from heapq import merge
-from itertools import islice, takewhile
-from typing import Any, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq import levels
 from raftq.ids import Micros
 from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS, VISIBILITY_MICROS_MAX
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.expiry import end_lifetimes
 from raftq.queue.administration.operations import has_other_subscription, remove_subscription
 from raftq.queue.administration.sweeps import continue_sweep
-from raftq.queue.commands.core import Tick
 from raftq.queue.commands.lead import SetLead
 from raftq.queue.consuming.session_commands import continue_release
 from raftq.queue.consuming.settle import (
@@ -57,31 +52,26 @@ from raftq.queue.structures.deadlines import (
 )
 from raftq.queue.structures.spans import BOUNDS, Span
 
-TICK_WORK: Final = 2_000
-"""The most deadlines, or expiring messages with per-key ordering, in one tick below feature level 3."""
 _RETRY_WORK: Final = 4
-"""The work of waking a retry from feature level 3, which may decompress a chunk."""
+"""The work of waking a retry, which may decompress a chunk."""
 _RETRIES_SEARCHED: Final = 128
 STEP_WORK = 800
-"""The work of one tick from feature level 3, in units of about what requeuing one span costs."""
+"""The work of one tick, in units of about what requeuing one span costs."""
 _DEFERRED_MAX: Final = 1_024
 """The most timers that a tick passes over in search of another queue's."""
 _UNSTORED_TOGETHER: Final = 32
-_ALL: Final = 1 << 62
 
 _Lane = tuple[int, bool]
 """A queue, and whether the timers are its sweeps."""
 
 
-def tick(state: State, meta: Meta, _: Tick) -> Result[Ticked]:
-    whole = STEP_WORK if state.has(levels.TIMERS_IN_STEPS) else TICK_WORK
-    firing = _Firing(state, meta, whole)
+def tick(state: State, meta: Meta) -> Result[Ticked]:
+    firing = _Firing(state, meta)
     if state.shared.unfinished_tick and (lane := _whose_turn(state, meta)) is not None:
         firing.run(lane)
     firing.run(None)
-    if state.has(levels.TIMERS_IN_STEPS):
-        _note_unfinished(state, meta.log_time)
-    state.apply_cost += whole - firing.left
+    _note_unfinished(state, meta.log_time)
+    state.apply_cost += STEP_WORK - firing.left
     # Deduplicate the effects, so that each subscription's receives are woken once.
     return Applied(Ticked(tuple(firing.redriven)), tuple(dict.fromkeys(firing.effects)))
 
@@ -106,10 +96,10 @@ def _whose_turn(state: State, meta: Meta) -> _Lane | None:
 class _Firing:
     """The work and the results of one tick."""
 
-    def __init__(self, state: State, meta: Meta, work: int) -> None:
+    def __init__(self, state: State, meta: Meta) -> None:
         self._state, self._meta = state, meta
         self._shares: dict[int, int] = {}
-        self.left = work
+        self.left = STEP_WORK
         self.effects: list[Effect] = []
         self.redriven: list[SweepStep] = []
 
@@ -120,8 +110,7 @@ class _Firing:
         while self.left > 0 and (due := state.deadlines.pop_until(meta.log_time)) is not None:
             share = 0
             if only is None or only == _lane_of(due):
-                most = (self.left + 1) // 2 if state.has(levels.TIMERS_IN_STEPS) else _ALL
-                share = shares.setdefault(due.queue, most)
+                share = shares.setdefault(due.queue, (self.left + 1) // 2)
             if share <= 0:
                 deferred[due] = None
                 if len(deferred) == _DEFERRED_MAX:
@@ -129,10 +118,10 @@ class _Firing:
                 continue
             if due.kind == SWEEP:
                 work, more = STEP_WORK, continue_sweep(state, meta, due, self.redriven)
-            elif due.kind in _IN_STEPS:
-                work, more = _IN_STEPS[due.kind](state, meta, due, min(self.left, share))
+            elif due.kind in IN_STEPS:
+                work, more = IN_STEPS[due.kind](state, meta, due, min(self.left, share))
             else:
-                work, more = 1, list(_ON_DEADLINE[due.kind](state, meta, due))
+                work, more = 1, list(ON_DEADLINE[due.kind](state, meta, due))
             self.left -= work
             shares[due.queue] -= work
             self.effects += more
@@ -155,13 +144,11 @@ def set_lead(state: State, _: Meta, command: SetLead) -> Result[None]:
     return Applied(None)
 
 
-def _expire_delivery(
-    state: State, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def expire_delivery(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     """A delivery with too many spans gets the deadline 0, and the next step continues with it."""
-    partition, subscription = _subscription_of(state, due)
+    partition, subscription = subscription_of(state, due)
     state.touch(partition)
-    in_flight, is_stepped = subscription.in_flight, state.has(levels.TIMERS_IN_STEPS)
+    in_flight = subscription.in_flight
     if in_flight.stored:
         in_flight.prepare_expiry(
             due.number, meta.log_time, min(most // DELIVERY_WORK + 1, _UNSTORED_TOGETHER)
@@ -180,11 +167,11 @@ def _expire_delivery(
             where = (partition.queue, partition.number, subscription.name)
             effects.append(Expired(*where, due.number, flight.session, flight.messages))
         is_keyed = partition.traits.keys is not None
-        with in_flight.first_spans(due.number, most if is_stepped else _ALL, by_message=is_keyed):
+        with in_flight.first_spans(due.number, most, by_message=is_keyed):
             work += partition.traits.requeue_work(flight.held)
             effects += time_out(state, meta, Held(partition, subscription, flight), due.number)
         if not (flight.held or flight.stored):
-            return work if is_stepped else 1, effects
+            return work, effects
         in_flight.extend(due.number, deadline=0, visibility=flight.visibility)
     state.watch_deliveries(partition, subscription)
     state.crowded[subscription] = None
@@ -198,7 +185,7 @@ def _release(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, l
 
 
 def _sort_backlog(state: State, _: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
-    partition, subscription = _subscription_of(state, due)
+    partition, subscription = subscription_of(state, due)
     state.touch(partition)
     ready_queue = subscription.ready_queue
     assert isinstance(ready_queue, ByTime | FairQueue), "only timestamps and keys are sorted"
@@ -212,9 +199,7 @@ def _sort_backlog(state: State, _: Meta, due: Deadline, most: int) -> tuple[int,
 
 
 def _wake_failed(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
-    if not state.has(levels.TIMERS_IN_STEPS):
-        return _wake_in_order(state, meta.log_time, due, most)
-    partition, subscription = _subscription_of(state, due)
+    partition, subscription = subscription_of(state, due)
     state.touch(partition)
     is_behind = subscription.delayed.is_behind(meta.log_time)
     searched = _RETRIES_SEARCHED if is_behind else 1
@@ -222,46 +207,17 @@ def _wake_failed(state: State, meta: Meta, due: Deadline, most: int) -> tuple[in
         spans = subscription.delayed.pop(meta.log_time, searched)
     else:
         spans = subscription.delayed.pop_messages(meta.log_time, searched, most)
-    _requeue_retries(state, partition, subscription, spans)
+    requeue_retries(state, partition, subscription, spans)
     work = partition.traits.requeue_work(spans) + _RETRY_WORK * (1 + is_behind)
     return work, list(subscription.available)
 
 
-def _wake_in_order(state: State, now: int, first: Deadline, most: int) -> tuple[int, list[Effect]]:
-    """Wake the retries that would fire one by one before any other timer, a subscription's together."""
-    heads, end = {first: None}, Deadline(now + 1, DELIVERY, 0)
-    while len(heads) < most and (due := state.deadlines.pop_until(now)) is not None:
-        if due.kind != DELAYED:
-            state.deadlines.push(end := due)
-            break
-        heads[due] = None
-
-    def timers(head: Deadline) -> Iterator[tuple[Any, ...]]:
-        where = head[3:]
-        waking = _subscription_of(state, head)[1].delayed.waking()
-        return ((time, DELAYED, start, *where, head) for time, start in waking)
-
-    fired = takewhile(end.__gt__, islice(merge(*map(timers, heads)), most))
-    counts = Counter(timer[-1] for timer in fired)
-    effects: list[Effect] = []
-    for head in heads:
-        if counts[head]:
-            partition, subscription = _subscription_of(state, head)
-            state.touch(partition)
-            spans = subscription.delayed.pop_first(counts[head])
-            _requeue_retries(state, partition, subscription, spans)
-            effects += subscription.available
-        else:
-            state.deadlines.push(head)
-    return counts.total(), effects
-
-
-def _subscription_of(state: State, due: Deadline) -> tuple[Partition, Subscription]:
+def subscription_of(state: State, due: Deadline) -> tuple[Partition, Subscription]:
     partition = state.partitions[due.queue, due.partition]
     return partition, partition.subscriptions[due.subscription]
 
 
-def _requeue_retries(
+def requeue_retries(
     state: State, partition: Partition, subscription: Subscription, spans: list[Span]
 ) -> None:
     subscription.wake(spans)
@@ -270,20 +226,19 @@ def _requeue_retries(
 
 
 def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
-    """Wake the partition's ranges that are due before any other deadline; returns work and effects."""
+    """Wake the partition's ranges that are due; returns work and effects."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
     ranges = [partition.scheduled.pop()]
-    each = len(partition.subscriptions) if state.has(levels.TIMERS_IN_STEPS) else 1
-    other = state.deadlines.first()
-    until = (
-        meta.log_time
-        if other is None or state.has(levels.TIMERS_IN_STEPS)
-        else min(meta.log_time, other - 1)
-    )
+    each = len(partition.subscriptions)
     # Which ranges wake together depends on stale deadlines, which replicas do not share.
     if not partition.config.is_sqs_fifo:
-        ranges += partition.scheduled.pop_until(until, max(most // each, 1) - 1)
+        ranges += partition.scheduled.pop_until(meta.log_time, max(most // each, 1) - 1)
+    return len(ranges) * each, make_ready(state, partition, ranges)
+
+
+def make_ready(state: State, partition: Partition, ranges: list[tuple[int, int]]) -> list[Effect]:
+    """Wake ranges that were taken from the partition's schedule."""
     for subscription in partition.subscriptions.values():
         first, finished = subscription.start, subscription.finished
         ready: list[tuple[int, int]] = []
@@ -296,7 +251,7 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
         subscription.delayed_messages -= sum([stop - start for start, stop in ready])
         subscription.ready_queue.wake(ready)
     state.watch_schedules(partition)
-    return len(ranges) * each, list(partition.available)
+    return list(partition.available)
 
 
 def _end_lifetimes(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
@@ -304,7 +259,7 @@ def _end_lifetimes(state: State, meta: Meta, due: Deadline, most: int) -> tuple[
 
 
 def _refill(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
-    partition, subscription = _subscription_of(state, due)
+    partition, subscription = subscription_of(state, due)
     state.touch(partition)
     subscription.refill(meta.log_time)
     state.watch_limits(partition, subscription)
@@ -312,7 +267,7 @@ def _refill(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
 
 
 def _expire_subscription(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
-    partition, subscription = _subscription_of(state, due)
+    partition, subscription = subscription_of(state, due)
     state.touch(partition)
     is_held = subscription.ready_queue.messages and subscription.refill_at()
     if subscription.in_flight or partition.config.paused or is_held:
@@ -361,8 +316,8 @@ def _expire_producer(state: State, meta: Meta, due: Deadline) -> tuple[Effect, .
     return ()
 
 
-_IN_STEPS: Final[dict[int, Callable[[State, Meta, Deadline, int], tuple[int, list[Effect]]]]] = {
-    DELIVERY: _expire_delivery,
+IN_STEPS: Final[dict[int, Callable[[State, Meta, Deadline, int], tuple[int, list[Effect]]]]] = {
+    DELIVERY: expire_delivery,
     LIFETIME: _end_lifetimes,
     SCHEDULED: _wake_scheduled,
     RELEASING: _release,
@@ -371,7 +326,7 @@ _IN_STEPS: Final[dict[int, Callable[[State, Meta, Deadline, int], tuple[int, lis
 }
 """Each does about the given amount of work, and returns the work done and the effects."""
 
-_ON_DEADLINE: Final[dict[int, Callable[[State, Meta, Deadline], Iterable[Effect]]]] = {
+ON_DEADLINE: Final[dict[int, Callable[[State, Meta, Deadline], Iterable[Effect]]]] = {
     SESSION: _expire_session,
     PRODUCER: _expire_producer,
     SUBSCRIPTION: _expire_subscription,

@@ -29,7 +29,7 @@ from raftq.queue.commands.forward import Shipment
 from raftq.queue.config import QueueConfig
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import decode_stored, encode_stored
-from raftq.queue.snapshots import extensions, inline
+from raftq.queue.snapshots import compat, extensions
 from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state.group import Item, Shared, State
@@ -236,7 +236,7 @@ def _read_state(state: State, reader: SliceReader) -> Steps:
         if levels.CHUNKED_SNAPSHOTS.at(level):
             values = yield from read_item(reader, kind, length)
         else:
-            values = yield from inline.read_item(reader, length)
+            values = yield from compat.read_item(reader, length)
         if kind == _SHARED:
             state.shared = yield from _read_shared(values)
         elif kind == _PARTITION:
