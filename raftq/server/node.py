@@ -35,6 +35,8 @@ from raftq.server.access.control import AccessControl
 from raftq.server.access.forwarding import ForwardingAccess
 from raftq.server.admin import (
     cluster,
+    damage_check,
+    departures,
     federation,
     group_operations,
     growth,
@@ -95,8 +97,8 @@ from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.router import Router
 from raftq.server.shutdown import GracefulShutdown
+from raftq.server.standby import queues as standby_queues
 from raftq.server.standby.partitions import StandbyPartitions
-from raftq.server.standby.queues import StandbyQueues
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
 
@@ -104,6 +106,8 @@ _log = logger("raftq.server")
 
 _HANDLER_MODULES = (
     cluster,
+    damage_check,
+    departures,
     federation,
     group_operations,
     growth,
@@ -112,6 +116,7 @@ _HANDLER_MODULES = (
     messages,
     offsets,
     sessions,
+    standby_queues,
 )
 """Their handlers are plain functions, which need only their call."""
 
@@ -185,7 +190,7 @@ class Node:
         router = self.router = Router(context)
         calls = self.calls = Calls(context, router)
         dispatcher = self.dispatcher = OperationDispatcher(context, router, calls)
-        operations = self.operations = dispatcher.callbacks
+        self.operations = dispatcher.callbacks
         add = dispatcher.add
         add(LeaderAnnouncements(context, calls))
         self.replicas = ReplicaStore(context, observer=self)
@@ -231,7 +236,7 @@ class Node:
         dispatcher.add(QueueHistoryController(context, router, calls))
 
         self.metadata_proposer = MetadataProposer(context, router, dispatcher.changes)
-        self.log_export = LogExport(context, router, operations)
+        add(LogExport(context))
         for module in _HANDLER_MODULES:
             add(module)
         growth.QueueGrowth(context, router, calls)
@@ -258,20 +263,14 @@ class Node:
         self.shutdown = GracefulShutdown(context, router, self.listener)
 
     def _build_moves(self, context: NodeContext) -> None:
-        router, operations = self.router, self.operations
-        self.partition_mover = PartitionMover(context, router, self.calls)
-        self.partition_export = PartitionExport(context, router, operations)
-        self.partition_import = PartitionImport(context, router, operations, self.stats.rows)
-        self.backup_cuts = BackupCuts(context, router, operations)
-        self.backup_catalog = BackupCatalog(
-            context, router, operations, self.metadata_proposer, self.access.master_keys
-        )
-        self.standby_partitions = StandbyPartitions(
-            context, router, operations, self.partition_import
-        )
-        StandbyQueues(context, router, operations, self.metadata_proposer)
-        control, mover = self.move_control, self.partition_mover
-        PartitionMoveOperations(context, router, operations, self.metadata_proposer, control, mover)
+        router, calls, add, moves = self.router, self.calls, self.dispatcher.add, self.move_control
+        self.partition_mover = PartitionMover(context, router, calls)
+        add(PartitionMoveOperations(moves.watch, moves.loads, self.partition_mover))
+        add(PartitionExport(context, router, calls))
+        imports = add(PartitionImport(context, router, self.stats.rows))
+        add(BackupCuts(context, calls))
+        add(BackupCatalog(context, self.access.master_keys))
+        add(StandbyPartitions(context, imports))
 
     @property
     def stopped(self) -> bool:

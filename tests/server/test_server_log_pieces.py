@@ -385,3 +385,41 @@ def test_pieces_come_out_of_the_budget_of_who_catches_up(world):
     world.run(5)
     assert not heard
     assert budget.spent_bytes == before, "nothing is read for who has left"
+
+
+def ask_for_entries(wire):
+    return wire.ask(FrameKind.CONTROL, cbor.encode({"do": "log_entries", "group": 1, "first": 1}))
+
+
+def test_requests_that_wait_for_the_budget_are_served_in_order(world):
+    leader = world.leader(1)
+    wire = world.connect(leader)
+    publish(wire, wire.create("jobs"), range(COUNT))
+    world.nodes[leader].host.catch_up._left = -8 * (1 << 20)
+    asked, served = [ask_for_entries(wire) for _ in range(20)], []
+
+    def are_all_served():
+        served.append([bool(each) for each in asked])
+        return all(asked)
+
+    world.until(are_all_served)
+    assert all(each == sorted(each, reverse=True) for each in served)
+    assert any(each[0] and not each[-1] for each in served), "each turn is paid for first"
+    assert {each[0][0] for each in asked} == {FrameKind.CONTROLLED}
+
+
+def test_a_request_that_waited_for_the_budget_goes_to_the_new_leader(world):
+    old = world.leader(1)
+    wire = world.connect(old)
+    wire.create("jobs")
+    budget = world.nodes[old].host.catch_up
+    budget._left = -100 * (1 << 20)
+    heard = ask_for_entries(wire)
+    world.run(0.01)
+    group = world.group(old, 1)
+    group.transfer(next(name for name in world.names if name != old))
+    world.until(lambda: not group.leading)
+    assert not heard
+    before = budget.spent_bytes
+    assert cbor.decode(wire.reply(heard)[1])["entries"]
+    assert budget.spent_bytes == before

@@ -1,6 +1,7 @@
 """A standby follows its primary's queues, serves nothing, and continues them once it is promoted."""
 
 import asyncio
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -8,6 +9,7 @@ from backup_world import drain, new_repository
 from secured_world import SecuredWorld
 from server_moves import call, groups_of, move
 from server_twins import CALLS, Twin
+from server_world import World
 from standby_world import HOUR, Site, Sites, following, numbered, states, sync
 
 from raftq import AsyncClient, batch
@@ -437,19 +439,23 @@ def test_only_administrators_follow_and_promote():
 
 
 @pytest.mark.parametrize("side", [0, 1])
-def test_both_clusters_need_feature_level_3(sites, monkeypatch, side):
+def test_both_clusters_need_feature_level_3(monkeypatch, side):
+    start = World._run
+
+    async def limited(world, name, environment, config):
+        level = 2 if name.startswith("ew"[side]) else 3
+        await start(world, name, environment, replace(config, max_feature_level=level))
+
     async def scenario(*clients):
         await clients[0].create_queue("q")
         await clients[1].create_queue("own")
-        (node,) = (sites.east, sites.west)[side].nodes.values()
-        older = node.metadata.machine
-        level = property(lambda self: 2 if self is older else 3)
-        monkeypatch.setattr(type(older), "level", level)
         for each in sync(*clients), clients[side].cluster.promote("*"):
             with pytest.raises(UnsupportedVersion, match="feature level 3"):
                 await each
 
-    sites.run(scenario)
+    monkeypatch.setattr(World, "_run", limited)
+    with Sites() as sites:
+        sites.run(scenario)
 
 
 def test_every_call_describes_a_standby_alike(sites):

@@ -6,7 +6,6 @@ leader records them only after another replica has confirmed a good copy. Otherw
 """
 
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from raftq.errors import Busy, Corrupted, RaftqError
@@ -16,9 +15,8 @@ from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.storage.damage import UnrecordedDamageError
 from raftq.wire import operations as ops
 
@@ -33,9 +31,9 @@ _Key = tuple[GroupId, Index, Index]
 class DamageCheck:
     """Asks the other replicas in the background, so that a slow one cannot make a request time out."""
 
-    def __init__(self, context: NodeContext, router: Router) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
-        self._calls = Calls(context, router)
+        self._calls = calls
         self._asking: set[_Key] = set()
         self._refused_until: dict[_Key, Micros] = {}
 
@@ -73,15 +71,8 @@ class DamageCheck:
         return False
 
 
-def register_entry_checks(context: NodeContext, operations: Operations) -> None:
-    """Let this node's replicas respond to the checks of their leaders."""
-    operations.register(ops.CHECK_ENTRIES, partial(_check_entries, context))
-
-
-def _check_entries(
-    context: NodeContext, request: Request[ops.EntriesChecked], fields: ops.CheckEntries
-) -> None:
-    group = context.host.groups.get(fields["group"])
+@serves(ops.CHECK_ENTRIES)
+async def _check_entries(call: ServerCall, fields: ops.CheckEntries) -> ops.EntriesChecked:
+    group = call.context.host.groups.get(fields["group"])
     first, last = Index(fields["first"]), Index(fields["last"])
-    is_intact = group is not None and not group.stopped and group.log.is_intact(first, last)
-    request.answer_map({"intact": is_intact})
+    return {"intact": group is not None and not group.stopped and group.log.is_intact(first, last)}

@@ -6,16 +6,15 @@ import msgspec
 
 from raftq import levels
 from raftq.errors import InvalidArgument
-from raftq.metadata import commands
+from raftq.ids import QueueId
+from raftq.metadata import MetadataMachine, Queue, commands
 from raftq.metadata.partition_moves import is_import_of
+from raftq.metadata.records import OUTSIDE, PartitionMove
 from raftq.placement.federation import Destination
 from raftq.queue.config import QueueConfig
-from raftq.server.admin.fan_out import FanOut
-from raftq.server.admin.metadata_proposer import MetadataProposer
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.queue.state.transit import FENCED, VERIFIED
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 
@@ -27,62 +26,66 @@ def destination_of(given: Any) -> Destination | None:
         raise InvalidArgument(f"destination: {error}") from error
 
 
-class DepartureOperations:
-    """All run on the leader of group 0."""
+def old_and_new_config(queue: Queue, given: ops.StoredConfig) -> tuple[QueueConfig, QueueConfig]:
+    """For a copy of another cluster's queue, which takes that one's configuration.
 
-    def __init__(self, router: Router, operations: Operations, proposer: MetadataProposer) -> None:
-        self._router = router
-        self._proposer = proposer
-        operations.register(ops.QUEUE_DEPARTURE, proposer.when_current(self._departure))
-        operations.register(ops.CLOSE_QUEUE, proposer.when_current(self._close))
-        operations.register(ops.CONFIGURE_IMPORT, proposer.when_current(self._configure))
+    Raises: InvalidArgument.
+    """
+    old, new = QueueConfig.from_map(queue.config), QueueConfig.from_map(given)
+    if new.differs_in_order(old) or new.encrypted != old.encrypted:
+        raise InvalidArgument(f"the configuration is not one that queue {queue.name!r} can have")
+    return old, new
 
-    def _departure(self, request: Request[ops.QueueDeparture], fields: ops.GetDeparture) -> None:
-        metadata = self._router.metadata()
-        row = metadata.departures.get(fields["id"])
-        found = ops.QueueDeparture(destination=None, has_left=False, move=0, is_fenced=False)
-        if row is not None and row.name == fields["name"]:
-            found["destination"] = msgspec.to_builtins(row.destination)
-            found["has_left"], found["move"] = row.has_left, row.move
-        export = metadata.partition_move(found["move"])
-        if export is None or export.phase != "copying" or not fields.get("probe"):
-            request.answer_map(found)
-            return
 
-        def counted(replies: list[ops.ReadyParts]) -> ops.QueueDeparture:
-            return found | {"is_fenced": any(each["ready"] for each in replies)}
+def is_active_or_gone(metadata: MetadataMachine, number: QueueId) -> bool:
+    return (queue := metadata.queue_by_id(number)) is None or queue.state == "active"
 
-        groups = sorted({part.source for part in export.parts})
-        parts = [ops.GROUP_MOVE_READY(group=group, move=export.move) for group in groups]
-        FanOut(self._router).respond(request, parts, counted)
 
-    def _close(self, request: Request[ops.Empty], fields: ops.CloseQueue) -> None:
-        destination = destination_of(fields.get("destination"))
-        command = commands.CloseQueue(fields["name"], fields["id"], destination)
-        self._proposer.propose(request, commands.encode(command), answer_map(request, lambda _: {}))
+@serves(ops.QUEUE_DEPARTURE)
+async def _departure(call: ServerCall, fields: ops.GetDeparture) -> ops.QueueDeparture:
+    row = call.metadata.departures.get(fields["id"])
+    found = ops.QueueDeparture(destination=None, has_left=False, move=0, is_fenced=False)
+    if row is not None and row.name == fields["name"]:
+        found["destination"] = msgspec.to_builtins(row.destination)
+        found["has_left"], found["move"] = row.has_left, row.move
+    export = call.metadata.partition_move(found["move"])
+    if export is not None and export.phase == "copying" and fields.get("probe"):
+        found["is_fenced"] = await count_ready(call, export) > 0
+    return found
 
-    def _configure(self, request: Request[ops.Empty], fields: ops.ConfigureImport) -> None:
-        metadata = self._router.metadata()
-        queue, number = metadata.queue_by_id(fields["id"]), fields["id"]
-        rows = [each for each in metadata.partition_moves() if is_import_of(each, number)]
-        if queue is None or not rows or rows[-1].phase != "copying":
-            request.answer_map({})  # A late request must not undo a later update.
-            return
-        old, new = QueueConfig.from_map(queue.config), QueueConfig.from_map(fields["config"])
-        if new.differs_in_order(old) or new.encrypted != old.encrypted:
-            raise InvalidArgument(
-                f"the configuration is not one that queue {queue.name!r} can have"
-            )
-        is_recorded = levels.FORWARDING_USERS.at(metadata.level) and request.user_id
-        user = request.user_id if is_recorded and new.dead_letter_queue else msgspec.UNSET
-        if new.dead_letter_queue == old.dead_letter_queue:
-            user = msgspec.UNSET
-        command = commands.UpdateQueue(queue.name, new.to_map(), queue.version, user)
 
-        def applied(_: object) -> bool:
-            current = self._router.metadata().queue_by_id(number)
-            if current is None or current.state == "active":
-                request.answer_map({})
-            return request.is_answered
+@serves(ops.CLOSE_QUEUE)
+async def _close(call: ServerCall, fields: ops.CloseQueue) -> ops.Empty:
+    destination = destination_of(fields.get("destination"))
+    await call.change(commands.CloseQueue(fields["name"], fields["id"], destination))
+    return {}
 
-        self._proposer.propose_queue(request, commands.encode(command), applied)
+
+@serves(ops.CONFIGURE_IMPORT)
+async def _configure(call: ServerCall, fields: ops.ConfigureImport) -> ops.Empty:
+    metadata, number, user_id = call.metadata, fields["id"], call.request.user_id
+    queue = metadata.queue_by_id(number)
+    rows = [each for each in metadata.partition_moves() if is_import_of(each, number)]
+    if queue is None or not rows or rows[-1].phase != "copying":
+        return {}  # A late request must not undo a later update.
+    old, new = old_and_new_config(queue, fields["config"])
+    is_recorded = levels.FORWARDING_USERS.at(metadata.level) and user_id
+    user = user_id if is_recorded and new.dead_letter_queue else msgspec.UNSET
+    if new.dead_letter_queue == old.dead_letter_queue:
+        user = msgspec.UNSET
+    await call.change(commands.UpdateQueue(queue.name, new.to_map(), queue.version, user))
+    await call.until(lambda: is_active_or_gone(call.metadata, number))
+    return {}
+
+
+async def count_ready(call: ServerCall, row: PartitionMove) -> int:
+    """The partitions that an export has fenced, or that an import has verified."""
+    groups = sorted({part.source or part.target for part in row.parts} - {OUTSIDE})
+    parts = [ops.GROUP_MOVE_READY(group=group, move=row.move) for group in groups]
+    return sum(each["ready"] for each in await call.cluster.gather(parts))
+
+
+@serves(ops.GROUP_MOVE_READY)
+async def _ready(call: ServerCall, fields: ops.OfMove) -> ops.ReadyParts:
+    phases = [each.phase for each in call.machine.transits.values() if each.move == fields["move"]]
+    return {"ready": phases.count(FENCED) + phases.count(VERIFIED)}

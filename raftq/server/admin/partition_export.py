@@ -1,15 +1,13 @@
 """The operations with which a move reads a partition from its source group."""
 
-from asyncio import TimerHandle
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
 from raftq.errors import Busy, InvalidArgument, RaftqError, ReplicaDamaged
 from raftq.host import Group
-from raftq.host.catch_up import CatchUpShare
-from raftq.ids import GroupId, Offset, Partition
-from raftq.limits import KIB, SECOND
+from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
+from raftq.limits import KIB
 from raftq.partition_copy import FRAGMENT_BYTES
 from raftq.queue.commands import move
 from raftq.queue.moving import pieces, state_stream
@@ -17,20 +15,21 @@ from raftq.queue.moving.guests import origin_of
 from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import Export
-from raftq.server.admin.damage_check import DamageCheck, register_entry_checks
-from raftq.server.admin.move_steps import lead_step
+from raftq.server.admin.damage_check import DamageCheck
+from raftq.server.admin.move_steps import move_command
 from raftq.server.context import NodeContext, machine_of
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.read_budget import ReadBudget
 from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.storage.damage import UnrecordedDamageError
 from raftq.wire import operations as ops
 
 _PIECE_BATCHES: Final = 1_000
 _READ_BYTES: Final = 128 * KIB
 """The first read of a piece. It bounds the number of batches, which may be tiny."""
-BUDGET_DIVISOR: Final = 2
+_BUDGET_DIVISOR: Final = 2
 """A move may use twice the rate of a replica that catches up: at least 64 MiB/s."""
 _STATE_BYTES: Final = 256 * KIB
 _STATE_STEPS: Final = 16
@@ -72,27 +71,14 @@ class _StateStream(StateReader):
 class PartitionExport:
     """Handles `export_batches`, `fence_partition` and `export_state`."""
 
-    def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
-        self._context = context
+    def __init__(self, context: NodeContext, router: Router, calls: Calls) -> None:
         self._router = router
-        self._share = CatchUpShare(context.host.catch_up)
-        self._timers: dict[Request, TimerHandle] = {}
+        self._budget = ReadBudget(context)
         self._streams: dict[tuple[GroupId, int, int], _StateStream] = {}
-        self._damage = DamageCheck(context, router)
-        register_entry_checks(context, operations)
-        operations.register(ops.EXPORT_BATCHES, self._batches)
-        operations.register(ops.FENCE_PARTITION, self._fence)
-        operations.register(ops.EXPORT_STATE, self._state)
-        context.events.tick.listen(lambda _: self.prune())
-        context.events.closed.listen(self.stop)
+        self._damage = DamageCheck(context, calls)
+        context.events.tick.listen(self._prune)
 
-    def stop(self) -> None:
-        """Drop the throttled requests without a response; their connections are closing."""
-        for timer in self._timers.values():
-            timer.cancel()
-        self._timers.clear()
-
-    def prune(self) -> None:
+    def _prune(self, _now: Micros) -> None:
         """Free the streams of partitions that are no longer fenced under this leader."""
         for (number, *key), stream in list(self._streams.items()):
             group = self._router.leading(number)
@@ -100,41 +86,33 @@ class PartitionExport:
             if transit is None or transit.export is not stream.export:
                 del self._streams[number, key[0], key[1]]
 
-    def _batches(self, request: Request[ops.ExportedBatches], fields: ops.ExportBatches) -> None:
-        self._timers.pop(request, None)
-        if (step := lead_step(self._router, request, fields, is_source=True)) is None:
-            return
-        group, export = step.group, _fenced(step.group, fields)
+    @serves(ops.EXPORT_BATCHES)
+    async def _batches(self, call: ServerCall, fields: ops.ExportBatches) -> ops.ExportedBatches:
+        move_command(call, fields, is_source=True)
+        group, export = call.group, _fenced(call.group, fields)
         partition = export.partition if export else _live(group, fields)
         start, end = max(fields["start"], partition.released), partition.next_offset
         # While the partition is fenced, clients wait for the copy.
-        if start < end and export is None and not self._share.may_spend():
-            seconds = max(self._share.deadline - self._context.now(), 0) / SECOND
-            retry = self._context.loop.call_later(seconds, self._retry, request)
-            self._timers[request] = retry
-            return
+        if start < end and export is None:
+            await self._budget.admit(call)
         found, stop = read_piece(group, partition, start, end, self._damage)
         data = pieces.encode(found, fields["start"]) if found else b""
-        self._share.spent(len(data) // BUDGET_DIVISOR)
-        now = group.raft.log_time()
-        request.answer_map({"data": data, "stop": stop, "end": end, "log_time": now})
+        self._budget.spent(len(data) // _BUDGET_DIVISOR)
+        return {"data": data, "stop": stop, "end": end, "log_time": group.raft.log_time()}
 
-    def _retry(self, request: Request) -> None:
-        del self._timers[request]
-        self._router.handle(request)
+    @serves(ops.FENCE_PARTITION)
+    async def _fence(self, call: ServerCall, fields: ops.InMove) -> ops.Empty:
+        command = move_command(call, fields, is_source=True)
+        origin = origin_of(call.context.host.identity.cluster, call.group.group)
+        await call.propose(move.encode_move(command._replace(action=move.FENCE, origin=origin)))
+        return {}
 
-    def _fence(self, request: Request[ops.Empty], fields: ops.InMove) -> None:
-        if (step := lead_step(self._router, request, fields, is_source=True)) is not None:
-            origin = origin_of(self._context.host.identity.cluster, step.group.group)
-            header = move.encode_move(step.command._replace(action=move.FENCE, origin=origin))
-            step.group.propose(header, b"", answer_map(request, lambda _: {}), reserve=True)
-
-    def _state(self, request: Request[ops.ExportedState], fields: ops.ExportState) -> None:
-        if (step := lead_step(self._router, request, fields, is_source=True)) is None:
-            return
-        if (export := _fenced(step.group, fields)) is None:
+    @serves(ops.EXPORT_STATE)
+    async def _state(self, call: ServerCall, fields: ops.ExportState) -> ops.ExportedState:
+        move_command(call, fields, is_source=True)
+        if (export := _fenced(call.group, fields)) is None:
             raise InvalidArgument(f"move {fields['move']} has not fenced this partition")
-        key = (step.group.group, fields["queue"], fields["partition"])
+        key = (call.group.group, fields["queue"], fields["partition"])
         stream = self._streams.get(key)
         wanted = (fields["stream"], fields["position"])
         if (
@@ -142,19 +120,16 @@ class PartitionExport:
             or stream.export is not export
             or (stream.number, stream.position) != wanted
         ):
-            number = self._context.environment.entropy.bits(63) + 1
+            number = call.context.environment.entropy.bits(63) + 1
             stream = self._streams[key] = _StateStream(number, export)
         position, (data, done) = stream.position, stream.read()
-        now = step.group.raft.log_time()
-        request.answer_map(
-            {
-                "stream": stream.number,
-                "position": position,
-                "data": data,
-                "done": done,
-                "log_time": now,
-            }
-        )
+        return {
+            "stream": stream.number,
+            "position": position,
+            "data": data,
+            "done": done,
+            "log_time": call.group.raft.log_time(),
+        }
 
 
 def _fenced(group: Group, fields: ops.InMove) -> Export | None:
@@ -162,13 +137,18 @@ def _fenced(group: Group, fields: ops.InMove) -> Export | None:
     return transit.export if transit is not None and transit.move == fields["move"] else None
 
 
+def find_partition(group: Group, queue: int, number: int) -> PartitionState | None:
+    """None also while the partition is fenced or arriving."""
+    found = machine_of(group).partitions_of(QueueId(queue))
+    return next((each for each in found if each.number == number), None)
+
+
 def _live(group: Group, fields: ops.InMove) -> PartitionState:
     """Raises: Busy, QueueNotFound."""
-    queue, number, machine = fields["queue"], Partition(fields["partition"]), machine_of(group)
-    for partition in machine.partitions_of(queue):
-        if partition.number == number:
-            return partition
-    if machine.transit(queue, number) is not None:
+    queue, number = fields["queue"], Partition(fields["partition"])
+    if (partition := find_partition(group, queue, number)) is not None:
+        return partition
+    if machine_of(group).transit(queue, number) is not None:
         raise InvalidArgument(f"partition {number} of queue {queue} has left group {group.group}")
     raise no_partition(queue, number)
 

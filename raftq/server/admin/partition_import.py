@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftq.errors import InvalidArgument, StorageFull
-from raftq.host import Done, Group
-from raftq.ids import GroupId
+from raftq.host import Group
+from raftq.ids import GroupId, Micros
 from raftq.limits import KIB, MIB, SECOND
 from raftq.presence import Row
 from raftq.presence.facts import load_of
@@ -13,12 +13,11 @@ from raftq.queue.commands import move
 from raftq.queue.moving import pieces
 from raftq.queue.state.transit import COPYING, GONE, VERIFIED, Transit
 from raftq.raft import Command
-from raftq.server.admin.move_steps import Step, lead_step
+from raftq.server.admin.move_steps import move_command
 from raftq.server.context import NodeContext, machine_of
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
+from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _VERIFIED_AT_ONCE_BYTES: Final = 16 * KIB
@@ -31,11 +30,7 @@ class PartitionImport:
     """Handles `import_batches`, `import_state` and `verify_import`."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        rows: Callable[[], Mapping[str, Row]],
+        self, context: NodeContext, router: Router, rows: Callable[[], Mapping[str, Row]]
     ) -> None:
         self._context = context
         self._rows = rows
@@ -43,12 +38,9 @@ class PartitionImport:
         self._free_bytes: dict[str, int] = {}
         self._router = router
         self._fragments: dict[tuple[GroupId, int, int], bytearray] = {}
-        operations.register(ops.IMPORT_BATCHES, self._batches)
-        operations.register(ops.IMPORT_STATE, self._state)
-        operations.register(ops.VERIFY_IMPORT, self._verify)
-        context.events.tick.listen(lambda _: self.prune())
+        context.events.tick.listen(self._prune)
 
-    def prune(self) -> None:
+    def _prune(self, _now: Micros) -> None:
         """Free the incomplete pieces of imports that this node no longer leads."""
         for number, queue, partition in list(self._fragments):
             group = self._router.leading(number)
@@ -56,35 +48,28 @@ class PartitionImport:
             if transit is None or transit.phase != COPYING:
                 del self._fragments[number, queue, partition]
 
-    def _batches(self, request: Request[ops.ImportProgress], fields: ops.ImportBatches) -> None:
-        if (step := lead_step(self._router, request, fields, is_source=False)) is None:
-            return
-        (group, command), transit = step, _transit(step)
-        if transit is None:
-            group.propose(move.encode_move(command), b"", _answer(request, step))
-        else:
-            self.append(request, step, transit, fields)
+    @serves(ops.IMPORT_BATCHES)
+    async def _batches(self, call: ServerCall, fields: ops.ImportBatches) -> ops.ImportProgress:
+        command = move_command(call, fields, is_source=False)
+        if (transit := _transit(call, command)) is not None:
+            return await self.append(call, command, transit, fields)
+        await call.write(move.encode_move(command))
+        return _progress(call, command)
 
-    def append(
-        self,
-        request: Request[ops.ImportProgress],
-        step: Step,
-        transit: Transit,
-        fields: ops.ImportBatches,
-    ) -> None:
+    async def append(
+        self, call: ServerCall, command: move.Move, transit: Transit, fields: ops.ImportBatches
+    ) -> ops.ImportProgress:
         """Take a fragment of a piece, for an import that has begun."""
-        group, command = step
-        piece = self._assemble(group, fields)
+        piece = self._assemble(call.group, fields)
         found = pieces.decode(piece, command.partition) if piece else []
         if not command.is_external and any(each.queue != command.queue for _, each in found):
             raise InvalidArgument("the batches belong to another queue")
         found = [each for each in found if each[0].base_offset >= transit.copied]
         if not found:
-            request.answer_map(_progress(step))
-            return
+            return _progress(call, command)
         if transit.loaded_at:
             raise InvalidArgument("the import has its state, and takes no more batches")
-        self._check_room(group, len(piece))
+        self._check_room(call.group, len(piece))
         rest = pieces.as_commands(found, command.queue, transit.arrival, fields["shift"])
         after = pieces.follows(piece)
         if transit.standby is not None:
@@ -92,7 +77,8 @@ class PartitionImport:
                 origin=found[-1][0].base_offset, stream=found[-1][1].checksum
             )
         header = move.encode_move(command._replace(action=move.BATCHES, position=after))
-        group.propose(header, b"", _answer(request, step), rest=[Command(*each) for each in rest])
+        await call.write(header, rest=[Command(*each) for each in rest])
+        return _progress(call, command)
 
     def _check_room(self, group: Group, size: int) -> None:
         """An import stops well before a disk is so full that publishes are refused.
@@ -129,42 +115,38 @@ class PartitionImport:
         self._fragments[key] = piece
         return b""
 
-    def _state(self, request: Request[ops.ImportProgress], fields: ops.ImportState) -> None:
-        if (step := lead_step(self._router, request, fields, is_source=False)) is not None:
-            stream, position = fields["stream"], fields["position"]
-            command = step.command._replace(action=move.STATE, stream=stream, position=position)
-            step.group.propose(move.encode_move(command), fields["data"], _answer(request, step))
-
-    def _verify(self, request: Request[ops.ImportProgress], fields: ops.VerifyImport) -> None:
-        if (step := lead_step(self._router, request, fields, is_source=False)) is None:
-            return
-        transit = _transit(step)
-        is_quick = transit is None or transit.loaded or transit.size <= _VERIFIED_AT_ONCE_BYTES
-        command = step.command._replace(
-            action=move.VERIFY if is_quick else move.LOAD,
-            stream=fields["stream"],
-            shift=fields["shift"],
+    @serves(ops.IMPORT_STATE)
+    async def _state(self, call: ServerCall, fields: ops.ImportState) -> ops.ImportProgress:
+        command = move_command(call, fields, is_source=False)._replace(
+            action=move.STATE, stream=fields["stream"], position=fields["position"]
         )
-        step.group.propose(move.encode_move(command), b"", _answer(request, step), reserve=True)
+        await call.write(move.encode_move(command), fields["data"])
+        return _progress(call, command)
+
+    @serves(ops.VERIFY_IMPORT)
+    async def _verify(self, call: ServerCall, fields: ops.VerifyImport) -> ops.ImportProgress:
+        command = move_command(call, fields, is_source=False)
+        transit = _transit(call, command)
+        is_quick = transit is None or transit.loaded or transit.size <= _VERIFIED_AT_ONCE_BYTES
+        action = move.VERIFY if is_quick else move.LOAD
+        command = command._replace(action=action, stream=fields["stream"], shift=fields["shift"])
+        await call.propose(move.encode_move(command))
+        return _progress(call, command)
 
 
-def _transit(step: Step) -> Transit | None:
-    found = machine_of(step.group).transit(step.command.queue, step.command.partition)
-    return found if found and found.move == step.command.move and found.phase != GONE else None
+def _transit(call: ServerCall, command: move.Move) -> Transit | None:
+    found = call.machine.transit(command.queue, command.partition)
+    return found if found and found.move == command.move and found.phase != GONE else None
 
 
-def _progress(step: Step) -> ops.ImportProgress:
+def _progress(call: ServerCall, command: move.Move) -> ops.ImportProgress:
     """Raises: InvalidArgument."""
-    if (transit := _transit(step)) is None:
-        raise InvalidArgument(f"move {step.command.move} has ended")
+    if (transit := _transit(call, command)) is None:
+        raise InvalidArgument(f"move {command.move} has ended")
     return {
         "copied": transit.copied,
         "stream": transit.stream,
         "size": transit.size,
         "verified": transit.phase == VERIFIED,
-        "log_time": step.group.raft.log_time(),
+        "log_time": call.group.raft.log_time(),
     }
-
-
-def _answer(request: Request[ops.ImportProgress], step: Step) -> Done:
-    return answer_map(request, lambda _: _progress(step))

@@ -1,6 +1,6 @@
 """The backup operations that read or change the metadata."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from hashlib import sha256
 from typing import Any, Final
 
@@ -8,20 +8,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument
 from raftq.limits import KIB
 from raftq.metadata import MetadataMachine, commands
 from raftq.metadata.records import OUTSIDE, Settings
 from raftq.security import scram
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.server.access.master_keys import MasterKeys
-from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.context import NodeContext
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Reply, Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _PAGE_BYTES: Final = 512 * KIB
@@ -41,40 +37,18 @@ class _User(Struct):
 class BackupCatalog:
     """All operations run on the leader of group 0."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        proposer: MetadataProposer,
-        master_keys: MasterKeys,
-    ) -> None:
+    def __init__(self, context: NodeContext, master_keys: MasterKeys) -> None:
         self._context = context
-        self._router = router
-        self._proposer = proposer
         self._master_keys = master_keys
-        self._calls = Calls(context, router)
         self._versions: dict[bytes, bytes] = {}
         """By digest, what is being read in pages. A large catalog may change faster than it is read."""
-        operations.register(ops.BACKUP_LEASE, proposer.when_current(self._lease))
-        operations.register(ops.BACKUP_CATALOG, proposer.when_current(self._catalog))
-        operations.register(ops.BACKUP_USERS, proposer.when_current(self._users))
-        operations.register(ops.RESTORE_USER, proposer.when_current(self._restore_user))
 
-    def _serve(self, request: Request[Reply], work: Callable[[], Awaitable[Reply]]) -> None:
-        async def serve() -> None:
-            try:
-                request.answer_map(await work())
-            except RaftqError as error:
-                request.fail(error)
-
-        self._calls.spawn(serve())
-
-    def _lease(self, request: Request[ops.Empty], fields: ops.LeaseBackup) -> None:
+    @serves(ops.BACKUP_LEASE)
+    async def _lease(self, call: ServerCall, fields: ops.LeaseBackup) -> ops.Empty:
         now = max(self._context.environment.clock.wall(), 1)
         until = now + ops.BACKUP_LEASE_MICROS if fields["is_running"] else 0
-        header = commands.encode(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))
-        self._proposer.propose(request, header, answer_map(request, lambda _: {}))
+        await call.change(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))
+        return {}
 
     def _page(self, current: Callable[[], object], fields: ops.GetCatalog) -> ops.CatalogPage:
         data = self._versions.pop(fields.get("digest") or b"", b"") or msgspec.json.encode(
@@ -92,38 +66,36 @@ class BackupCatalog:
             "now": self._context.environment.clock.wall(),
         }
 
-    def _catalog(self, request: Request[ops.CatalogPage], fields: ops.GetCatalog) -> None:
-        metadata, cluster = self._router.metadata(), self._context.host.identity.cluster
-        request.answer_map(self._page(lambda: _catalog_of(metadata, cluster), fields))
+    @serves(ops.BACKUP_CATALOG)
+    async def _catalog(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:
+        metadata, cluster = call.metadata, self._context.host.identity.cluster
+        return self._page(lambda: _catalog_of(metadata, cluster), fields)
 
-    def _users(self, request: Request[ops.CatalogPage], fields: ops.GetCatalog) -> None:
-        async def read() -> ops.CatalogPage:
-            directory, keys = self._router.metadata().directory, self._master_keys
-            if any(row.master not in keys for row in directory.access_keys.values()):
-                await keys.exchange()
-            users = {
-                name: _User(account, [], [], directory.quotas.get(f"user:{name}"), {})
-                for name, account in sorted(directory.accounts.items())
+    @serves(ops.BACKUP_USERS)
+    async def _users(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:
+        directory, keys = call.metadata.directory, self._master_keys
+        if any(row.master not in keys for row in directory.access_keys.values()):
+            await keys.exchange()
+        users = {
+            name: _User(account, [], [], directory.quotas.get(f"user:{name}"), {})
+            for name, account in sorted(directory.accounts.items())
+        }
+        for _, token in sorted(directory.tokens.items()):
+            users[token.user].tokens.append(token)
+        for _, row in sorted(directory.access_keys.items()):
+            users[row.user].access_keys.append(row)
+            users[row.user].master_keys |= keys.select([row.master])
+        quotas: dict[str, dict[str, Any]] = {
+            subject.removeprefix("queue:"): {
+                name: limit for name, limit in asdict(row).items() if limit and name != "subject"
             }
-            for _, token in sorted(directory.tokens.items()):
-                users[token.user].tokens.append(token)
-            for _, row in sorted(directory.access_keys.items()):
-                users[row.user].access_keys.append(row)
-                users[row.user].master_keys |= keys.select([row.master])
-            quotas: dict[str, dict[str, Any]] = {
-                subject.removeprefix("queue:"): {
-                    name: limit
-                    for name, limit in asdict(row).items()
-                    if limit and name != "subject"
-                }
-                for subject, row in sorted(directory.quotas.items())
-                if subject.startswith("queue:")
-            }
-            return self._page(lambda: {"users": users, "queue_quotas": quotas}, fields)
+            for subject, row in sorted(directory.quotas.items())
+            if subject.startswith("queue:")
+        }
+        return self._page(lambda: {"users": users, "queue_quotas": quotas}, fields)
 
-        self._serve(request, read)
-
-    def _restore_user(self, request: Request[ops.Empty], fields: ops.RestoreUser) -> None:
+    @serves(ops.RESTORE_USER)
+    async def _restore_user(self, call: ServerCall, fields: ops.RestoreUser) -> ops.Empty:
         try:
             user = msgspec.json.decode(fields["data"], type=_User)
         except msgspec.DecodeError as error:
@@ -132,17 +104,12 @@ class BackupCatalog:
             raise InvalidArgument(f"the data is not that of user {fields['user']!r}")
         for verifier in filter(None, (user.account.verifier, *(t.verifier for t in user.tokens))):
             scram.parse_verifier(verifier)
-        credentials = tuple(user.tokens), tuple(user.access_keys)
-        command = commands.RestoreUser(user.account, *credentials, user.quota)
-
-        async def restore() -> ops.Empty:
-            if user.account.name not in self._router.metadata().directory.accounts:
-                if user.master_keys:
-                    await self._master_keys.add(user.master_keys)
-                await self._calls.propose(command)
-            return {}
-
-        self._serve(request, restore)
+        if user.account.name not in call.metadata.directory.accounts:
+            if user.master_keys:
+                await self._master_keys.add(user.master_keys)
+            credentials = tuple(user.tokens), tuple(user.access_keys)
+            await call.cluster.propose(commands.RestoreUser(user.account, *credentials, user.quota))
+        return {}
 
 
 def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:

@@ -1,13 +1,11 @@
 """A group's part of a backup's cut: the hold, the captured partitions and the pause of retention."""
 
 import asyncio
-from itertools import starmap
 from typing import Final
 
 from raftq import batch, levels
-from raftq.errors import Busy, InvalidArgument, QueueNotFound, SessionExpired, StorageFull
+from raftq.errors import Busy, InvalidArgument, SessionExpired, StorageFull
 from raftq.host import Group
-from raftq.host.catch_up import CatchUpShare
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.queue.commands import layout
@@ -16,14 +14,13 @@ from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.revisions import Revisions
 from raftq.server.admin.damage_check import DamageCheck
-from raftq.server.admin.partition_export import StateReader, read_piece
+from raftq.server.admin.partition_export import StateReader, find_partition, read_piece
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters.forwarder import producer_of
-from raftq.server.routing.answering import answer_map
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.read_budget import ReadBudget
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _BUDGET_DIVISOR: Final = 4
@@ -104,25 +101,20 @@ class _Cut:
 class BackupCuts:
     """Handles the backup operations that run on a group's leader. Its cuts are independent."""
 
-    def __init__(self, context: NodeContext, router: Router, operations: Operations) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
-        self._router = router
-        self._calls = Calls(context, router)
-        self._share = CatchUpShare(context.host.catch_up)
+        self._budget = ReadBudget(context)
         self._cuts: dict[int, _Cut] = {}
         self._revisions: dict[GroupId, Revisions] = {}
-        operations.register(ops.PARTITION_REVISIONS, self._read_revisions)
-        self._damage = DamageCheck(context, router)
-        operations.register(ops.BACKUP_HOLD, self._hold)
-        operations.register(ops.BACKUP_CAPTURE, self._capture)
-        operations.register(ops.BACKUP_RELEASE, self._release)
-        operations.register(ops.BACKUP_END, self._end)
-        operations.register(ops.BACKUP_BATCHES, self._batches)
-        operations.register(ops.BACKUP_STATE, self._state)
-        context.events.deposed.listen(self.deposed)
-        context.events.closed.listen(self.stop)
+        self._damage = DamageCheck(context, calls)
+        context.events.deposed.listen(self._deposed)
+        context.events.closed.listen(self._end_all)
 
-    def deposed(self, group: Group) -> None:
+    def _end_all(self) -> None:
+        while self._cuts:
+            self._cuts.popitem()[1].end()
+
+    def _deposed(self, group: Group) -> None:
         self._revisions.pop(group.group, None)
         for cut in [each for each in self._cuts.values() if each.group is group]:
             cut.end()
@@ -133,41 +125,26 @@ class BackupCuts:
             self._revisions[group.group] = machine_of(group).revisions(first)
         return self._revisions[group.group].of(partition)
 
-    def _read_revisions(self, request: Request[ops.Revisions], fields: ops.GetRevisions) -> None:
-        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
-            return
+    @serves(ops.PARTITION_REVISIONS)
+    async def _read_revisions(self, call: ServerCall, fields: ops.GetRevisions) -> ops.Revisions:
+        group = call.group
+        found = [find_partition(group, *key) for key in fields["partitions"]]
+        rows = [
+            (self._revision(group, each), each.next_offset) if each else (0, 0) for each in found
+        ]
+        return {"partitions": rows, "log_time": group.raft.log_time()}
 
-        def row(queue: int, number: int) -> tuple[int, int]:
-            try:
-                partition = _live(group, queue, number)
-            except QueueNotFound:
-                return 0, 0
-            return self._revision(group, partition), partition.next_offset
-
-        def read(_: object) -> ops.Revisions:
-            rows = list(starmap(row, fields["partitions"]))
-            return {"partitions": rows, "log_time": group.raft.log_time()}
-
-        group.read(answer_map(request, read))
-
-    def stop(self) -> None:
-        while self._cuts:
-            self._cuts.popitem()[1].end()
-
-    def _find(self, request: Request, fields: ops.InCut) -> _Cut | None:
-        """None if the request was forwarded. Raises: SessionExpired."""
-        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
-            return None
+    def _find(self, group: Group, fields: ops.InCut) -> _Cut:
+        """Raises: SessionExpired."""
         cut = self._cuts.get(fields["cut"])
         if cut is None or cut.group is not group:
             raise SessionExpired(f"group {group.group} has changed its leader, or ended the cut")
         cut.check()
         return cut
 
-    def _hold(self, request: Request[ops.HeldGroup], fields: ops.HoldGroup) -> None:
-        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
-            return
-        machine = machine_of(group)
+    @serves(ops.BACKUP_HOLD)
+    async def _hold(self, call: ServerCall, fields: ops.HoldGroup) -> ops.HeldGroup:
+        group, machine = call.group, call.machine
         if not levels.BACKUPS.at(machine.level):
             raise Busy(
                 f"group {group.group} has not activated feature level {levels.BACKUPS.level}",
@@ -178,78 +155,64 @@ class BackupCuts:
         # The leader chooses the number, so that a late duplicate cannot revive an interrupted hold.
         number = self._context.environment.entropy.bits(62)
         cut = _Cut(group, number, fields["hold_us"], self._cuts)
+        await call.propose(machine.tick_command())
+        cut.check()
+        shipments: list[ops.ShipmentRow] = []
+        for source in machine.with_outgoing():
+            found = machine.outgoing(*source, limit=1)
+            if found is not None and (sent := found.shipment) is not None:
+                to = (sent.queue, sent.partition, producer_of(source), sent.sequence)
+                shipments.append((*source, *to))
+        return {"cut": number, "shipments": shipments}
 
-        def held(_: object) -> ops.HeldGroup:
-            cut.check()
-            shipments: list[ops.ShipmentRow] = []
-            for source in machine.with_outgoing():
-                found = machine.outgoing(*source, limit=1)
-                if found is not None and (sent := found.shipment) is not None:
-                    to = (sent.queue, sent.partition, producer_of(source), sent.sequence)
-                    shipments.append((*source, *to))
-            return {"cut": number, "shipments": shipments}
-
-        group.propose(machine.tick_command(), b"", answer_map(request, held), reserve=True)
-
-    def _capture(
-        self, request: Request[ops.CapturedPartitions], fields: ops.CapturePartitions
-    ) -> None:
-        if (cut := self._find(request, fields)) is None:
-            return
+    @serves(ops.BACKUP_CAPTURE)
+    async def _capture(
+        self, call: ServerCall, fields: ops.CapturePartitions
+    ) -> ops.CapturedPartitions:
+        group, cut = call.group, self._find(call.group, fields)
         if any(position >= len(fields["partitions"]) for position, _ in fields["producers"]):
             raise InvalidArgument("a producer must refer to one of the partitions")
-        group = cut.group
-
-        def capture(_: object) -> ops.CapturedPartitions:
-            cut.check()
-            keys = [(queue, number) for queue, number in fields["partitions"]]
-            if any(key in cut.captured for key in keys):
-                raise SessionExpired("a partition is captured once in a cut")
-            found, now = [_live(group, *key) for key in keys], group.raft.log_time()
-            known = {each[0]: each[1] for each in fields.get("known") or ()}
-            is_followed = fields.get("known") is not None
-            revisions = [self._revision(group, each) if is_followed else 0 for each in found]
-            for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
-                if revisions[at] != known.get(at):
-                    cut.captured[key] = _Captured(group, partition, now)
-            producers = [found[at].producers.get(number) for at, number in fields["producers"]]
-            return {
-                "bounds": [(each.released, each.next_offset) for each in found],
-                "sequences": [each.next_sequence if each else 0 for each in producers],
-                "revisions": revisions,
-                "log_time": now,
-                "term": group.raft.term,
-            }
-
         # Unlike a read, an entry also waits for publishes that were acknowledged before their commit.
-        tick = machine_of(group).tick_command()
-        group.propose(tick, b"", answer_map(request, capture), reserve=True)
+        # The rest sees the state exactly at that entry, so it must not await.
+        await call.propose(call.machine.tick_command())
+        cut.check()
+        keys = [(queue, number) for queue, number in fields["partitions"]]
+        if any(key in cut.captured for key in keys):
+            raise SessionExpired("a partition is captured once in a cut")
+        found, now = [_live(call, *key) for key in keys], group.raft.log_time()
+        known = {each[0]: each[1] for each in fields.get("known") or ()}
+        is_followed = fields.get("known") is not None
+        revisions = [self._revision(group, each) if is_followed else 0 for each in found]
+        for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
+            if revisions[at] != known.get(at):
+                cut.captured[key] = _Captured(group, partition, now)
+        producers = [found[at].producers.get(number) for at, number in fields["producers"]]
+        return {
+            "bounds": [(each.released, each.next_offset) for each in found],
+            "sequences": [each.next_sequence if each else 0 for each in producers],
+            "revisions": revisions,
+            "log_time": now,
+            "term": group.raft.term,
+        }
 
-    def _release(self, request: Request[ops.Empty], fields: ops.InCut) -> None:
-        if (cut := self._find(request, fields)) is not None:
-            cut.release()
-            request.answer_map({})
+    @serves(ops.BACKUP_RELEASE)
+    async def _release(self, call: ServerCall, fields: ops.InCut) -> ops.Empty:
+        self._find(call.group, fields).release()
+        return {}
 
-    def _end(self, request: Request[ops.Empty], fields: ops.InCut) -> None:
-        if (group := self._router.lead_or_forward(request, fields["group"])) is not None:
-            if (cut := self._cuts.get(fields["cut"])) and cut.group is group:
-                cut.end()
-            request.answer_map({})
+    @serves(ops.BACKUP_END)
+    async def _end(self, call: ServerCall, fields: ops.InCut) -> ops.Empty:
+        if (cut := self._cuts.get(fields["cut"])) and cut.group is call.group:
+            cut.end()
+        return {}
 
-    def _batches(self, request: Request[ops.BackedUpBatches], fields: ops.BackupBatches) -> None:
-        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
-            return
-        if not self._share.may_spend():
-            self._calls.spawn(self._retry(request))
-            return
-        try:
-            partition = _live(group, fields["queue"], fields["partition"])
-        except QueueNotFound as error:
-            request.fail(error)  # If it were raised, the router would ask group 0 and answer Busy.
-            return
+    @serves(ops.BACKUP_BATCHES)
+    async def _batches(self, call: ServerCall, fields: ops.BackupBatches) -> ops.BackedUpBatches:
+        await self._budget.admit(call)
+        group, partition = call.group, _live(call, fields["queue"], fields["partition"])
         released, end = partition.released, partition.next_offset
-        if fields["cut"] and (cut := self._find(request, fields)):
-            captured = _captured(cut, fields)
+        if fields["cut"]:
+            captured = _captured(self._find(group, fields), fields)
             if captured.partition is not partition:
                 raise SessionExpired(f"queue {partition.queue} was moved after the cut")
             released, end = captured.released, captured.end
@@ -258,19 +221,14 @@ class BackupCuts:
             read_piece(group, partition, start, stop, self._damage) if start < stop else ([], stop)
         )
         data = pieces.encode(found) if found else b""
-        self._share.spent(len(data) // _BUDGET_DIVISOR)
-        request.answer_map(
-            {"data": data, "stop": stop, "released": released, "end": end, "term": group.raft.term}
-        )
+        self._budget.spent(len(data) // _BUDGET_DIVISOR)
+        term = group.raft.term
+        return {"data": data, "stop": stop, "released": released, "end": end, "term": term}
 
-    async def _retry(self, request: Request) -> None:
-        await asyncio.sleep(max(self._share.deadline - self._context.now(), 0) / SECOND)
-        self._router.handle(request)
-
-    def _state(self, request: Request[ops.BackedUpState], fields: ops.BackupState) -> None:
-        if (cut := self._find(request, fields)) is not None:
-            data, done = _captured(cut, fields).read(fields["position"])
-            request.answer_map({"data": data, "done": done})
+    @serves(ops.BACKUP_STATE)
+    async def _state(self, call: ServerCall, fields: ops.BackupState) -> ops.BackedUpState:
+        data, done = _captured(self._find(call.group, fields), fields).read(fields["position"])
+        return {"data": data, "done": done}
 
 
 def _captured(cut: _Cut, fields: ops.OfCutPartition) -> _Captured:
@@ -279,9 +237,9 @@ def _captured(cut: _Cut, fields: ops.OfCutPartition) -> _Captured:
     return found
 
 
-def _live(group: Group, queue: int, number: int) -> PartitionState:
-    """Raises: QueueNotFound, also if the partition is moving."""
-    for partition in machine_of(group).partitions_of(QueueId(queue)):
-        if partition.number == number:
-            return partition
-    raise no_partition(QueueId(queue), Partition(number))
+def _live(call: ServerCall, queue: int, number: int) -> PartitionState:
+    """Fails the request with QueueNotFound, also if the partition is moving."""
+    if (partition := find_partition(call.group, queue, number)) is None:
+        # If it were raised, the router would ask group 0 and answer Busy.
+        call.fail(no_partition(QueueId(queue), Partition(number)))
+    return partition

@@ -1,8 +1,9 @@
 """What the handler of a CONTROL operation can do while it serves one request."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
+from raftq import raft
 from raftq.errors import RaftqError
 from raftq.host import Group
 from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
@@ -18,6 +19,8 @@ from raftq.server.routing.router import Router
 from raftq.wire.frames import FrameKind
 
 _Reply = TypeVar("_Reply")
+_Rest = Sequence[raft.Command]
+"""Further commands for the same entry."""
 
 
 class HandedOver(BaseException):
@@ -40,7 +43,7 @@ class Shared(NamedTuple):
 class ServerCall:
     """One request that is being served.
 
-    `read`, `propose` and `change` resume inside the group's Ready loop, and `until` right after it.
+    `read`, `propose`, `write` and `change` resume in the group's Ready loop, and `until` right after it.
     Up to its next `await`, the handler sees the state exactly as its entry left it. Any other `await`
     resumes in a later loop iteration, when the state may have changed and the leadership be lost.
     Nothing runs between a check and a proposal that have no `await` between them.
@@ -112,15 +115,23 @@ class ServerCall:
         self.group.read(lambda error, _: outcome.set(error))
         _checked(await outcome, object)
 
-    def submit(self, header: bytes, body: Buffer = b"", *, reserve: bool = True) -> Signal[object]:
+    def submit(
+        self, header: bytes, body: Buffer = b"", *, reserve: bool = True, rest: _Rest = ()
+    ) -> Signal[object]:
         """Propose without waiting. The value is the reply or the error."""
         outcome = Signal[object](loop=self.context.loop)
-        self.group.propose(header, body, lambda reply, _: outcome.set(reply), reserve=reserve)
+        self.group.propose(
+            header, body, lambda reply, _: outcome.set(reply), reserve=reserve, rest=rest
+        )
         return outcome
 
     async def propose(self, header: bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
         """Apply a command, even if the disk is full, and return its reply, which is a `kind`."""
         return _checked(await self.submit(header), kind)
+
+    async def write(self, header: bytes, body: Buffer = b"", rest: _Rest = ()) -> None:
+        """Like `propose`, for a command that stores data: a full disk refuses it with StorageFull."""
+        _checked(await self.submit(header, body, reserve=False, rest=rest), object)
 
     async def change(self, command: Command | bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
         """Like `propose`, for the metadata. Only a command that changes it enters the log."""

@@ -4,20 +4,17 @@ from functools import partial
 from typing import Final
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
-from raftq.ids import Partition
+from raftq.ids import Micros, Partition
 from raftq.limits import KIB, SECOND
 from raftq.queue.commands import move
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.standby import run_has_ended
 from raftq.queue.state.standby import Standby
 from raftq.queue.state.transit import Transit
-from raftq.server.admin.move_steps import Step
 from raftq.server.admin.partition_import import PartitionImport
-from raftq.server.context import NodeContext, machine_of
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
-from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.context import NodeContext
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 _SAVED_AT_ONCE_BYTES: Final = 16 * KIB
@@ -29,96 +26,63 @@ _CONFIRM_MICROS: Final = 2 * SECOND
 class StandbyPartitions:
     """Runs on the leaders of the standby's groups."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, operations: Operations, imports: PartitionImport
-    ) -> None:
+    def __init__(self, context: NodeContext, imports: PartitionImport) -> None:
         self._context = context
-        self._router = router
         self._imports = imports
         self._confirming: set[move.Move] = set()
-        operations.register(ops.FOLLOW_PARTITION, self._follow)
-        operations.register(ops.STANDBY_BATCHES, self._batches)
-        operations.register(ops.STAGE_STATE, self._stage)
-        operations.register(ops.SAVE_STATE, self._save)
-        context.events.tick.listen(lambda _: self.confirm_committed())
+        context.events.tick.listen(self._confirm_committed)
 
-    def _lead(self, request: Request, fields: ops.InMove) -> Step | None:
-        """None if the request was forwarded or answered. The group knows which runs have ended.
+    @serves(ops.FOLLOW_PARTITION)
+    async def _follow(self, call: ServerCall, fields: ops.FollowPartition) -> ops.FollowedPartition:
+        command = _run_command(call, fields)._replace(
+            origin=fields["committed"], stream=fields["source_queue"]
+        )
+        await call.write(move.encode_move(command))
+        transit, standby = _standby(call, command)
+        return {
+            "copied": transit.copied,
+            "last_batch": standby.last_batch,
+            "generation": standby.committed,
+            "log_time": call.group.raft.log_time(),
+        }
 
-        Raises: Busy, InvalidArgument, ProducerFenced.
-        """
-        if (group := self._router.lead_or_forward(request, fields["group"])) is None:
-            return None
-        metadata, key = self._router.metadata(), (fields["queue"], Partition(fields["partition"]))
-        row, host = metadata.standbys.get(key[0]), metadata.group_of(*key)
-        if metadata.was_deleted(key[0]):
-            request.fail(QueueNotFound(f"standby queue {key[0]} was deleted"))
-            return None
-        if host is None or (row is not None and row.run < fields["move"]):
-            raise Busy("this node does not know the mirror's run yet", retry_after=0.02)
-        if row is None or host != group.group:
-            raise InvalidArgument(f"queue {key[0]} has no standby partition in group {group.group}")
-        if row.move or row.run > fields["move"]:
-            raise run_has_ended(key[0])
-        return Step(group, move.Move(move.FOLLOW, *key, fields["move"], is_external=True))
+    @serves(ops.STANDBY_BATCHES)
+    async def _batches(self, call: ServerCall, fields: ops.ImportBatches) -> ops.ImportProgress:
+        command = _run_command(call, fields)
+        return await self._imports.append(call, command, _standby(call, command)[0], fields)
 
-    def _follow(self, request: Request[ops.FollowedPartition], fields: ops.FollowPartition) -> None:
-        if (step := self._lead(request, fields)) is None:
-            return
+    @serves(ops.STAGE_STATE)
+    async def _stage(self, call: ServerCall, fields: ops.StageState) -> ops.StagedState:
+        command = _run_command(call, fields)._replace(
+            action=move.STAGE,
+            origin=fields["base"],
+            stream=fields["generation"],
+            position=fields["position"],
+        )
+        await call.write(move.encode_move(command), fields["data"])
+        return {"log_time": call.group.raft.log_time()}
 
-        def followed(_: object) -> ops.FollowedPartition:
-            transit, standby = _standby(step)
-            return {
-                "copied": transit.copied,
-                "last_batch": standby.last_batch,
-                "generation": standby.committed,
-                "log_time": step.group.raft.log_time(),
-            }
-
-        command = step.command._replace(origin=fields["committed"], stream=fields["source_queue"])
-        step.group.propose(move.encode_move(command), b"", answer_map(request, followed))
-
-    def _batches(self, request: Request[ops.ImportProgress], fields: ops.ImportBatches) -> None:
-        if (step := self._lead(request, fields)) is not None:
-            self._imports.append(request, step, _standby(step)[0], fields)
-
-    def _stage(self, request: Request[ops.StagedState], fields: ops.StageState) -> None:
-        if (step := self._lead(request, fields)) is not None:
-            command = step.command._replace(
-                action=move.STAGE,
-                origin=fields["base"],
-                stream=fields["generation"],
-                position=fields["position"],
-            )
-            done = answer_map(request, lambda _: {"log_time": step.group.raft.log_time()})
-            step.group.propose(move.encode_move(command), fields["data"], done)
-
-    def _save(self, request: Request[ops.SavedState], fields: ops.SaveState) -> None:
-        if (step := self._lead(request, fields)) is None:
-            return
-
-        def saved(_: object) -> ops.SavedState:
-            standby = _standby(step)[1]
-            numbers = [each.number for each in standby.saved]
-            is_staged = standby.incoming and standby.incoming.number == fields["generation"]
-            if fields["generation"] not in numbers and not is_staged:
-                raise InvalidArgument(f"generation {fields['generation']} was not staged")
-            return {"saved": fields["generation"] in numbers}
-
-        incoming = _standby(step)[1].incoming
+    @serves(ops.SAVE_STATE)
+    async def _save(self, call: ServerCall, fields: ops.SaveState) -> ops.SavedState:
+        command, generation = _run_command(call, fields), fields["generation"]
+        incoming = _standby(call, command)[1].incoming
         is_quick = incoming is None or incoming.loaded or incoming.size <= _SAVED_AT_ONCE_BYTES
-        command = step.command._replace(
+        command = command._replace(
             action=move.SAVE if is_quick else move.PREPARE,
             origin=fields["committed"],
-            stream=fields["generation"],
+            stream=generation,
             position=fields["compares"],
             shift=fields["shift"],
         )
-        body = fields["arrived"].encode()
-        step.group.propose(move.encode_move(command), body, answer_map(request, saved))
+        await call.write(move.encode_move(command), fields["arrived"].encode())
+        standby = _standby(call, command)[1]
+        is_saved = any(each.number == generation for each in standby.saved)
+        if not is_saved and not (standby.incoming and standby.incoming.number == generation):
+            raise InvalidArgument(f"generation {generation} was not staged")
+        return {"saved": is_saved}
 
-    def confirm_committed(self) -> None:
-        """Lets retention advance in partitions that have stopped changing. Called a few times a second."""
+    def _confirm_committed(self, _now: Micros) -> None:
+        """Lets retention advance in partitions that have stopped changing."""
         metadata = self._context.metadata.machine
         rows = metadata.standbys if metadata else {}
         for group in self._context.host.groups.values() if rows else ():
@@ -141,9 +105,28 @@ class StandbyPartitions:
         self._confirming.discard(command)
 
 
-def _standby(step: Step) -> tuple[Transit, Standby]:
+def _run_command(call: ServerCall, fields: ops.InMove) -> move.Move:
+    """A FOLLOW of the request's run and partition. The group knows which runs have ended.
+
+    Raises: Busy, InvalidArgument, ProducerFenced.
+    """
+    metadata, group = call.metadata, call.group.group
+    queue, partition = fields["queue"], Partition(fields["partition"])
+    row, host = metadata.standbys.get(queue), metadata.group_of(queue, partition)
+    if metadata.was_deleted(queue):
+        call.fail(QueueNotFound(f"standby queue {queue} was deleted"))
+    if host is None or (row is not None and row.run < fields["move"]):
+        raise Busy("this node does not know the mirror's run yet", retry_after=0.02)
+    if row is None or host != group:
+        raise InvalidArgument(f"queue {queue} has no standby partition in group {group}")
+    if row.move or row.run > fields["move"]:
+        raise run_has_ended(queue)
+    return move.Move(move.FOLLOW, queue, partition, fields["move"], is_external=True)
+
+
+def _standby(call: ServerCall, command: move.Move) -> tuple[Transit, Standby]:
     """Raises: ProducerFenced."""
-    transit = machine_of(step.group).transit(step.command.queue, step.command.partition)
-    if transit is None or transit.standby is None or transit.move != step.command.move:
-        raise run_has_ended(step.command.queue)
+    transit = call.machine.transit(command.queue, command.partition)
+    if transit is None or transit.standby is None or transit.move != command.move:
+        raise run_has_ended(command.queue)
     return transit, transit.standby

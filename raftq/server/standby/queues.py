@@ -1,180 +1,140 @@
 """The standby operations that read or change the metadata."""
 
-from collections.abc import Callable
-
 from msgspec import UNSET, UnsetType
 
 from raftq import levels
-from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
-from raftq.ids import QueueId
+from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
+from raftq.ids import METADATA_GROUP, QueueId
 from raftq.metadata import MetadataMachine, Queue, QueueReply, commands
 from raftq.metadata.records import Standby
 from raftq.queue.config import QueueConfig
-from raftq.server.admin.metadata_proposer import MetadataProposer
+from raftq.server.admin.departures import is_active_or_gone, old_and_new_config
 from raftq.server.admin.paging import PAGE_BYTES, take_page
 from raftq.server.admin.queues import queue_map, ties_of
-from raftq.server.context import NodeContext
-from raftq.server.routing.answering import answer_map
-from raftq.server.routing.operations import Operations
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.executors import require
 from raftq.server.routing.request import Request
-from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 
 
-class StandbyQueues:
-    """All but a stale listing run on the leader of group 0."""
+def _find(metadata: MetadataMachine, number: QueueId) -> tuple[Standby, Queue]:
+    """Raises: QueueNotFound."""
+    row, queue = metadata.standbys.get(number), metadata.queue_by_id(number)
+    if row is None or queue is None:
+        raise QueueNotFound(f"standby queue {number} was deleted")
+    return row, queue
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        operations: Operations,
-        proposer: MetadataProposer,
-    ) -> None:
-        self._context = context
-        self._router = router
-        self._proposer = proposer
-        current = proposer.when_current
-        operations.register(ops.STANDBY_QUEUES, self._list)
-        operations.register(ops.CREATE_STANDBY, current(self._create))
-        operations.register(ops.CLAIM_STANDBY, self._claim)
-        operations.register(ops.UPDATE_STANDBY, current(self._update))
-        operations.register(ops.DELETE_STANDBY, self._delete)
-        operations.register(ops.COMMIT_STANDBYS, self._commit)
-        operations.register(ops.PROMOTE_QUEUES, current(self._promote))
 
-    def _metadata(self) -> MetadataMachine:
-        """Raises: UnsupportedVersion."""
-        metadata = self._router.metadata()
-        if not levels.STANDBYS.at(metadata.level):
-            raise UnsupportedVersion(f"{levels.STANDBYS.requirement}; upgrade every node")
-        return metadata
+def _status(call: ServerCall, number: QueueId) -> ops.StandbyStatus:
+    row, queue = _find(call.metadata, number)
+    state, lag = "copying", None
+    if row.move:
+        move = call.metadata.partition_move(row.move)
+        state = "promoted" if move is None or move.is_finished else "promoting"
+    elif row.generation:
+        state, lag = "standby", max(call.context.environment.clock.wall() - row.cut_at, 0)
+    return {
+        "name": queue.name,
+        "queue": queue_map(queue),
+        "state": state,
+        "source": row.source,
+        "source_queue": row.source_queue,
+        "run": row.run,
+        "generation": row.generation,
+        "cut_at": row.cut_at,
+        "lag_us": lag,
+        "ends": list(row.ends),
+    }
 
-    def _find(self, number: QueueId) -> tuple[Standby, Queue]:
-        """Raises: QueueNotFound."""
-        metadata = self._metadata()
-        row, queue = metadata.standbys.get(number), metadata.queue_by_id(number)
-        if row is None or queue is None:
-            raise QueueNotFound(f"standby queue {number} was deleted")
-        return row, queue
 
-    def _status(self, number: QueueId) -> ops.StandbyStatus:
-        row, queue = self._find(number)
-        state, lag = "copying", None
-        if row.move:
-            move = self._router.metadata().partition_move(row.move)
-            state = "promoted" if move is None or move.is_finished else "promoting"
-        elif row.generation:
-            state, lag = "standby", max(self._context.environment.clock.wall() - row.cut_at, 0)
-        return {
-            "name": queue.name,
-            "queue": queue_map(queue),
-            "state": state,
-            "source": row.source,
-            "source_queue": row.source_queue,
-            "run": row.run,
-            "generation": row.generation,
-            "cut_at": row.cut_at,
-            "lag_us": lag,
-            "ends": list(row.ends),
-        }
+@serves(ops.STANDBY_QUEUES)
+async def _list(call: ServerCall, fields: ops.GetStandbys) -> ops.StandbyPage:
+    if fields["fresh"]:
+        call.lead(METADATA_GROUP)
+        await call.read()
+    require(call.context, levels.STANDBYS, call.metadata.level)
+    numbers = (each for each in sorted(call.metadata.standbys) if each > fields["after"])
+    statuses = (_status(call, each) for each in numbers)
+    rows = (row for row in statuses if call.request.principal.sees(row["name"]))
+    page = take_page(rows, lambda row: len(cbor.encode(row)), PAGE_BYTES)
+    return {
+        "queues": page,
+        "next": page[-1]["queue"]["id"] if next(rows, None) else None,
+        "cluster": f"{call.context.host.identity.cluster:032x}",
+        "now": call.context.environment.clock.wall(),
+    }
 
-    def _list(self, request: Request[ops.StandbyPage], fields: ops.GetStandbys) -> None:
-        serve = self._proposer.when_current(self._page) if fields["fresh"] else self._page
-        serve(request, fields)
 
-    def _page(self, request: Request[ops.StandbyPage], fields: ops.GetStandbys) -> None:
-        numbers = (each for each in sorted(self._metadata().standbys) if each > fields["after"])
-        rows = (row for row in map(self._status, numbers) if request.principal.sees(row["name"]))
-        page = take_page(rows, lambda row: len(cbor.encode(row)), PAGE_BYTES)
-        request.answer_map(
-            {
-                "queues": page,
-                "next": page[-1]["queue"]["id"] if next(rows, None) else None,
-                "cluster": f"{self._context.host.identity.cluster:032x}",
-                "now": self._context.environment.clock.wall(),
-            }
+async def _change_standby(call: ServerCall, command: commands.Command) -> ops.OneStandby:
+    """Returns once the queue's groups have followed the change."""
+    number = (await call.change(command, QueueReply)).queue
+    await call.until(lambda: is_active_or_gone(call.metadata, number))
+    return {"standby": _status(call, number)}
+
+
+@serves(ops.CREATE_STANDBY)
+async def _create(call: ServerCall, fields: ops.CreateStandby) -> ops.OneStandby:
+    metadata, config = call.metadata, QueueConfig.from_map(fields["config"])
+    origin = (fields["source"], fields["source_queue"], fields["run"])
+    if (known := metadata.queue_by_name(fields["name"])) is None:
+        queue = commands.CreateQueue(
+            fields["name"],
+            config.to_map(),
+            even=True,
+            forwarding_user=_forwarding_user(call.request, config),
+            ties=ties_of(call.request, fields.get("ties")),
         )
+        return await _change_standby(call, commands.CreateStandby(queue, *origin))
+    row = metadata.standbys.get(known.queue)
+    if row is None or origin != (row.source, row.source_queue, row.run):
+        raise QueueExists(f"queue {known.name!r} exists")
+    unchanged = commands.UpdateQueue(known.name, known.config, known.version)
+    return await _change_standby(call, commands.ChangeStandby(known.queue, row.run, unchanged))
 
-    def _once_active(self, request: Request[ops.OneStandby]) -> Callable[[QueueReply], bool]:
-        def settled(reply: QueueReply) -> bool:
-            queue = self._router.metadata().queue_by_id(reply.queue)
-            if queue is None:
-                request.fail(QueueNotFound(f"standby queue {reply.queue} was deleted"))
-            elif queue.state == "active":
-                request.answer_map({"standby": self._status(reply.queue)})
-            return request.is_answered
 
-        return settled
+@serves(ops.CLAIM_STANDBY)
+async def _claim(call: ServerCall, fields: ops.OfRun) -> ops.OneStandby:
+    await call.change(commands.ClaimStandby(fields["id"], fields["run"]))
+    return {"standby": _status(call, fields["id"])}
 
-    def _create(self, request: Request[ops.OneStandby], fields: ops.CreateStandby) -> None:
-        metadata, config = self._metadata(), QueueConfig.from_map(fields["config"])
-        origin = (fields["source"], fields["source_queue"], fields["run"])
-        command: commands.Command
-        if (known := metadata.queue_by_name(fields["name"])) is None:
-            queue = commands.CreateQueue(
-                fields["name"],
-                config.to_map(),
-                even=True,
-                forwarding_user=_forwarding_user(request, config),
-                ties=ties_of(request, fields.get("ties")),
-            )
-            command = commands.CreateStandby(queue, *origin)
-        elif (row := metadata.standbys.get(known.queue)) and origin == (
-            row.source,
-            row.source_queue,
-            row.run,
-        ):
-            unchanged = commands.UpdateQueue(known.name, known.config, known.version)
-            command = commands.ChangeStandby(known.queue, row.run, unchanged)
-        else:
-            raise QueueExists(f"queue {known.name!r} exists")
-        self._proposer.propose_queue(request, commands.encode(command), self._once_active(request))
 
-    def _claim(self, request: Request[ops.OneStandby], fields: ops.OfRun) -> None:
-        header = commands.encode(commands.ClaimStandby(fields["id"], fields["run"]))
-        done = answer_map(request, lambda _: {"standby": self._status(fields["id"])})
-        self._proposer.propose(request, header, done)
+@serves(ops.UPDATE_STANDBY)
+async def _update(call: ServerCall, fields: ops.UpdateStandby) -> ops.OneStandby:
+    _, queue = _find(call.metadata, fields["id"])
+    old, new = old_and_new_config(queue, fields["config"])
+    kind = commands.UpdateQueue if new.partitions == old.partitions else commands.GrowQueue
+    user = _forwarding_user(call.request, new)
+    change = kind(queue.name, new.to_map(), queue.version, forwarding_user=user)
+    return await _change_standby(call, commands.ChangeStandby(queue.queue, fields["run"], change))
 
-    def _update(self, request: Request[ops.OneStandby], fields: ops.UpdateStandby) -> None:
-        _, queue = self._find(fields["id"])
-        old, new = QueueConfig.from_map(queue.config), QueueConfig.from_map(fields["config"])
-        if new.differs_in_order(old) or new.encrypted != old.encrypted:
-            raise InvalidArgument(
-                f"the configuration is not one that queue {queue.name!r} can have"
-            )
-        kind = commands.UpdateQueue if new.partitions == old.partitions else commands.GrowQueue
-        user = _forwarding_user(request, new)
-        change = kind(queue.name, new.to_map(), queue.version, forwarding_user=user)
-        header = commands.encode(commands.ChangeStandby(queue.queue, fields["run"], change))
-        self._proposer.propose_queue(request, header, self._once_active(request))
 
-    def _delete(self, request: Request[ops.Empty], fields: ops.OfRun) -> None:
-        def settled(reply: QueueReply) -> bool:
-            if self._router.metadata().queue_by_id(reply.queue) is None:
-                request.answer_map({})
-            return request.is_answered
+@serves(ops.DELETE_STANDBY)
+async def _delete(call: ServerCall, fields: ops.OfRun) -> ops.Empty:
+    reply = await call.change(commands.ChangeStandby(fields["id"], fields["run"], None), QueueReply)
+    await call.until(lambda: call.metadata.queue_by_id(reply.queue) is None)
+    return {}
 
-        header = commands.encode(commands.ChangeStandby(fields["id"], fields["run"], None))
-        self._proposer.propose_queue(request, header, settled)
 
-    def _commit(self, request: Request[ops.Empty], fields: ops.CommitStandbys) -> None:
-        if not all(map(str.isdecimal, fields["ends"])):
-            raise InvalidArgument("the keys of ends are queue ids")
-        ends = tuple((QueueId(int(queue)), each) for queue, each in fields["ends"].items())
-        command = commands.CommitStandbys(
-            fields["run"], fields["generation"], fields["cut_at"], ends
-        )
-        self._proposer.propose(request, commands.encode(command), answer_map(request, lambda _: {}))
+@serves(ops.COMMIT_STANDBYS)
+async def _commit(call: ServerCall, fields: ops.CommitStandbys) -> ops.Empty:
+    if not all(map(str.isdecimal, fields["ends"])):
+        raise InvalidArgument("the keys of ends are queue ids")
+    ends = tuple((QueueId(int(queue)), each) for queue, each in fields["ends"].items())
+    command = commands.CommitStandbys(fields["run"], fields["generation"], fields["cut_at"], ends)
+    await call.change(command)
+    return {}
 
-    def _promote(self, request: Request[ops.Promoted], fields: ops.PromoteQueues) -> None:
-        metadata, force = self._metadata(), fields["force"]
-        chosen = _chosen(metadata, fields["patterns"])
-        ready = tuple(each for each in chosen if force or metadata.standbys[each].generation)
-        now = max(self._context.environment.clock.wall(), 1)
-        header = commands.encode(commands.PromoteStandbys(ready, now, force))
-        self._proposer.propose(request, header, answer_map(request, lambda _: {"queues": chosen}))
+
+@serves(ops.PROMOTE_QUEUES)
+async def _promote(call: ServerCall, fields: ops.PromoteQueues) -> ops.Promoted:
+    metadata, force = call.metadata, fields["force"]
+    chosen = _chosen(metadata, fields["patterns"])
+    ready = tuple(each for each in chosen if force or metadata.standbys[each].generation)
+    now = max(call.context.environment.clock.wall(), 1)
+    await call.change(commands.PromoteStandbys(ready, now, force))
+    return {"queues": chosen}
 
 
 def _forwarding_user(request: Request, config: QueueConfig) -> int | UnsetType:

@@ -31,7 +31,13 @@ class LeaseBackup(TypedDict):
 
 
 BACKUP_LEASE = Operation(
-    "backup_lease", LeaseBackup, Empty, "admin", "metadata leader", audit="first read"
+    "backup_lease",
+    LeaseBackup,
+    Empty,
+    "admin",
+    "metadata leader",
+    linearizable=True,
+    audit="first read",
 )
 """Keeps moves and other backups from starting for 30 seconds, or ends that. `run` is a random number.
 `cut_at` is the time of a backup that is now complete, or 0."""
@@ -73,16 +79,26 @@ class Catalog(TypedDict):
 
 
 BACKUP_CATALOG = Operation(
-    "backup_catalog", GetCatalog, CatalogPage, "admin", "metadata leader", audit="first read"
+    "backup_catalog",
+    GetCatalog,
+    CatalogPage,
+    "admin",
+    "metadata leader",
+    linearizable=True,
+    audit="first read",
 )
 """A page of the queue definitions and settings, as JSON. With the first page's `digest`, later pages are of the
 same version if the node still has that. Start again if the `digest` changes."""
 
-BACKUP_USERS = Operation("backup_users", GetCatalog, CatalogPage, "admin", "metadata leader")
+BACKUP_USERS = Operation(
+    "backup_users", GetCatalog, CatalogPage, "admin", "metadata leader", linearizable=True
+)
 """Likewise the users, with their password verifiers, credentials and master keys, and the queues' quotas."""
 
 RestoreUser = TypedDict("RestoreUser", {"user": str, "data": bytes})
-RESTORE_USER = Operation("restore_user", RestoreUser, Empty, "admin", "metadata leader")
+RESTORE_USER = Operation(
+    "restore_user", RestoreUser, Empty, "admin", "metadata leader", linearizable=True
+)
 """Creates a user from its JSON in `backup_users`. If the user exists, nothing changes."""
 
 

@@ -99,7 +99,12 @@ class QueueDeparture(TypedDict):
 
 
 QUEUE_DEPARTURE = Operation(
-    "queue_departure", GetDeparture, QueueDeparture, "authenticated", "metadata leader"
+    "queue_departure",
+    GetDeparture,
+    QueueDeparture,
+    "authenticated",
+    "metadata leader",
+    linearizable=True,
 )
 """Where the queue with this name and id is going, or has gone. The last 1,000 deleted queues that
 left are remembered. Until their names are reused, requests for them get a `QueueNotFound` that names
@@ -110,7 +115,9 @@ class CloseQueue(OfQueue):
     destination: NotRequired[Annotated[Destination, Field("map")] | None]
 
 
-CLOSE_QUEUE = Operation("close_queue", CloseQueue, Empty, "manage", "metadata leader")
+CLOSE_QUEUE = Operation(
+    "close_queue", CloseQueue, Empty, "manage", "metadata leader", linearizable=True
+)
 """Each node refuses publishes to the queue once it has learned of this. Without a `destination` it
 accepts them again. Needs feature level 3."""
 

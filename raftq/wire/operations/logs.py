@@ -61,7 +61,9 @@ class PastMoves(TypedDict):
     ]
 
 
-LOG_MOVES = Operation("log_moves", GetMoves, PastMoves, "audit", "metadata leader")
+LOG_MOVES = Operation(
+    "log_moves", GetMoves, PastMoves, "audit", "metadata leader", linearizable=True
+)
 """The last 16 switched moves of each partition of the queue, oldest first, which tell whose logs hold
 its history. Group 0 is another cluster, which `note` names."""
 

@@ -2,6 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict
 
+from raftq import levels
 from raftq.ids import GroupId, QueueId
 from raftq.limits import MAX_BATCH_BYTES, MAX_REASON_BYTES, TIMESTAMP_MICROS_MAX
 from raftq.wire.operations.declaration import (
@@ -62,12 +63,21 @@ class MovePartition(TypedDict):
     force: NotRequired[bool | None]
 
 
-MOVE_PARTITION = Operation("move_partition", MovePartition, StartedMove, "admin", "metadata leader")
+MOVE_PARTITION = Operation(
+    "move_partition", MovePartition, StartedMove, "admin", "metadata leader", linearizable=True
+)
 """Starts to move a partition, and those colocated with it, to `group`. `move` is null if it is there already.
 Without `force` it is refused if transactions use the partition together with others."""
 
 PARTITION_MOVES = Operation(
-    "partition_moves", Empty, AllMoves, "admin", "metadata leader", audit="denials"
+    "partition_moves",
+    Empty,
+    AllMoves,
+    "admin",
+    "metadata leader",
+    needs=levels.PARTITION_MOVES,
+    linearizable=True,
+    audit="denials",
 )
 """The moves in progress and the last 100 that have finished, oldest first."""
 
@@ -78,11 +88,15 @@ class BeginExport(BeginTransfer):
     destination: NotRequired[Annotated[Destination, Field("map")] | None]
 
 
-BEGIN_EXPORT = Operation("begin_export", BeginExport, OneMove, "admin", "metadata leader")
+BEGIN_EXPORT = Operation(
+    "begin_export", BeginExport, OneMove, "admin", "metadata leader", linearizable=True
+)
 """Starts a queue's move to the cluster that `note` describes, or returns the one in progress. The caller
 copies the partitions and ends the move. A `destination` is reported by `queue_departure`, and cannot be
 used again after a cancellation."""
-BEGIN_IMPORT = Operation("begin_import", BeginTransfer, OneMove, "admin", "metadata leader")
+BEGIN_IMPORT = Operation(
+    "begin_import", BeginTransfer, OneMove, "admin", "metadata leader", linearizable=True
+)
 """The other side of `begin_export`, for a queue that has never had a message."""
 
 
@@ -91,7 +105,9 @@ class ConfigureImport(TypedDict):
     config: Annotated[StoredConfig, Field("map")]
 
 
-CONFIGURE_IMPORT = Operation("configure_import", ConfigureImport, Empty, "admin", "metadata leader")
+CONFIGURE_IMPORT = Operation(
+    "configure_import", ConfigureImport, Empty, "admin", "metadata leader", linearizable=True
+)
 """Replaces the stored configuration of a queue that is being imported. Otherwise it does nothing."""
 
 
@@ -127,7 +143,15 @@ class EndMove(TypedDict):
     reason: NotRequired[MoveNote | None]
 
 
-END_MOVE = Operation("end_move", EndMove, OneMove, "admin", "metadata leader")
+END_MOVE = Operation(
+    "end_move",
+    EndMove,
+    OneMove,
+    "admin",
+    "metadata leader",
+    needs=levels.PARTITION_MOVES,
+    linearizable=True,
+)
 """Cancels a move, or switches an export that is fenced or an import that is verified. If the move was
 decided before, the reply has that decision."""
 
@@ -256,5 +280,7 @@ GROUP_HOLDINGS = Operation(
 
 OfMove = TypedDict("OfMove", {"group": GroupId, "move": int})
 ReadyParts = TypedDict("ReadyParts", {"ready": int})
-GROUP_MOVE_READY = Operation("group_move_ready", OfMove, ReadyParts, "node", "group leader")
+GROUP_MOVE_READY = Operation(
+    "group_move_ready", OfMove, ReadyParts, "node", "group leader", linearizable=True
+)
 """How many of a move's partitions this group has fenced or verified."""

@@ -7,6 +7,7 @@ fail with ProducerFenced.
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, NotRequired, TypedDict
 
+from raftq import levels
 from raftq.ids import QueueId
 from raftq.wire.operations.declaration import (
     Empty,
@@ -78,7 +79,15 @@ class CreateStandby(TypedDict):
 
 
 OneStandby = TypedDict("OneStandby", {"standby": StandbyStatus})
-CREATE_STANDBY = Operation("create_standby", CreateStandby, OneStandby, "admin", "metadata leader")
+CREATE_STANDBY = Operation(
+    "create_standby",
+    CreateStandby,
+    OneStandby,
+    "admin",
+    "metadata leader",
+    needs=levels.STANDBYS,
+    linearizable=True,
+)
 """Creates a standby queue, or returns the one that this run has created. Fails if the name is taken."""
 
 OfRun = TypedDict("OfRun", {"id": QueueNumber, "run": MoveNumber})
@@ -90,7 +99,15 @@ class UpdateStandby(OfRun):
     config: Annotated[StoredConfig, Field("map")]
 
 
-UPDATE_STANDBY = Operation("update_standby", UpdateStandby, OneStandby, "admin", "metadata leader")
+UPDATE_STANDBY = Operation(
+    "update_standby",
+    UpdateStandby,
+    OneStandby,
+    "admin",
+    "metadata leader",
+    needs=levels.STANDBYS,
+    linearizable=True,
+)
 """Replaces the stored configuration, and adds partitions if it has more."""
 
 DELETE_STANDBY = Operation("delete_standby", OfRun, Empty, "admin", "metadata leader")
@@ -117,7 +134,15 @@ class PromoteQueues(TypedDict):
 
 
 Promoted = TypedDict("Promoted", {"queues": list[QueueId]})
-PROMOTE_QUEUES = Operation("promote_queues", PromoteQueues, Promoted, "admin", "metadata leader")
+PROMOTE_QUEUES = Operation(
+    "promote_queues",
+    PromoteQueues,
+    Promoted,
+    "admin",
+    "metadata leader",
+    needs=levels.STANDBYS,
+    linearizable=True,
+)
 """Promotes the standby queues that match the comma-separated patterns, and their dead-letter queues, in one
 step. It returns them all, but without `force` it leaves those that are still "copying" as they are."""
 
@@ -190,6 +215,12 @@ class Revisions(TypedDict):
 
 
 PARTITION_REVISIONS = Operation(
-    "partition_revisions", GetRevisions, Revisions, "admin", "group leader", audit="first read"
+    "partition_revisions",
+    GetRevisions,
+    Revisions,
+    "admin",
+    "group leader",
+    linearizable=True,
+    audit="first read",
 )
 """For pairs of queue id and partition, a number that changes whenever the partition does; 0 if it is not here."""
