@@ -35,7 +35,7 @@ from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
 from raftq.pending import PendingConnections, Stage
 from raftq.server.access.guard import Guard, NeedsConfirmation, Services
-from raftq.server.access.login_throttle import Attempt, LoginDelayed
+from raftq.server.access.login_throttle import LoginAttempt, LoginDelayed
 from raftq.server.connection_limit import MAX_PENDING, connection_limit
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
@@ -43,7 +43,7 @@ from raftq.server.handlers.disconnect import DisconnectHandler
 from raftq.server.handlers.relay import homes
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
-from raftq.server.stats.consumers import Receiver
+from raftq.server.stats.consumers import ConsumerActivity
 from raftq.server.stats.refusals import RefusedRequests
 from raftq.wire import cbor, errors, handshake
 from raftq.wire import operations as ops
@@ -191,7 +191,7 @@ class ClientListener:
         )
         return self._listener.address
 
-    def receivers(self) -> list[Receiver]:
+    def receivers(self) -> list[ConsumerActivity]:
         """The connections that have requested messages."""
         found = (connection.receiver for connection in self.connections.values())
         return [receiver for receiver in found if receiver is not None]
@@ -257,7 +257,7 @@ class ClientConnection(BufferedProtocol):
         self._held: dict[int, bool] = {}
         """Streams that wait for confirmed metadata, and whether each was cancelled meanwhile."""
         self._held_bytes = 0
-        self._login_attempt: Attempt | None = None
+        self._login_attempt: LoginAttempt | None = None
         self._is_established = False
         self._close_at: int | None = None
         self._context = context
@@ -285,7 +285,7 @@ class ClientConnection(BufferedProtocol):
         self._ignores_moves = False
         self.old_queues: dict[int, None] = {}
         """The last queues that the client has received or leased from, if it does not follow moves."""
-        self.receiver: Receiver | None = None
+        self.receiver: ConsumerActivity | None = None
         self._timer: TimerHandle | None = None
         self._started_at: int | None = None
         """When the handshake's step began, or the unfinished frame last met the minimum rate."""
@@ -616,7 +616,7 @@ class ClientConnection(BufferedProtocol):
 
     def _track_receive(self, stream: int, receive: Receive, *, is_waiting: bool) -> None:
         if self.receiver is None:
-            self.receiver = Receiver(self._peer())
+            self.receiver = ConsumerActivity(self._peer())
         now = self._context.environment.clock.wall()
         self.receiver.requested(stream, receive, now, is_waiting=is_waiting)
         if self._ignores_moves:

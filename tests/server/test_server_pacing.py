@@ -11,8 +11,8 @@ from raftq import AsyncClient
 from raftq.errors import Busy
 from raftq.host.group import Group
 from raftq.limits import IN_LOG_BYTES_MAX, KIB, MIB, SECOND
-from raftq.server.handlers.neighbours import Neighbours, NeighbourWatch, Usage
-from raftq.server.handlers.pacing import Publish, PublishPacer
+from raftq.server.handlers.neighbours import Neighbours, NeighbourWatch, PartitionUse
+from raftq.server.handlers.pacing import PacedPublish, PublishPacer
 
 BATCH = 256 * KIB
 BODIES = [b"x" * 16_000] * 400
@@ -172,7 +172,7 @@ class Paced:
         for number in range(count):
             paced = (queue, number % partitions, BATCH)
             start = lambda paced=paced: self.started.append(paced)  # noqa: E731
-            self.pacer.submit(Publish(*paced, self.now, timeout, spacing, start))
+            self.pacer.submit(PacedPublish(*paced, self.now, timeout, spacing, start))
 
     def finish(self):
         self.pacer.finished(*self.started.pop(0))
@@ -259,7 +259,9 @@ def test_the_memory_of_waiting_publishes_is_bounded():
 
 def test_neighbours_are_told_apart_by_their_recent_bytes():
     sizes, now = {1: 0, 2: 0, 3: 5}, 0
-    watch = NeighbourWatch(lambda: [Usage(queue, size, size) for queue, size in sizes.items()])
+    watch = NeighbourWatch(
+        lambda: [PartitionUse(queue, size, size) for queue, size in sizes.items()]
+    )
 
     def after(seconds, rates):
         nonlocal now
@@ -282,7 +284,9 @@ def test_neighbours_are_told_apart_by_their_recent_bytes():
 
 def test_a_node_knows_its_share_of_a_queue():
     size = 0
-    watch = NeighbourWatch(lambda: [Usage(1, size, size, True), Usage(1, 3 * size, size, False)])
+    watch = NeighbourWatch(
+        lambda: [PartitionUse(1, size, size, True), PartitionUse(1, 3 * size, size, False)]
+    )
     assert watch.led_share(1) == 1
     for step in range(1, 5):
         size += MIB

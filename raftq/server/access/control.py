@@ -16,7 +16,7 @@ from raftq.server.access.policy import Policy
 from raftq.server.access.quotas import Quotas
 from raftq.server.access.securing import Securing
 from raftq.server.access.storage import StoredBytes
-from raftq.server.access.trail import AuditTrail, Usage
+from raftq.server.access.trail import AuditTrail, UsageMeter
 from raftq.server.access.users import UserOperations
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
@@ -52,7 +52,7 @@ class AccessControl:
             Ownership(context, router, policy),
             add(Quotas(context, calls, add(StoredBytes(context, calls)))),
             trail,
-            Usage(context, calls),
+            UsageMeter(context, calls),
         )
         self._review: Callable[[], bool] = lambda: False
         self._timer: asyncio.TimerHandle | None = None

@@ -17,7 +17,7 @@ from raftq.server.access.ownership import Ownership
 from raftq.server.access.policy import Login, Policy
 from raftq.server.access.quotas import Quotas
 from raftq.server.access.requirements import DESCRIBE, Need, control_needs
-from raftq.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, Usage, details_of
+from raftq.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, UsageMeter, details_of
 from raftq.server.context import NodeContext
 from raftq.server.routing.router import Router
 from raftq.wire import cbor, errors, handshake, reading, requests, transactions
@@ -43,7 +43,7 @@ class Services:
     ownership: Ownership
     quotas: Quotas
     trail: AuditTrail
-    usage: Usage
+    usage: UsageMeter
 
 
 class _Pending:

@@ -8,7 +8,12 @@ from raftq.security import scram
 from raftq.security.permissions import ADMIN
 from raftq.security.rate import FailureLimit
 from raftq.server.access.lease import unconfirmed
-from raftq.server.access.login_throttle import ROUND_SECONDS, Attempt, LoginDelayed, LoginThrottle
+from raftq.server.access.login_throttle import (
+    ROUND_SECONDS,
+    LoginAttempt,
+    LoginDelayed,
+    LoginThrottle,
+)
 from raftq.server.access.policy import Login, Policy
 from raftq.server.access.securing import Securing
 from raftq.server.access.trail import AuditTrail
@@ -29,7 +34,7 @@ class Authenticator:
         # Counted by address and user together, so that failures slow down nobody else.
         self._limit = FailureLimit(rate=1, burst=5)
         self._throttle = LoginThrottle(context)
-        self._attempts: WeakKeyDictionary[scram.ServerExchange, Attempt] = WeakKeyDictionary()
+        self._attempts: WeakKeyDictionary[scram.ServerExchange, LoginAttempt] = WeakKeyDictionary()
         self.failures: Counter[str] = Counter(no_credentials=0, malformed=0, denied=0, throttled=0)
         """Failed logins since the node started, by reason."""
 

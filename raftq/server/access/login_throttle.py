@@ -17,7 +17,7 @@ _ROUNDS_MAX: Final = 4
 """An attempt must be answered well within the handshake's deadline."""
 
 
-class Attempt:
+class LoginAttempt:
     """One waiting attempt."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Attempt:
 class LoginDelayed(Exception):
     """The login must wait. Set `attempt.resume` to a callback that repeats the call."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: LoginAttempt) -> None:
         super().__init__()
         self.attempt = attempt
 
@@ -40,12 +40,12 @@ class LoginThrottle:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._waiting: dict[tuple[str, str], list[Attempt]] = {}
+        self._waiting: dict[tuple[str, str], list[LoginAttempt]] = {}
 
-    def enqueue(self, key: tuple[str, str]) -> Attempt:
+    def enqueue(self, key: tuple[str, str]) -> LoginAttempt:
         if key not in self._waiting:
             self._context.loop.call_later(ROUND_SECONDS, self._run_round, key)
-        attempt = Attempt()
+        attempt = LoginAttempt()
         self._waiting.setdefault(key, []).append(attempt)
         return attempt
 

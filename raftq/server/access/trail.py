@@ -142,7 +142,7 @@ def details_of(fields: dict[str, Any]) -> dict[str, Any]:
     return details
 
 
-class Usage:
+class UsageMeter:
     """Counts by user, queue and minute. A minute has several records, which add up."""
 
     def __init__(self, context: NodeContext, calls: Calls) -> None:

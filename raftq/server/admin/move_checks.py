@@ -4,7 +4,7 @@ from raftq.errors import CrossGroupTransaction, InvalidArgument, StorageFull
 from raftq.limits import DISK_PRESSED_BYTES, MIB
 from raftq.metadata import MetadataMachine
 from raftq.metadata.records import PartitionMove
-from raftq.server.controller.bundles import Ties, listed
+from raftq.server.controller.bundles import PartitionTies, listed
 from raftq.server.controller.move_watch import MoveWatch
 from raftq.server.stats.partition_loads import Loads
 
@@ -23,7 +23,7 @@ def check_transactions(metadata: MetadataMachine, row: PartitionMove) -> None:
     moving = [(part.queue, part.partition) for part in row.parts]
     left = [
         queue
-        for queue, number in Ties(metadata).bundle_of(moving[0])
+        for queue, number in PartitionTies(metadata).bundle_of(moving[0])
         if (queue, number) not in moving
     ]
     if left:

@@ -30,7 +30,7 @@ class _Classes:
             self._parents[one] = other
 
 
-class Ties:
+class PartitionTies:
     """The ties between partitions in one version of the metadata."""
 
     def __init__(self, metadata: MetadataMachine, *, of_transactions: bool = True) -> None:

@@ -23,7 +23,7 @@ from raftq.metadata import (
 from raftq.observability.logs import logger
 from raftq.placement.plan import NodeState
 from raftq.server.context import NodeContext
-from raftq.server.controller.planning import ClusterView, Step, obstacle, plan
+from raftq.server.controller.planning import ClusterView, PlanStep, obstacle, plan
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.leaders import voter_nodes
 from raftq.server.routing.router import Router
@@ -56,7 +56,7 @@ class ClusterController:
         self._transferred_at = Micros(0)
         self._transfer_rounds = 0
         self._in_flight = 0
-        self._planned: tuple[ClusterView, bool, list[Step]] | None = None
+        self._planned: tuple[ClusterView, bool, list[PlanStep]] | None = None
         context.events.tick.listen(self._tick)
 
     def node_states(self, machine: MetadataMachine) -> tuple[NodeState, ...]:
@@ -154,7 +154,7 @@ class ClusterController:
         return None
 
     def _finish_rebalance(
-        self, leader: Group, view: ClusterView, transfers: list[Step], now: Micros
+        self, leader: Group, view: ClusterView, transfers: list[PlanStep], now: Micros
     ) -> None:
         if now - self._transferred_at < TRANSFER_PAUSE_MICROS:
             return
@@ -182,7 +182,7 @@ class ClusterController:
             leader.propose(header, b"", done, reserve=True)
 
 
-def _startable(view: ClusterView, steps: list[Step]) -> list[Command]:
+def _startable(view: ClusterView, steps: list[PlanStep]) -> list[Command]:
     """The next commands within `max_moves`. A blocked move does not hold up the others."""
     free = [s for s in steps if s.action in ("move", "create") and not obstacle(view, s)]
     room = view.settings.max_moves - sum(step.running for step in free)

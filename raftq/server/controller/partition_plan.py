@@ -8,7 +8,7 @@ from raftq.ids import GroupId
 from raftq.limits import DISK_PRESSED_BYTES
 from raftq.metadata import MetadataMachine
 from raftq.placement.partitions import Bundle, Part, PartitionPlanner, Relocation
-from raftq.server.controller.bundles import Ties
+from raftq.server.controller.bundles import PartitionTies
 from raftq.server.stats.partition_loads import Loads
 
 MOVES_MAX: Final = 2_000
@@ -36,7 +36,7 @@ async def plan_moves(
     pinned: Collection[Part] = (),
 ) -> PartitionPlan:
     """`groups` has the nodes of the groups that may give and take. Running moves count as done."""
-    ties = Ties(metadata, of_transactions=not force)
+    ties = PartitionTies(metadata, of_transactions=not force)
     arriving = {
         (part.queue, part.partition): part.target
         for row in metadata.partition_moves()

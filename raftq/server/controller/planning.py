@@ -35,7 +35,7 @@ class ClusterView(NamedTuple):
         return tuple(sorted(each.node for each in group.replicas if each.node not in group.joining))
 
 
-class Step(NamedTuple):
+class PlanStep(NamedTuple):
     """One change of one group: of its replicas, its voters (group 0) or its leader."""
 
     action: Literal["move", "create", "voters", "transfer"]
@@ -45,7 +45,7 @@ class Step(NamedTuple):
     running: bool = False
 
 
-def plan(view: ClusterView, *, balance: bool) -> list[Step]:
+def plan(view: ClusterView, *, balance: bool) -> list[PlanStep]:
     """Running steps, then the others in the order in which they should start."""
     groups = {number: group for number, group in view.groups.items() if number != METADATA_GROUP}
     placement = {number: group.planned_nodes for number, group in groups.items()}
@@ -54,22 +54,22 @@ def plan(view: ClusterView, *, balance: bool) -> list[Step]:
     steps = [_running(g) for g in groups.values() if g.is_changing and g.group not in moves]
     voters = view.voters(METADATA_GROUP)
     if (wanted := plan_metadata_voters(view.nodes, voters)) != voters:
-        steps.append(Step("voters", METADATA_GROUP, voters, wanted, running=True))
-    steps += [Step("move", group, placement[group], nodes) for group, nodes in moves.items()]
+        steps.append(PlanStep("voters", METADATA_GROUP, voters, wanted, running=True))
+    steps += [PlanStep("move", group, placement[group], nodes) for group, nodes in moves.items()]
     if balance and groups:
         steps += _new_groups(view, placement | moves)
         steps = steps or _transfers(view)
     return steps
 
 
-def _running(group: Group) -> Step:
+def _running(group: Group) -> PlanStep:
     if group.state == "creating":
-        return Step("create", group.group, (), group.planned_nodes, running=True)
+        return PlanStep("create", group.group, (), group.planned_nodes, running=True)
     before = tuple(sorted(set(group.nodes.values()) - set(group.joining)))
-    return Step("move", group.group, before, group.planned_nodes, running=True)
+    return PlanStep("move", group.group, before, group.planned_nodes, running=True)
 
 
-def _new_groups(view: ClusterView, placement: dict[GroupId, tuple[str, ...]]) -> list[Step]:
+def _new_groups(view: ClusterView, placement: dict[GroupId, tuple[str, ...]]) -> list[PlanStep]:
     missing = view.settings.groups - sum(group.is_on_ring for group in view.groups.values())
     if missing <= 0:
         return []
@@ -79,20 +79,24 @@ def _new_groups(view: ClusterView, placement: dict[GroupId, tuple[str, ...]]) ->
         view.nodes, placement | dict.fromkeys(numbers, ()), factor, balance=False
     )
     # A group made with too few replicas would take partitions and protect them less than promised.
-    return [Step("create", g, (), placed[g]) for g in numbers if len(placed.get(g, ())) == factor]
+    return [
+        PlanStep("create", g, (), placed[g]) for g in numbers if len(placed.get(g, ())) == factor
+    ]
 
 
-def _transfers(view: ClusterView) -> list[Step]:
+def _transfers(view: ClusterView) -> list[PlanStep]:
     able = {node.name for node in view.nodes if node.accepts_replicas}
     led = {group: each for group, each in view.leaders.items() if group != METADATA_GROUP}
     planned = plan_leaders(
         {group: tuple(name for name in each.voters if name in able) for group, each in led.items()},
         {group: each.node for group, each in led.items()},
     )
-    return [Step("transfer", group, (led[group].node,), (name,)) for group, name in planned.items()]
+    return [
+        PlanStep("transfer", group, (led[group].node,), (name,)) for group, name in planned.items()
+    ]
 
 
-def obstacle(view: ClusterView, step: Step) -> str | None:
+def obstacle(view: ClusterView, step: PlanStep) -> str | None:
     """Why the step cannot make progress now."""
     group = view.groups.get(step.group)
     if group is not None and group.state == "active" and step.group not in view.leaders:

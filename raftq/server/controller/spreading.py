@@ -19,7 +19,7 @@ from raftq.metadata.rebalance import PROBLEMS_MAX
 from raftq.observability.logs import logger
 from raftq.placement.partitions import Part, Relocation
 from raftq.server.context import NodeContext
-from raftq.server.controller.bundles import Ties
+from raftq.server.controller.bundles import PartitionTies
 from raftq.server.controller.move_watch import MoveWatch
 from raftq.server.controller.partition_plan import PartitionPlan, plan_moves
 from raftq.server.routing.calls import Calls
@@ -127,7 +127,7 @@ class PartitionSpreader:
         for row in self._watch.running():
             parts = {(part.queue, part.partition) for part in row.parts}
             is_ours = row.phase == "copying" and row.move >= metadata.rebalance.first_move
-            if is_ours and not parts.issuperset(Ties(metadata).bundle_of(min(parts))):
+            if is_ours and not parts.issuperset(PartitionTies(metadata).bundle_of(min(parts))):
                 reason = "transactions have begun to use it together with other partitions"
                 await self._calls.propose(EndMove(row.move, switch=False, reason=reason))
         self._checked_use = use

@@ -75,7 +75,7 @@ class ReplicaSurvey:
         self, groups: Collection[GroupId], *, queues: Collection[QueueId] = (), closed: bool = False
     ) -> Findings:
         """With `closed`, nodes also read directories that no replica runs from."""
-        fields: ops.Survey = {"groups": list(groups), "queues": list(queues), "closed": closed}
+        fields: ops.GetCopies = {"groups": list(groups), "queues": list(queues), "closed": closed}
         replies = {self._context.config.name: self._response(fields)}
         peers = sorted(self._context.host.links.up())
         replies |= await self._calls.responding(peers, ops.SURVEY_REPLICAS(**fields))
@@ -87,10 +87,10 @@ class ReplicaSurvey:
         return found
 
     @serves(ops.SURVEY_REPLICAS)
-    async def _survey_replicas(self, _call: ServerCall, fields: ops.Survey) -> ops.Surveyed:
+    async def _survey_replicas(self, _call: ServerCall, fields: ops.GetCopies) -> ops.Surveyed:
         return self._response(fields)
 
-    def _response(self, fields: ops.Survey) -> ops.Surveyed:
+    def _response(self, fields: ops.GetCopies) -> ops.Surveyed:
         copies = [
             copy
             for group in fields["groups"]

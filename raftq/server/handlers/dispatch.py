@@ -60,7 +60,7 @@ NOTHING: Final = requests.encode_delivered(requests.Delivered((), ()))
 Respond = Callable[[Group, Request, tuple[Delivery, ...], OwnEntry | None], None]
 
 
-class Dispatcher:
+class ReceiveDispatcher:
     """Keeps the waiting receives of the groups that this node leads."""
 
     def __init__(self, context: NodeContext, respond: Respond) -> None:

@@ -32,7 +32,7 @@ class Neighbours(Enum):
     QUIET = auto()
 
 
-class Usage(NamedTuple):
+class PartitionUse(NamedTuple):
     """The counters of one partition. They only change when a client publishes or consumes."""
 
     queue: int
@@ -45,7 +45,7 @@ class Usage(NamedTuple):
 class NeighbourWatch:
     """The recent use of the queues on one node."""
 
-    def __init__(self, usage: Callable[[], Iterable[Usage]]) -> None:
+    def __init__(self, usage: Callable[[], Iterable[PartitionUse]]) -> None:
         self._usage = usage
         self._bytes: Counter[int] = Counter()
         self._operations: Counter[int] = Counter()

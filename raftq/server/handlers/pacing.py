@@ -39,7 +39,7 @@ _STARTS_MAX: Final = 2
 """Without a window, this many start for each that arrives or ends, so a backlog drains gradually."""
 
 
-class Publish(NamedTuple):
+class PacedPublish(NamedTuple):
     """A publish to pace. Call `PublishPacer.finished` once after `start` was called."""
 
     queue: int
@@ -53,7 +53,7 @@ class Publish(NamedTuple):
     start: Callable[[], None]
 
 
-def _patience(publish: Publish) -> int:
+def _patience(publish: PacedPublish) -> int:
     """Microseconds after which a waiting publish is overdue."""
     return min(WAIT_MICROS, publish.timeout // 4 or WAIT_MICROS)
 
@@ -64,7 +64,7 @@ class _Flow:
 
     in_flight_bytes: int = 0
     waiting_bytes: int = 0
-    waiting: deque[Publish] = field(default_factory=deque)
+    waiting: deque[PacedPublish] = field(default_factory=deque)
     partitions: Counter[int] = field(default_factory=Counter)
     """The number of publishes in flight or waiting, for each partition that has any."""
     next_start: int = 0
@@ -85,7 +85,7 @@ class PublishPacer:
         self._neighbours = neighbours
         self._flows: dict[int, _Flow] = {}
 
-    def submit(self, publish: Publish) -> None:
+    def submit(self, publish: PacedPublish) -> None:
         """Start the publish now, or when there is room.
 
         Raises:

@@ -21,8 +21,13 @@ from raftq.raft import Command
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
-from raftq.server.handlers.neighbours import NeighbourWatch, Usage
-from raftq.server.handlers.pacing import SPACED_BYTES_MIN, SPACING_MICROS_MAX, Publish, PublishPacer
+from raftq.server.handlers.neighbours import NeighbourWatch, PartitionUse
+from raftq.server.handlers.pacing import (
+    SPACED_BYTES_MIN,
+    SPACING_MICROS_MAX,
+    PacedPublish,
+    PublishPacer,
+)
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.answering import answer_with
 from raftq.server.routing.request import Request
@@ -100,7 +105,9 @@ class PublishHandler:
             group.propose(stamp, body, done, timeout=timeout, when=_WAITS_FOR[acks])
 
         spacing = self._spacing(header, request.user_id) if request.user_id else 0
-        self._pacer.submit(Publish(*paced, arrived, publish.timeout_ms * 1_000, spacing, propose))
+        self._pacer.submit(
+            PacedPublish(*paced, arrived, publish.timeout_ms * 1_000, spacing, propose)
+        )
 
     def _spacing(self, header: batch.Header, user_id: int) -> int:
         """The pause after this batch that spends this node's share of a rate quota evenly; 0 without one."""
@@ -114,7 +121,7 @@ class PublishHandler:
         return micros * 3 // 4 + self._context.environment.entropy.below(micros // 2 + 1)
 
 
-def _usage(context: NodeContext) -> Iterator[Usage]:
+def _usage(context: NodeContext) -> Iterator[PartitionUse]:
     """The counters of users' partitions that have a replica on this node."""
     metadata = context.metadata.machine
     found = map(metadata.queue_by_name, SYSTEM_QUEUES) if metadata else ()
@@ -131,7 +138,9 @@ def _usage(context: NodeContext) -> Iterator[Usage]:
                 )
                 # A byte counts when it is published, and again when it is consumed.
                 moved_bytes = 2 * partition.sizes.end_position - partition.message_bytes
-                yield Usage(queue, moved_bytes, partition.next_offset + consumed, group.leading)
+                yield PartitionUse(
+                    queue, moved_bytes, partition.next_offset + consumed, group.leading
+                )
 
 
 def _quota_micros(context: NodeContext, header: batch.Header, user_id: int) -> int:

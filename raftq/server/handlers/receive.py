@@ -22,7 +22,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_published, stored
-from raftq.server.handlers.dispatch import NOTHING, Dispatcher
+from raftq.server.handlers.dispatch import NOTHING, ReceiveDispatcher
 from raftq.server.handlers.relay.receives import RelayedReceives
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.standbys import check_in_service
@@ -53,7 +53,7 @@ class ReceiveHandler:
         self._calls = calls
         self._stats = stats
         self._recent = OpenBatches()
-        self.dispatcher = Dispatcher(context, self._respond)
+        self.dispatcher = ReceiveDispatcher(context, self._respond)
         self._ended: dict[Key, None] = {}
         """Recently deleted subscriptions, which their former consumers must not create again."""
         self.delivery_ages = Histogram()

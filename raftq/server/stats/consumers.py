@@ -31,7 +31,7 @@ class _Activity:
         self.waiting = 0
 
 
-class Receiver:
+class ConsumerActivity:
     """The subscriptions that one connection receives from."""
 
     def __init__(self, address: str) -> None:
@@ -77,7 +77,7 @@ class Receiver:
             yield subscription, None
 
 
-def facts_of(receivers: Iterable[Receiver]) -> dict[str, list[object]]:
+def facts_of(receivers: Iterable[ConsumerActivity]) -> dict[str, list[object]]:
     """The consumer entries of this node's row in the node status table."""
     subscriptions: dict[SubscriptionKey, list[Consumer | None]] = {}
     for receiver in receivers:

@@ -53,7 +53,7 @@ class ClientStats(Protocol):
     @property
     def connections(self) -> Sized: ...
 
-    def receivers(self) -> list[consumers.Receiver]: ...
+    def receivers(self) -> list[consumers.ConsumerActivity]: ...
 
     def old_clients(self) -> int: ...
 
@@ -105,7 +105,7 @@ class NodeStats:
         self.counts.published(queue, partition, messages)
         self.elastic.published(queue, messages, payload_bytes)
 
-    def receivers(self) -> list[consumers.Receiver]:
+    def receivers(self) -> list[consumers.ConsumerActivity]:
         """This node's client connections that have requested messages."""
         return self._clients.receivers() if self._clients else []
 

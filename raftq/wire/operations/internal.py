@@ -200,7 +200,9 @@ CopyRow = Annotated[
     tuple[GroupId, str, int, int, ReplicaId, bool, bool, bool, _Replicas, _Replicas],
     "group, state, last_term, last_index, replica, is_intact, can_vote, leads, voters, outgoing",
 ]
-Survey = TypedDict("Survey", {"groups": list[GroupId], "queues": list[QueueId], "closed": bool})
+GetCopies = TypedDict(
+    "GetCopies", {"groups": list[GroupId], "queues": list[QueueId], "closed": bool}
+)
 
 
 class Surveyed(TypedDict):
@@ -208,7 +210,7 @@ class Surveyed(TypedDict):
     subscriptions: list[Annotated[tuple[QueueId, str, int], "queue, name, expires_after"]]
 
 
-SURVEY_REPLICAS = Operation("survey_replicas", Survey, Surveyed, "node")
+SURVEY_REPLICAS = Operation("survey_replicas", GetCopies, Surveyed, "node")
 """The node's copies of these groups, with `closed` also those that are not running, and the
 subscriptions of these queues in the groups that it leads."""
 
