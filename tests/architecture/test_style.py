@@ -66,7 +66,6 @@ TEXTS = {name_of(path): path.read_text("utf-8", "replace") for path in files(*TE
 INSIDE = [name for name in PYTHON if name.startswith("raftq/") and not name.startswith(OUTSIDE)]
 MACHINES = [name for name in PYTHON if name.startswith(("raftq/queue/", "raftq/metadata/"))]
 SOURCE = [name for name in PYTHON if name.startswith("raftq/")]
-RETRYING = [name for name in SOURCE if name != "raftq/server/admin/sweep.py"]
 DOCUMENTED = [name for name in PYTHON if name.startswith(("raftq/", "bench/", "tools/"))]
 
 Rule = Callable[[str], Iterator[rules.Finding]]
@@ -97,7 +96,7 @@ def chosen(names: list[str]) -> dict[str, str]:
         (rules.no_set_iteration, chosen(MACHINES)),
         (rules.no_floats, chosen(MACHINES)),
         (rules.no_bare_levels, chosen(SOURCE)),
-        (rules.no_own_backoff, chosen(RETRYING)),
+        (rules.no_own_backoff, chosen(SOURCE)),
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
