@@ -7,7 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq import levels
 from raftq.client.client import AsyncClient
+from raftq.client.compat import older_nodes
 from raftq.errors import (
     Busy,
     InvalidArgument,
@@ -17,7 +19,6 @@ from raftq.errors import (
     RaftqError,
     StorageFull,
     Timeout,
-    UnsupportedVersion,
 )
 from raftq.limits import MAX_BATCH_BYTES, SECOND
 from raftq.partition_copy import FRAGMENT_BYTES
@@ -107,7 +108,7 @@ class ClusterRequests:
         try:
             data, now = await self._pages(ops.BACKUP_CATALOG(position=0))
         except ProtocolError as error:
-            raise UnsupportedVersion("backups need feature level 3; upgrade every node") from error
+            raise older_nodes.too_old(levels.BACKUPS.requirement) from error
         return msgspec.json.decode(data, type=ops.Catalog), now
 
     async def users(self) -> bytes:

@@ -8,7 +8,7 @@
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.
-- `moved`, `scaling`: released import paths and pickles.
+- `compat/`, `scaling`: released import paths and pickles, and the errors of older nodes.
 
 Rules:
 
@@ -21,6 +21,6 @@ Rules:
 
 import sys
 
-from raftq.client.moved import MovedModules
+from raftq.client.compat.moved import MovedModules
 
 sys.meta_path.append(MovedModules())

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from typing import Any, TypeVar, Unpack, cast, get_args
 
-from raftq.client.moved import added_fields
+from raftq.client.compat.moved import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftq.client.compat import older_nodes
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
 from raftq.metadata import MetadataMachine
 from raftq.metadata.departures import moved_error
@@ -14,19 +15,26 @@ from raftq.wire.operations import check_request
 
 
 def test_an_unknown_operation():
-    with pytest.raises(ProtocolError, match=r"^no operation is called"):
+    with pytest.raises(ProtocolError, match=r"^no operation is called") as refused:
         check_request({"do": "newer"})
+    assert older_nodes.lacks_operation(refused.value)
+    assert not older_nodes.lacks_field(refused.value)
 
 
 def test_an_unknown_field():
-    with pytest.raises(InvalidArgument, match="has no field 'newer'"):
+    with pytest.raises(InvalidArgument, match="has no field 'newer'") as refused:
         check_request({"do": "purge_queue", "name": "jobs", "newer": 1})
+    assert older_nodes.lacks_field(refused.value)
+    assert older_nodes.lacks_field(refused.value, "newer")
+    assert not older_nodes.lacks_field(refused.value, "new")
+    assert not older_nodes.lacks_operation(refused.value)
 
 
 @pytest.mark.parametrize("parse", [QueueConfig.from_map, QueueConfig.from_user])
 def test_an_unknown_queue_option(parse):
-    with pytest.raises(InvalidArgument, match=r"^a queue has no option 'newer'"):
+    with pytest.raises(InvalidArgument, match=r"^a queue has no option 'newer'") as refused:
         parse({"newer": 1})
+    assert older_nodes.lacked_option(refused.value) == "newer"
 
 
 def test_a_queue_that_is_in_another_cluster():

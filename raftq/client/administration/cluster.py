@@ -7,8 +7,10 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict
 
+from raftq import levels
 from raftq.backoff import Backoff
 from raftq.client.administration import standbys
+from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
 from raftq.errors import (
@@ -18,7 +20,6 @@ from raftq.errors import (
     ProtocolError,
     StorageFull,
     Timeout,
-    UnsupportedVersion,
 )
 from raftq.ids import GroupId
 from raftq.parsing import Duration, parse_duration
@@ -72,7 +73,7 @@ class ClusterAdmin:
             cancel: Start no further partition move of the running rebalance.
         """
         request = ops.REBALANCE(dry_run=dry_run, force=force or None, cancel=cancel or None)
-        return await self._call_at_level_3(request)
+        return await self._call_about_moves(request)
 
     async def move_partition(
         self,
@@ -104,7 +105,7 @@ class ClusterAdmin:
         request = ops.MOVE_PARTITION(
             name=name, partition=partition, group=GroupId(group), force=force
         )
-        move = (await self._call_at_level_3(request))["move"]
+        move = (await self._call_about_moves(request))["move"]
         if move is None or not wait:
             return move
         move = await self._ended(move, on_progress)
@@ -123,7 +124,7 @@ class ClusterAdmin:
         Raises:
             UnsupportedVersion: The cluster is below feature level 3.
         """
-        moves = (await self._call_at_level_3(ops.PARTITION_MOVES()))["moves"]
+        moves = (await self._call_about_moves(ops.PARTITION_MOVES()))["moves"]
         return [m for m in moves if name is None or any(p["name"] == name for p in m["parts"])]
 
     async def cancel_move(self, name: str, partition: int) -> MoveStatus | None:
@@ -340,14 +341,14 @@ class ClusterAdmin:
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request.without_nulls(), self._seconds)
 
-    async def _call_at_level_3(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+    async def _call_about_moves(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         """A released node does not know the operation, or one of its fields."""
         try:
             return await self._router.call(
                 request.without_nulls(), self._seconds, no_retry=(StorageFull,)
             )
         except (ProtocolError, InvalidArgument) as error:
-            if "no operation is called" not in str(error) and "has no field" not in str(error):
+            if not (older_nodes.lacks_operation(error) or older_nodes.lacks_field(error)):
                 raise
-            message = "moving partitions needs feature level 3; upgrade every node"
-            raise UnsupportedVersion(message) from error
+            requirement = f"moving partitions needs feature level {levels.PARTITION_MOVES.level}"
+            raise older_nodes.too_old(requirement) from error

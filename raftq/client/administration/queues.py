@@ -2,11 +2,11 @@
 replacement.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Unpack
 
+from raftq import levels
 from raftq.batch import Batch
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.stats import (
@@ -16,6 +16,7 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
+from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.options import QueueOptions, Start, duration_us, read_queue_options, read_start
 from raftq.client.ports import SECOND_US
@@ -43,7 +44,6 @@ from raftq.errors import (
     QueueFull,
     QueueNotFound,
     RaftqError,
-    UnsupportedVersion,
 )
 from raftq.parsing import Duration
 from raftq.wire import operations as ops
@@ -318,7 +318,7 @@ class Administration:
         try:
             rows = (await self._call(request))["keys"]
         except ProtocolError as error:
-            if not str(error).startswith("no operation is called"):
+            if not older_nodes.lacks_operation(error):
                 raise
             return []  # The node is too old to have a fair queue.
         return [KeyBacklog(row["key"], row["hash"], row["ready"], row["in_flight"]) for row in rows]
@@ -579,10 +579,10 @@ class Administration:
             return await self._call(request)
         except InvalidArgument as error:
             # This client has checked the names, so the node is older.
-            if not (unknown := re.match(r"a queue has no option '(\w+)'", str(error))):
+            if not (unknown := older_nodes.lacked_option(error)):
                 raise
-            message = f"the option {unknown[1]} needs feature level 3; upgrade every node"
-            raise UnsupportedVersion(message) from error
+            requirement = f"the option {unknown} needs feature level {levels.FAIR_QUEUES.level}"
+            raise older_nodes.too_old(requirement) from error
 
     async def _call_until_done(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         """Run a purge or redrive. The timeout starts again whenever a node reports that it is running."""
@@ -602,7 +602,7 @@ class Administration:
                 await room.after(error)
                 continue
             except RaftqError as error:
-                if isinstance(error, InvalidArgument) and "has no field 'call'" in str(error):
+                if older_nodes.lacks_field(error, "call"):
                     return await self._call(request)  # An older node, which takes one step.
                 if has_started:
                     error.outcome = "unknown"

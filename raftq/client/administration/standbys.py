@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from raftq import levels
+from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, ProtocolError, Timeout, UnsupportedVersion
+from raftq.errors import InvalidArgument, ProtocolError, Timeout
 from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.05
@@ -16,10 +18,9 @@ async def _call(router: Router, request: ops.Call[ops.Reply], seconds: float) ->
     try:
         return await router.call(request, seconds)
     except ProtocolError as error:
-        if "no operation is called" not in str(error):
+        if not older_nodes.lacks_operation(error):
             raise
-        message = "standby queues need feature level 3; upgrade every node"
-        raise UnsupportedVersion(message) from error
+        raise older_nodes.too_old(levels.STANDBYS.requirement) from error
 
 
 async def list_standbys(router: Router, seconds: float, *, fresh: bool) -> list[ops.StandbyStatus]:

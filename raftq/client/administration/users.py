@@ -6,13 +6,15 @@ from dataclasses import dataclass, field
 from dataclasses import fields as dataclass_fields
 from typing import Any, TypeVar
 
-from raftq.client.moved import added_fields
+from raftq import levels
+from raftq.client.compat import older_nodes
+from raftq.client.compat.moved import added_fields
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.env.entropy import secure_bytes
 from raftq.env.offload import offload
-from raftq.errors import InvalidArgument, UnsupportedVersion
+from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.security import scram
 from raftq.security.permissions import PERMISSIONS, Grant, User
@@ -276,10 +278,9 @@ class UserAdministration:
         try:
             await self._operation(request)
         except InvalidArgument as error:
-            if "has no field" in str(error):
-                raise UnsupportedVersion(
-                    f"{error}: it needs feature level 3; upgrade every node"
-                ) from error
+            if older_nodes.lacks_field(error):
+                requirement = f"{error}: it needs feature level {levels.TENANTS.level}"
+                raise older_nodes.too_old(requirement) from error
             raise
 
     async def list_quotas(self) -> list[Quota]:

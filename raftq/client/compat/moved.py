@@ -1,7 +1,8 @@
-"""Keeps the released module paths of `raftq.client` importable, and released pickles loadable.
+"""Compatibility: keeps the released module paths of `raftq.client` importable, and released pickles loadable.
 
 Programs import from them, and pickles name their classes by them. An old path resolves to the
-same module object as the new one, and only when it is imported.
+same module object as the new one, and only when it is imported. This stays as long as programs
+written against releases 0.1.0 to 0.3.0 are supported.
 """
 
 import sys
@@ -34,6 +35,7 @@ MOVED: Final = {
     "leaders": "transport.leaders",
     "leases": "consuming.leases",
     "many": "producing.many",
+    "moved": "compat.moved",
     "outbox": "producing.outbox",
     "outgoing": "producing.outgoing",
     "prefetch": "consuming.prefetch",

@@ -1,0 +1,30 @@
+"""Compatibility: recognizes a node that is too old for a request, by the text of its error.
+
+Nodes have no error code for that, so these sentences are part of the protocol. The callers' fallbacks
+serve releases 0.1.0 to 0.3.0, and each can go when no supported node lacks what it asks for.
+"""
+
+import re
+
+from raftq.errors import InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
+
+
+def lacks_operation(error: RaftqError) -> bool:
+    return isinstance(error, ProtocolError) and "no operation is called" in str(error)
+
+
+def lacks_field(error: RaftqError, name: str | None = None) -> bool:
+    """Whether the node does not know the request's field `name`, or by default any of its fields."""
+    text = "has no field" if name is None else f"has no field {name!r}"
+    return isinstance(error, InvalidArgument) and text in str(error)
+
+
+def lacked_option(error: RaftqError) -> str | None:
+    """The name of the queue option that the node does not know."""
+    found = re.match(r"a queue has no option '(\w+)'", str(error))
+    return found[1] if found else None
+
+
+def too_old(requirement: str) -> UnsupportedVersion:
+    """The error to raise instead. `requirement` is like `levels.Rule.requirement`."""
+    return UnsupportedVersion(f"{requirement}; upgrade every node")
