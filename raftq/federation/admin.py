@@ -24,10 +24,10 @@ from raftq.federation.clusters.health import ClusterRow, FederationStatus, least
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import check_quotas
 from raftq.federation.member import ClusterClient, MemberClient, log
-from raftq.federation.moves import ending
+from raftq.federation.moves import compat, ending
 from raftq.federation.moves.checks import check_move
 from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
-from raftq.federation.moves.republishing import Progress, RepublishingMove, adopt_copy, close_part
+from raftq.federation.moves.republishing import Progress, RepublishingMove, adopt_copy
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
@@ -81,15 +81,6 @@ async def _keep_copy(target: MemberClient, copy: QueueInfo) -> bool:
                 return True
     await target.call(ops.DELETE_QUEUE(name=copy.name, force=True, id=copy.id))
     return False
-
-
-async def _reopen(queue: QueueRecord, member: MemberClient) -> None:
-    """Release 0.2.0 ends a move in the registry without telling a source that is fenced or closed."""
-    await ending.clean_source(queue, member)
-    part = queue.layout.parts[member.name]
-    found = await member.departure(queue.name, part)
-    if found.has_left and not found.move:
-        await close_part(member, queue.name, part, None)
 
 
 class FederationAdministration:
@@ -269,7 +260,7 @@ class FederationAdministration:
         if (move := queue.layout.move) is None:
             for member in map(registry.member, queue.layout.parts):
                 with suppress(ConnectionFailed):
-                    await member.run(_reopen(queue, member))
+                    await member.run(compat.reopen_source(queue, member))
         elif move.phase == "switching":
             raise moving_error(name, queue.layout)
         elif queue.layout.is_cancelling:
@@ -408,4 +399,4 @@ class FederationAdministration:
         move = None if move and cluster in (move.source, move.target) else move
         ended = await registry.update(queue, parts=parts, slots=slots, move=move)
         if move is None and layout.move and layout.move.source in parts:
-            await _reopen(ended, registry.member(layout.move.source))
+            await compat.reopen_source(ended, registry.member(layout.move.source))

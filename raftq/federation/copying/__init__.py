@@ -7,4 +7,5 @@ The target assigns its own offsets and delivery state. For a copy that keeps bot
 - `paging`: reads their offsets from the source, page by page.
 - `publish_options`: the queue options under which a message was published.
 - `origin`: the identity of a source, which survives exact moves.
+- `compat`: the duplicates of a source of release 0.2.0.
 """

@@ -8,6 +8,7 @@ from collections import OrderedDict
 from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
 from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.federation.copying import compat
 from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.wire import operations as ops
@@ -44,12 +45,9 @@ class DuplicateFinder:
         discarded = set[int]().union(*listed.ranges)
         recorded_from = page.get("recorded_from")
         if recorded_from is None:
-            # Release 0.2.0 forgets what lies below `earliest`. A held message gets there only if it
-            # was discarded, which in a queue that drops nothing means repeated or expired.
-            earliest = page["earliest"]
-            held = [begin for name, begin in page["starts"] if name in self.holds]
-            recorded_from = earliest if self._drops else min([earliest, *held])
-            discarded.update(at for at, _, _ in messages if recorded_from <= at < earliest)
+            forgotten = compat.forgotten_discards(page, self.holds, drops=self._drops)
+            recorded_from = forgotten.start
+            discarded.update(at for at, _, _ in messages if at in forgotten)
         return {
             offset
             for offset, dedup, time in messages

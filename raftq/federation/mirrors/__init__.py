@@ -5,4 +5,5 @@
 - `following`: copies changes of the queue's options.
 - `lineage`: refuses a loop of mirrors.
 - `comparison`: audits a target against its source.
+- `compat`: what takes the place of holds and reports at feature level 2.
 """

@@ -17,6 +17,7 @@ from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
+from raftq.federation.mirrors import compat
 from raftq.federation.mirrors.holds import partition_state
 from raftq.limits import DELAY_MICROS_MAX, SECOND
 from raftq.tasks import together
@@ -64,9 +65,7 @@ async def dropped_copies(target: PartitionClient, queue: QueueInfo) -> int:
             for partition in range(len(queue.groups))
         )
         return sum(page["dropped"] for page in pages)
-    # Release 0.2.0 does not report reasons.
-    counts = (await target.describe_queue(queue.name)).subscriptions.values()
-    return min(each.discarded + each.dead for each in counts) if "overflow" in queue.config else 0
+    return await compat.dropped_copies(target, queue)
 
 
 class Comparison:
@@ -120,21 +119,12 @@ class Comparison:
         offsets = [each.offset for each in copies.values()]
         start, stop = min(offsets), max(offsets) + 1
         if not is_reported:
-            return await self._marked_as_discarded(range(start, stop))
+            target, copy, partition = self._target, self._copy, self._partition
+            page = await partition_state(target, copy.name, partition)
+            return await compat.undelivered(target, copy, partition, range(start, stop), page)
         request = ops.UNDELIVERED(start=start, name=self._copy.name, partition=self._partition)
         listed = await PagedRanges(itemgetter("ranges"), start, stop).fetch(self._target, request)
         return set[int]().union(*listed.ranges)
-
-    async def _marked_as_discarded(self, offsets: range) -> set[int]:
-        """Release 0.2.0 does not report outcomes, so derive them from what is stored."""
-        page = await partition_state(self._target, self._copy.name, self._partition)
-        history = OptionHistory.read(page, self._copy.config)
-        repeats, found = DuplicateFinder(self._target, self._copy, self._partition), set[int]()
-        async for response in self._target.batches(self._copy, self._partition, offsets):
-            found |= await repeats.among(response, offsets, history)
-        cancellations = Cancellations(self._target, self._copy.name, self._partition)
-        await cancellations.find(offsets.start, offsets.stop)
-        return found | cancellations.pending
 
     async def _look_up(self, copies: dict[int, _Message], ended: set[int]) -> Counter[str]:
         source, queue, partition = self._source, self._original, self._partition

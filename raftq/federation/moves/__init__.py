@@ -4,4 +4,5 @@
   finishes one whose mover has died.
 - `republishing`: moves it by publishing its messages again, where an exact move is impossible.
   `checks` first finds what that would lose.
+- `compat`: completes a cancellation by a client of release 0.2.0.
 """

@@ -3,4 +3,5 @@
 sink.py             the writers
 write_history.py    finds what earlier attempts of a write have stored
 stored_rows.py      matches rows with those messages
+compat.py           finds the producers of release 0.2.0
 """

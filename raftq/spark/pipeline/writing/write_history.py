@@ -26,6 +26,7 @@ from raftq.errors import OffsetOutOfRange, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient, ProducerPosition, producer_id
+from raftq.spark.pipeline.writing.compat import OldProducers
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
 from raftq.tasks import together
 
@@ -66,8 +67,7 @@ class WriteHistory:
         self._task = task
         self._root = f"spark:{xxh3_128_hexdigest(repr((write.id, write.stream)).encode())}"
         self._prefix = f"{self._root}/0"
-        self._old_prefix = f"spark/{write.id}"
-        """Release 0.2.0 named its producers so, and kept no counters."""
+        self._old = OldProducers(client, queue, write.id, task)
         self._earlier_prefixes: list[str] = []
         self._earlier_offsets: list[range] = []
         self._is_superseded = False
@@ -83,7 +83,7 @@ class WriteHistory:
         if ends is None:
             return
         generation = 0 if stream is None else await self._generation(0)
-        old_version = -1 if generation else await self._old_version()
+        old_version = -1 if generation else await self._old.last_sequence() // ROWS_PER_VERSION
         while True:
             self._prefix = f"{self._root}/{generation}"
             marks = await together(self._mark(partition, 0) for partition in range(len(ends)))
@@ -100,7 +100,7 @@ class WriteHistory:
         else:
             starts = await together(map(self._start, range(len(ends)), marks, ends))
         if old_version >= version:
-            self._earlier_prefixes.append(self._old_prefix)
+            self._earlier_prefixes.append(self._old.prefix)
             starts = [0] * len(ends)
         self._earlier_offsets = list(map(range, starts, ends))
 
@@ -120,25 +120,14 @@ class WriteHistory:
                 return end
         return max(end - (end - mark % ROWS_PER_VERSION // 2) % _OFFSET_MODULUS, 0)
 
-    async def _old_version(self) -> int:
-        """The last version that release 0.2.0 began, or -1. It opened every partition."""
-        states = await together(
-            self._client.producer_state(self._queue, 0, f"{self._old_prefix}/{task}")
-            for task in {0, self._task}
-        )
-        return max((each.next_sequence // ROWS_PER_VERSION for each in states if each), default=-1)
-
     async def own_rows(self, opened: list[ProducerPosition]) -> StoredRows:
         """What this task's number has stored. `opened` is its producer in each partition.
 
         Raises: OffsetOutOfRange if retention has removed some of it.
         """
         states = list(enumerate(opened))
-        if self._old_prefix in self._earlier_prefixes:
-            name = f"{self._old_prefix}/{self._task}"
-            for partition in range(len(opened)):
-                if state := await self._client.producer_state(self._queue, partition, name):
-                    states.append((partition, state))
+        if self._old.prefix in self._earlier_prefixes:
+            states += await self._old.states(len(opened))
         found = StoredRows()
         for partition, (producer, sequence, last_offset) in states:
             version, remaining = divmod(sequence, ROWS_PER_VERSION)

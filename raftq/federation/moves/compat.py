@@ -1,0 +1,18 @@
+"""Compatibility: completes what a client of release 0.2.0 leaves undone when it cancels a move.
+
+It can go when no supported client is of that release.
+"""
+
+from raftq.federation.member import MemberClient
+from raftq.federation.moves import ending
+from raftq.federation.moves.republishing import close_part
+from raftq.placement.federation import QueueRecord
+
+
+async def reopen_source(queue: QueueRecord, member: MemberClient) -> None:
+    """That client ends a move in the registry without telling a source that is fenced or closed."""
+    await ending.clean_source(queue, member)
+    part = queue.layout.parts[member.name]
+    found = await member.departure(queue.name, part)
+    if found.has_left and not found.move:
+        await close_part(member, queue.name, part, None)
