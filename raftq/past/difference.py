@@ -38,7 +38,7 @@ _ENDED: Final = {"released": "given_back"}
 """Attempt outcomes that are renamed, because their name means something else as an event."""
 
 
-class MessageEvent(NamedTuple):
+class Event(NamedTuple):
     """One event of a message. Fields that do not apply, or are no longer known, are None."""
 
     what: str
@@ -80,9 +80,7 @@ class MessageEvent(NamedTuple):
         }
 
 
-def changes(
-    before: Standing | None, after: Standing | None, now: MessageEvent
-) -> Iterator[MessageEvent]:
+def changes(before: Standing | None, after: Standing | None, now: Event) -> Iterator[Event]:
     """The events between two states of a message in one subscription, in order.
 
     A state is None if the subscription does not have the message. `now` has the command's time and
@@ -110,7 +108,7 @@ def changes(
         yield from _beginning(before, after, now)
 
 
-def _end(before: Standing, after: Standing, now: MessageEvent) -> Iterator[MessageEvent]:
+def _end(before: Standing, after: Standing, now: Event) -> Iterator[Event]:
     now = now._replace(delivery=before.delivery, session=before.session)
     if after.state == SETTLED:
         yield now._replace(what=ACKNOWLEDGED)
@@ -118,12 +116,12 @@ def _end(before: Standing, after: Standing, now: MessageEvent) -> Iterator[Messa
         yield _ended(after.attempts[-1], now)._replace(until=Micros(after.until) or None)
 
 
-def _ended(attempt: Attempt, now: MessageEvent) -> MessageEvent:
+def _ended(attempt: Attempt, now: Event) -> Event:
     what = _ENDED.get(attempt.outcome, attempt.outcome)
     return now._replace(what=what, reason=attempt.error or None)
 
 
-def _beginning(before: Standing, after: Standing, now: MessageEvent) -> Iterator[MessageEvent]:
+def _beginning(before: Standing, after: Standing, now: Event) -> Iterator[Event]:
     if after.state == IN_FLIGHT:
         yield _held(DELIVERED, after, now)
     elif after.state == DISCARDED and after.reason == FORWARDED:
@@ -138,7 +136,7 @@ def _beginning(before: Standing, after: Standing, now: MessageEvent) -> Iterator
         yield now._replace(what=READY)
 
 
-def _held(what: str, standing: Standing, now: MessageEvent) -> MessageEvent:
+def _held(what: str, standing: Standing, now: Event) -> Event:
     return now._replace(
         what=what,
         delivery=standing.delivery,
@@ -148,10 +146,10 @@ def _held(what: str, standing: Standing, now: MessageEvent) -> MessageEvent:
     )
 
 
-def remembered(standing: Standing, now: MessageEvent) -> Iterator[MessageEvent]:
+def remembered(standing: Standing, now: Event) -> Iterator[Event]:
     """The events in a message's retained delivery history, then a `found` event at `now`."""
     for attempt in standing.attempts:
-        then = MessageEvent(
+        then = Event(
             DELIVERED,
             Micros(attempt.handed_out_at),
             subscription=now.subscription,
@@ -160,7 +158,7 @@ def remembered(standing: Standing, now: MessageEvent) -> Iterator[MessageEvent]:
         )
         yield then
         yield _ended(attempt, then._replace(log_time=Micros(attempt.ended_at)))
-    then = MessageEvent(DEAD, Micros(standing.since), subscription=now.subscription)
+    then = Event(DEAD, Micros(standing.since), subscription=now.subscription)
     if standing.state == IN_FLIGHT:
         yield _held(DELIVERED, standing, then)
     elif standing.state == DEAD:

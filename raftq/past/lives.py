@@ -15,7 +15,7 @@ from raftq.past.difference import (
     IMPORTED,
     MOVED,
     PUBLISHED,
-    MessageEvent,
+    Event,
     changes,
     remembered,
 )
@@ -65,7 +65,7 @@ async def history(
     *,
     partition: int | None = None,
     told: Told | None = None,
-) -> list[MessageEvent]:
+) -> list[Event]:
     """Return the events of one message, in log order.
 
     The history continues across moves of the partition within the cluster.
@@ -108,7 +108,7 @@ async def history(
 
 async def _across_moves(
     source: Source, route: list[Stay], tracker: "_Tracker", told: Told | None
-) -> list[MessageEvent]:
+) -> list[Event]:
     """Follow the message through each group, until it is settled."""
     for stay in route:
         try:
@@ -166,7 +166,7 @@ class _Tracker:
         self._partition = (info.id, partition)
         self._offset = offset
         self._stored = stored
-        self._events: list[MessageEvent] = []
+        self._events: list[Event] = []
         self._states: dict[str, Standing] = {}
         self._is_published = False
         self._guests = Guests()
@@ -224,11 +224,11 @@ class _Tracker:
 
     def _event(
         self, what: str, log_time: Micros, index: Index | None = None, term: Term | None = None
-    ) -> MessageEvent:
+    ) -> Event:
         group = self._stay.group if self._stay.arrived or self._stay.left else None
-        return MessageEvent(what, log_time, index, term, group=group)
+        return Event(what, log_time, index, term, group=group)
 
-    def _arrival(self, meta: Meta | None) -> list[MessageEvent]:
+    def _arrival(self, meta: Meta | None) -> list[Event]:
         """The move that began the stay. Without `meta`, its entry is no longer replayed."""
         if (move := self._stay.arrived) is None:
             return []
@@ -236,7 +236,7 @@ class _Tracker:
         event = self._event(MOVED if move.source else IMPORTED, *when)
         return [event._replace(source=move.source or None)]
 
-    def _resume(self, now: MessageEvent, meta: Meta | None) -> None:
+    def _resume(self, now: Event, meta: Meta | None) -> None:
         """Reconstruct the events that no replay has shown. `meta` is set if the partition just arrived."""
         found = state_of(self._machine, *self._partition)
         self.end = max(self.end, found.next_offset if found else 0)
@@ -268,7 +268,7 @@ class _Tracker:
                 stamp = read_stamp(header)
                 event = self._event(PUBLISHED, entry.log_time, entry.index, entry.term)
                 if stamp.is_imported:
-                    event = MessageEvent(PUBLISHED, Micros(stamp.appended_at))
+                    event = Event(PUBLISHED, Micros(stamp.appended_at))
                 self._publish(event, header, body)
                 arrived = self._stay.arrived
                 return stamp.is_imported and bool(
@@ -284,7 +284,7 @@ class _Tracker:
             and stamp[2] <= self._offset < stamp[3]
         )
 
-    def _publish(self, event: MessageEvent, header: bytes, body: Buffer) -> None:
+    def _publish(self, event: Event, header: bytes, body: Buffer) -> None:
         batch = read_header(body)
         if batch.producer:
             sequence = batch.sequence + self._offset - read_stamp(header).base_offset
@@ -397,7 +397,7 @@ class _Tracker:
         """Whether a publish may evict existing messages."""
         return self._machine.makes_room(*self._partition)
 
-    def events(self, extent: ReplayableRange) -> list[MessageEvent]:
+    def events(self, extent: ReplayableRange) -> list[Event]:
         """The collected events. Raises: OffsetOutOfRange if no history is retained."""
         if all(event.state in {SETTLED, RELEASED} for event in self._events):
             raise OffsetOutOfRange(

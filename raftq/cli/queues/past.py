@@ -21,7 +21,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.env import loop
 from raftq.parsing import parse_timestamp
 from raftq.past.cluster import Cluster
-from raftq.past.difference import MessageEvent
+from raftq.past.difference import Event
 from raftq.past.files import Files
 from raftq.past.lives import history as ask_history
 from raftq.past.record import Source, Told, utc
@@ -239,7 +239,7 @@ _SENTENCES: Final = {
 """The others are told by their names."""
 
 
-def _told(event: MessageEvent) -> Iterator[str]:
+def _told(event: Event) -> Iterator[str]:
     """An event in parts of a sentence."""
     yield _SENTENCES.get(event.what, event.what)
     if event.source is not None:
