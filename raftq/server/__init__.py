@@ -2,13 +2,15 @@
 
 A `Node` owns a `Host` (replicas and peer links) and a client port. A `Request` arrives on a client
 connection, or forwarded over a peer link. The `Router` takes it to its group's leader, at most one
-hop away. There a handler proposes a command and turns the applied reply into the response.
+hop away. There a handler proposes a command and turns the applied reply into the response. The data
+path does that with callbacks. Every CONTROL operation is a coroutine, run by `routing/dispatcher.py`.
 
 The layers, highest first. Each component gets the `NodeContext` and the lower components it uses.
 
-    node.py              builds the components and passes events to them
+    node.py              builds the components, and emits the events that they listen for
     shutdown.py          graceful shutdown
     listener.py          client connections
+    backup/, standby/    the groups' and the metadata's part in backups and standby queues
     access/              authentication, authorization, quotas and the audit trail
     admin/               CONTROL operations on queues, sessions and the cluster
     controller/          reconciles replicas, membership and leadership with the metadata
@@ -16,8 +18,10 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     handlers/            the data path: publish, receive, settle, transaction, read
     stats/               metrics, group health and the node status table
     replicas/            this node's replicas on disk; recovery from quorum loss
-    routing/             requests, forwarding to leaders, the registry of operations
+    compat/              what exists only for earlier releases and lower feature levels
+    routing/             requests, forwarding to leaders, the dispatcher of operations
     context.py           configuration and shared state
+    events.py            what components can listen for
     metadata_view.py     cached metadata for the data path
     connection_limit.py  the limit on client connections
 

@@ -21,7 +21,6 @@ from typing import Final, cast
 from raftq.env import Buffer, Listener, Transport
 from raftq.env.streams import write_vectors
 from raftq.errors import Busy, ProtocolError, RaftqError
-from raftq.ids import QueueId
 from raftq.limits import (
     CLIENT_BYTES_PER_SECOND_MIN,
     CONNECTION_WRITE_BUFFER_MAX,
@@ -36,11 +35,12 @@ from raftq.observability.repeats import Repeats
 from raftq.pending import PendingConnections, Stage
 from raftq.server.access.guard import Guard, NeedsConfirmation, Services
 from raftq.server.access.login_throttle import LoginAttempt, LoginDelayed
+from raftq.server.compat import homes
+from raftq.server.compat.old_clients import ClientAge
 from raftq.server.connection_limit import MAX_PENDING, connection_limit
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.disconnect import DisconnectHandler
-from raftq.server.handlers.relay import homes
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.consumers import ConsumerActivity
@@ -74,7 +74,6 @@ _LINK_IS_FULL: Final = errors.encode_error(
 )
 _RECONNECT_ROUND_TRIPS: Final = 10
 """To notice the loss, connect with TLS and a login, find the leader and attach a session."""
-_OLD_QUEUES_MAX: Final = 1_000
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
 _SESSION_OPERATION_BYTES_MAX = 512
 """Session operations are short. Longer requests are decoded only once, by their handler."""
@@ -196,12 +195,6 @@ class ClientListener:
         found = (connection.receiver for connection in self.connections.values())
         return [receiver for receiver in found if receiver is not None]
 
-    def old_clients(self) -> int:
-        return sum(connection.ignores_growth for connection in self.connections.values())
-
-    def old_receivers(self, queue: QueueId) -> int:
-        return sum(queue in connection.old_queues for connection in self.connections.values())
-
     def review(self) -> bool:
         """Apply changed permissions to the connections; returns whether there are any."""
         for connection in list(self.connections.values()):
@@ -279,12 +272,9 @@ class ClientConnection(BufferedProtocol):
         self._controls_left = CONTROLS_PER_ITERATION
         self._sessions: dict[tuple[int, int], int] = {}
         self._goodbye = False
-        self.ignores_growth = False
         self._marks_forwarded = False
         self._takes_alerts = False
-        self._ignores_moves = False
-        self.old_queues: dict[int, None] = {}
-        """The last queues that the client has received or leased from, if it does not follow moves."""
+        self.age = ClientAge()
         self.receiver: ConsumerActivity | None = None
         self._timer: TimerHandle | None = None
         self._started_at: int | None = None
@@ -503,8 +493,7 @@ class ClientConnection(BufferedProtocol):
             raise ProtocolError("unexpected second HELLO frame")
         hello = handshake.decode_hello(frame.body)
         version = handshake.choose_version(hello.versions)
-        self.ignores_growth = handshake.GROWTH not in hello.features
-        self._ignores_moves = handshake.PLACEMENT not in hello.features
+        self.age = ClientAge(hello.features)
         try:
             is_complete, scram = self._guard.greet(hello, confirmed)
         except NeedsConfirmation:
@@ -580,7 +569,7 @@ class ClientConnection(BufferedProtocol):
         session_operation = (
             self._session_operation(frame) if frame.kind == FrameKind.CONTROL else None
         )
-        hides_moves = self._ignores_moves and homes.is_affected(frame)
+        hides_moves = self.age.ignores_moves and homes.is_affected(frame)
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
             self._requests.pop(stream, None)
@@ -619,15 +608,7 @@ class ClientConnection(BufferedProtocol):
             self.receiver = ConsumerActivity(self._peer())
         now = self._context.environment.clock.wall()
         self.receiver.requested(stream, receive, now, is_waiting=is_waiting)
-        if self._ignores_moves:
-            self._track_old_queue(receive.queue)
-
-    def _track_old_queue(self, queue: object) -> None:
-        if isinstance(queue, int):
-            self.old_queues.pop(queue, None)
-            self.old_queues[queue] = None
-            if len(self.old_queues) > _OLD_QUEUES_MAX:
-                del self.old_queues[next(iter(self.old_queues))]
+        self.age.receives_from(receive.queue)
 
     # --- Sessions -----------------------------------------------------------------------------
 
@@ -639,8 +620,8 @@ class ClientConnection(BufferedProtocol):
             fields = cbor.decode(frame.body)
         except RaftqError:
             return None  # The handler reports the error.
-        if self._ignores_moves and fields.get("do") == ops.LEASE.name:
-            self._track_old_queue(fields.get("queue"))
+        if fields.get("do") == ops.LEASE.name:
+            self.age.receives_from(fields.get("queue"))
         return fields if fields.get("do") in _SESSION_OPERATIONS else None
 
     def _track_session(self, fields: dict[str, object], parts: tuple[Buffer, ...]) -> None:

@@ -240,7 +240,8 @@ class Node:
         for module in _HANDLER_MODULES:
             add(module)
         growth.QueueGrowth(context, router, calls)
-        add(QueueOperations(health, add(OldClients(stats.old_clients, stats.old_receivers))))
+        old = add(OldClients(lambda: (each.age for each in self.listener.connections.values())))
+        add(QueueOperations(health, old))
         add(ScalingOperations(self.controller, health, moves))
         add(AbandonOperation(self.controller, survey))
         self.join = add(JoinOperation(context, router, self.membership))

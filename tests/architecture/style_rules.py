@@ -306,6 +306,24 @@ def no_own_backoff(source: str) -> Iterator[Finding]:
                 yield Finding(node.lineno, f"{name} grows by itself: use raftq.backoff.Backoff")
 
 
+def no_own_requests(source: str) -> Iterator[Finding]:
+    """A request that is built or sent by hand. `Calls` does that for the whole server."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Call) and re.search(
+            r"^Request$|\.submit_internal$|\blink(\(.*\))?\.request$", ast.unparse(node.func)
+        ):
+            yield Finding(node.lineno, "a request is built by hand: use routing.calls.Calls")
+
+
+def no_current_task(source: str) -> Iterator[Finding]:
+    """What cancels the current task, which the handler of an operation is not."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Call) and re.search(
+            r"^(asyncio\.)?(timeout|timeout_at|current_task)$", ast.unparse(node.func)
+        ):
+            yield Finding(node.lineno, "a handler is no task: use DelayMonitor.call_after")
+
+
 def mentioned_pages(source: str) -> Iterator[tuple[int, str]]:
     """Every mention of a Markdown file, by its path or its name."""
     for number, line in enumerate(source.splitlines(), 1):

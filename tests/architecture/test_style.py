@@ -66,6 +66,10 @@ TEXTS = {name_of(path): path.read_text("utf-8", "replace") for path in files(*TE
 INSIDE = [name for name in PYTHON if name.startswith("raftq/") and not name.startswith(OUTSIDE)]
 MACHINES = [name for name in PYTHON if name.startswith(("raftq/queue/", "raftq/metadata/"))]
 SOURCE = [name for name in PYTHON if name.startswith("raftq/")]
+SERVER = [name for name in SOURCE if name.startswith("raftq/server/")]
+# The listener makes the requests of clients, and a shutdown runs in a task.
+CALLERS = [name for name in SERVER if "/routing/" not in name and not name.endswith("/listener.py")]
+HANDLERS = [name for name in SERVER if not name.endswith("/shutdown.py")]
 DOCUMENTED = [name for name in PYTHON if name.startswith(("raftq/", "bench/", "tools/"))]
 
 Rule = Callable[[str], Iterator[rules.Finding]]
@@ -97,6 +101,8 @@ def chosen(names: list[str]) -> dict[str, str]:
         (rules.no_floats, chosen(MACHINES)),
         (rules.no_bare_levels, chosen(SOURCE)),
         (rules.no_own_backoff, chosen(SOURCE)),
+        (rules.no_own_requests, chosen(CALLERS)),
+        (rules.no_current_task, chosen(HANDLERS)),
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
@@ -183,6 +189,9 @@ BAD_SAMPLES = [
     (rules.no_bare_levels, "(status.get('feature_level') or 1) < 3\n"),
     (rules.no_own_backoff, "pause = min(2 * pause, LIMIT)\n"),
     (rules.no_own_backoff, "self._delay *= 2\n"),
+    (rules.no_own_requests, "Request(kind, body, answered)\n"),
+    (rules.no_own_requests, "links.link(node).request(kind, 1, body, answered)\n"),
+    (rules.no_current_task, "async def f():\n    async with asyncio.timeout(1): ...\n"),
     (rules.no_floats, "x = 0.5\n"),
     (rules.no_floats, "x = a / b\n"),
     (rules.no_floats, "def f(x: float): pass\n"),

@@ -4,8 +4,9 @@ Clients of release 0.1.0 do not notice that a queue has grown into another group
 could not settle their messages after a queue's exact move to another cluster.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from raftq import levels
 from raftq.ids import QueueId
@@ -14,20 +15,46 @@ from raftq.observability.logs import logger
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
+from raftq.wire.handshake import GROWTH, PLACEMENT
 
 _log = logger("raftq.server")
+
+_QUEUES_MAX: Final = 1_000
+
+
+class ClientAge:
+    """What the client of one connection does not follow, by the features of its HELLO."""
+
+    def __init__(self, features: Collection[str] = (GROWTH, PLACEMENT)) -> None:
+        self.ignores_growth = GROWTH not in features
+        self.ignores_moves = PLACEMENT not in features
+        self.queues: dict[int, None] = {}
+        """The last queues that it has received or leased from, if it does not follow moves."""
+
+    def receives_from(self, queue: object) -> None:
+        if self.ignores_moves and isinstance(queue, int):
+            self.queues.pop(queue, None)
+            self.queues[queue] = None
+            if len(self.queues) > _QUEUES_MAX:
+                del self.queues[next(iter(self.queues))]
 
 
 @dataclass
 class OldClients:
-    """Adds up the counts of all linked nodes. The two functions give this node's."""
+    """Adds up the counts of all linked nodes."""
 
-    missing_growth: Callable[[], int]
-    missing_move: Callable[[QueueId], int]
+    connected: Callable[[], Iterable[ClientAge]]
+    """This node's clients."""
+
+    def _missing_growth(self) -> int:
+        return sum(each.ignores_growth for each in self.connected())
+
+    def _missing_move(self, queue: QueueId) -> int:
+        return sum(queue in each.queues for each in self.connected())
 
     async def would_miss_new_group(self, call: ServerCall, queue: Queue) -> bool:
         """Every old client counts, because it may have cached the queue over an earlier connection."""
-        count = self.missing_growth()
+        count = self._missing_growth()
         if levels.GROWTH.at(call.context.host.identity.level):
             replies = await call.cluster.all_peers(ops.OLD_CONSUMERS(queue=queue.queue))
             count += sum(reply["count"] for reply in replies)
@@ -37,11 +64,11 @@ class OldClients:
 
     @serves(ops.OLD_CONSUMERS)
     async def _old_consumers(self, _call: ServerCall, _fields: ops.OfQueueId) -> ops.Count:
-        return {"count": self.missing_growth()}
+        return {"count": self._missing_growth()}
 
     @serves(ops.OLD_RECEIVERS)
     async def _old_receivers(self, call: ServerCall, fields: ops.GetReceivers) -> ops.Receivers:
-        count = self.missing_move(fields["id"])
+        count = self._missing_move(fields["id"])
         if levels.RECEIVER_COUNTS.at(call.context.host.identity.level):
             replies = await call.cluster.all_peers(ops.NODE_OLD_RECEIVERS(id=fields["id"]))
             count += sum(reply["count"] for reply in replies)
@@ -49,4 +76,4 @@ class OldClients:
 
     @serves(ops.NODE_OLD_RECEIVERS)
     async def _here(self, _call: ServerCall, fields: ops.GetReceivers) -> ops.Receivers:
-        return {"count": self.missing_move(fields["id"])}
+        return {"count": self._missing_move(fields["id"])}

@@ -14,7 +14,7 @@ incarnation, and if that one leads group 0, no update arrives. So a node that re
 of its own cluster requests the member list from all linked nodes, and adopts any newer one.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
@@ -27,6 +27,7 @@ from raftq.limits import SECOND
 from raftq.metadata import Command, MetadataMachine, ReplicaLost, ReplicasLeft
 from raftq.metadata.commands import RelocateCluster
 from raftq.observability.logs import logger
+from raftq.server.compat import member_lists
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
@@ -60,7 +61,7 @@ class MembershipController:
     def _follow_nodes(self, machine: MetadataMachine) -> None:
         host, now = self._context.host, self._context.now()
         if not levels.SCALING.at(machine.level):
-            self._adopt(*_members(machine))
+            member_lists.adopt(host, *_members(machine))
         elif (identity := self.current(machine)) is not host.identity:
             host.change_members(identity)
         is_leaderless = host.identity.roster_version and not host.groups[METADATA_GROUP].leader_node
@@ -106,21 +107,6 @@ class MembershipController:
             if group := host.groups.get(METADATA_GROUP):
                 route(group, host.identity.metadata_replicas(), host.links.up())
 
-    def _adopt(
-        self, replicas: Mapping[ReplicaId, str], incarnations: Mapping[str, NodeIncarnation]
-    ) -> bool:
-        """Adopt a member list if it is newer than the stored one; returns whether it was."""
-        host = self._context.host
-        identity = host.identity
-        kept = identity.metadata_replicas()
-        if identity.roster_version or max(replicas) < max(kept) or replicas == kept:
-            return False
-        members = tuple(
-            replace(member, incarnation=incarnations[member.name]) for member in identity.members
-        )
-        host.change_members(identity.with_members(members, tuple(replicas.items())))
-        return True
-
     # --- Member lists from peers ----------------------------------------------------------------
 
     @serves(ops.MEMBERS)
@@ -141,19 +127,9 @@ class MembershipController:
             if "roster_version" in reply:
                 self.learn(reply)
             else:
-                self._learn_replicas(reply)
+                member_lists.learn(self._context.host, reply)
         except OSError as error:
             _log.error("cannot store the members", error=str(error))
-
-    def _learn_replicas(self, reply: ops.Members) -> None:
-        """From a node that has no roster. Raises: OSError."""
-        host = self._context.host
-        replicas = {ReplicaId(replica): str(node) for replica, node in reply["replicas"]}
-        incarnations = {str(node): NodeIncarnation(each) for node, each in reply["incarnations"]}
-        if not replicas or not self._adopt(replicas, incarnations):
-            return
-        _log.info("members learned from a peer", replicas=replicas)
-        route(host.groups[METADATA_GROUP], replicas, host.links.up())
 
     def change(self, machine: MetadataMachine, group: Group, report: Report) -> bool:
         """Advance a replica replacement in a group that this node leads; returns whether one runs."""

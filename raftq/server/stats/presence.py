@@ -55,10 +55,6 @@ class ClientStats(Protocol):
 
     def receivers(self) -> list[consumers.ConsumerActivity]: ...
 
-    def old_clients(self) -> int: ...
-
-    def old_receivers(self, queue: QueueId) -> int: ...
-
 
 class NodeStats:
     """One node's counters and its copy of the node status table."""
@@ -108,14 +104,6 @@ class NodeStats:
     def receivers(self) -> list[consumers.ConsumerActivity]:
         """This node's client connections that have requested messages."""
         return self._clients.receivers() if self._clients else []
-
-    def old_clients(self) -> int:
-        """The number of connections whose clients never look for new partitions."""
-        return self._clients.old_clients() if self._clients else 0
-
-    def old_receivers(self, queue: QueueId) -> int:
-        """The number of connections that have received from the queue, and do not follow moves."""
-        return self._clients.old_receivers(queue) if self._clients else 0
 
     def _tick(self) -> None:
         now = self._context.now()

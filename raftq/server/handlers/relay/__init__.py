@@ -3,7 +3,6 @@
     sending        sends requests to other groups, under guest sessions, and waits out a fence
     guests         the operations that a partition's present group serves for that
     settles, commits, releases, receives, leases      one kind of request each
-    homes          shows the original groups to clients that do not follow moves
 
 Rules:
 
