@@ -1,8 +1,8 @@
 """Takes a request to the node that serves it, and the response back.
 
-    router            dispatches or forwards a `request`, using `leaders` and their `announcements`
-    awaiting_leader   holds requests during an election, and `awaiting_move` during a move
-    dispatcher        runs the handler of a CONTROL operation on its executor (`executors`)
-    server_call       what such a handler can do, with `metadata_changes`; `eager` runs it
-    calls             the node's own requests, which `fan_out` splits by group or partition
+router            dispatches or forwards a `request`, using `leaders` and their `announcements`
+awaiting_leader   holds requests during an election, and `awaiting_move` during a move
+dispatcher        runs the handler of a CONTROL operation on its executor (`executors`)
+server_call       what such a handler can do, with `metadata_changes`; `eager` runs it
+calls             the node's own requests, which `fan_out` splits by group or partition
 """
