@@ -1,4 +1,4 @@
-"""Builds a node from its components and passes events between them.
+"""Builds a node from its components and emits the events that they listen for.
 
     environment (clock, disk, network, entropy)
         -> identity of the data directory -> host (links, bootstrap)
@@ -51,7 +51,6 @@ from raftq.server.admin.describe import DescribeOperation
 from raftq.server.admin.group_description import GroupDescription
 from raftq.server.admin.join import JoinOperation
 from raftq.server.admin.log_export import LogExport
-from raftq.server.admin.metadata_proposer import MetadataProposer
 from raftq.server.admin.partition_export import PartitionExport
 from raftq.server.admin.partition_import import PartitionImport
 from raftq.server.admin.partition_moves import PartitionMoveOperations
@@ -111,6 +110,7 @@ _HANDLER_MODULES = (
     federation,
     group_operations,
     growth,
+    imported,
     keys,
     message_states,
     messages,
@@ -186,89 +186,70 @@ class Node:
         self.host.bootstrap_state.is_joining |= self.replicas.is_rejoining
 
     def _build_components(self, context: NodeContext) -> None:
-        """Lowest layer first. Handlers and operations register themselves."""
+        """Lowest layer first, which also orders the listeners of an event."""
         router = self.router = Router(context)
         calls = self.calls = Calls(context, router)
-        dispatcher = self.dispatcher = OperationDispatcher(context, router, calls)
-        self.operations = dispatcher.callbacks
-        add = dispatcher.add
+        self.dispatcher = OperationDispatcher(context, router, calls)
+        add = self.dispatcher.add
         add(LeaderAnnouncements(context, calls))
         self.replicas = ReplicaStore(context, observer=self)
         stats = self.stats = NodeStats(context, router.leaders.announced)
-        health = self.health = GroupHealth(context, router, calls)
+        self.health = GroupHealth(context, router, calls)
 
-        self.coalescer = PublishCoalescer(context, router, stats)
-        self.publish_handler = PublishHandler(context, router, stats, self.coalescer)
-        relay = Relay(context, router, calls)
-        dispatcher.add(GuestOperations(relay))
-        dispatcher.add(imported)
+        coalescer, relay = PublishCoalescer(context, router, stats), Relay(context, router, calls)
+        PublishHandler(context, router, stats, coalescer)
         self.receive_handler = ReceiveHandler(context, router, calls, stats, relay)
-        self.settle_handler = SettleHandler(router, stats, relay)
-        self.transaction_handler = TransactionHandler(context, router, calls, stats, relay)
-        self.read_handler = ReadHandler(context, router)
-        self.disconnect_handler = dispatcher.add(DisconnectHandler(context, calls, relay))
-        dispatcher.add(LeaseOperations(context, stats, relay))
-        self.access = AccessControl(context, router, dispatcher, calls)
-        forwarding = dispatcher.add(ForwardingAccess(self.access.services))
-        self.dead_letter_forwarder = DeadLetterForwarder(context, calls, health, forwarding)
+        SettleHandler(router, stats, relay)
+        TransactionHandler(context, router, calls, stats, relay)
+        ReadHandler(context, router)
+        disconnects = add(DisconnectHandler(context, calls, relay))
+        add(GuestOperations(relay))
+        add(LeaseOperations(context, stats, relay))
+        self.access = AccessControl(context, router, self.dispatcher, calls)
+        rights = add(ForwardingAccess(self.access.services))
+        self.dead_letter_forwarder = DeadLetterForwarder(context, calls, self.health, rights)
 
-        self.disk_pressure = dispatcher.add(DiskPressure(context, calls, stats.rows))
-        dispatcher.add(LeaderBalancer(context, calls, stats, self.disk_pressure))
-        self.membership = dispatcher.add(MembershipController(context, calls))
-        self.controller = ClusterController(context, router, calls, stats)
-        survey = dispatcher.add(ReplicaSurvey(context, calls, self.replicas))
-        moves = MoveControl(
-            context, router, dispatcher, calls, self.controller, stats, health, survey
+        self._build_control_plane(context, router, calls)
+        self.listener = ClientListener(
+            context, router, coalescer, disconnects, self.access.services, stats.slow_texts
         )
-        self.move_control = moves
-        offers = dispatcher.add(RecoveryOffers(context, calls, self.replicas, survey))
+        self.shutdown = GracefulShutdown(context, router, self.listener)
+
+    def _build_control_plane(self, context: NodeContext, router: Router, calls: Calls) -> None:
+        add, stats, health, replicas = self.dispatcher.add, self.stats, self.health, self.replicas
+        self.disk_pressure = add(DiskPressure(context, calls, stats.rows))
+        add(LeaderBalancer(context, calls, stats, self.disk_pressure))
+        members = add(MembershipController(context, calls))
+        controller = ClusterController(context, router, calls, stats)
+        survey = add(ReplicaSurvey(context, calls, replicas))
+        moves = self.move_control = MoveControl(
+            context, router, self.dispatcher, calls, controller, stats, health, survey
+        )
+        offers = add(RecoveryOffers(context, calls, replicas, survey))
         restarts = GroupRestarts(context, calls, survey)
         self.reconciler = Reconciler(
-            context,
-            router,
-            calls,
-            self.replicas,
-            self.membership,
-            self.controller,
-            offers,
-            restarts,
+            context, router, calls, replicas, members, controller, offers, restarts
         )
-        dispatcher.add(QueueHistoryController(context, router, calls))
+        add(QueueHistoryController(context, router, calls))
+        growth.QueueGrowth(context, router, calls)
+        self.partition_mover = PartitionMover(context, router, calls)
 
-        self.metadata_proposer = MetadataProposer(context, router, dispatcher.changes)
-        add(LogExport(context))
         for module in _HANDLER_MODULES:
             add(module)
-        growth.QueueGrowth(context, router, calls)
         old = add(OldClients(lambda: (each.age for each in self.listener.connections.values())))
         add(QueueOperations(health, old))
-        add(ScalingOperations(self.controller, health, moves))
-        add(AbandonOperation(self.controller, survey))
-        self.join = add(JoinOperation(context, router, self.membership))
-        add(StatusOperations(context, router, stats, self.replicas, health))
+        add(ScalingOperations(controller, health, moves))
+        add(AbandonOperation(controller, survey))
+        self.join = add(JoinOperation(context, router, members))
+        add(StatusOperations(context, router, stats, replicas, health))
         add(DescribeOperation(stats))
         add(GroupDescription(stats, self.receive_handler, self.dead_letter_forwarder))
         add(QueueStatsOperation(stats))
         add(WhyOperation(stats, health))
-
-        self._build_moves(context)
-
-        self.listener = ClientListener(
-            context,
-            router,
-            self.coalescer,
-            self.disconnect_handler,
-            self.access.services,
-            self.stats.slow_texts,
-        )
-        self.shutdown = GracefulShutdown(context, router, self.listener)
-
-    def _build_moves(self, context: NodeContext) -> None:
-        router, calls, add, moves = self.router, self.calls, self.dispatcher.add, self.move_control
-        self.partition_mover = PartitionMover(context, router, calls)
+        add(LogExport(context))
         add(PartitionMoveOperations(moves.watch, moves.loads, self.partition_mover))
         add(PartitionExport(context, router, calls))
-        imports = add(PartitionImport(context, router, self.stats.rows))
+        imports = add(PartitionImport(context, router, stats.rows))
         add(BackupCuts(context, calls))
         add(BackupCatalog(context, self.access.master_keys))
         add(StandbyPartitions(context, imports))

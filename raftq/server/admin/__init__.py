@@ -1,8 +1,9 @@
 """Control operations: queue and cluster administration, status and diagnostics.
 
-queues       queues, colocation, growth, messages, offsets, federation
+queues       queues, colocation, growth, messages, sweep, offsets, federation
 sessions     sessions, tenants
-cluster      cluster, join, scaling, abandon
-inspection   status, queue_stats, subscription_status, why, reasons, log_export
-shared       fan_out, group_operations, metadata_proposer, paging
+cluster      cluster, join, discovery, scaling, abandon
+moves        partition_moves, partition_export, partition_import, departures, move_steps, move_checks
+inspection   status, describe, queue_stats, keys, message_states, why, reasons, log_export
+in a group   group_operations, group_description, subscription_status
 """

@@ -1,9 +1,5 @@
 """Builds the parts of the controller that measure, plan, watch and repair partition moves."""
 
-from collections.abc import Coroutine
-from typing import Any
-
-from raftq.errors import RaftqError
 from raftq.ids import Micros
 from raftq.server.context import NodeContext
 from raftq.server.controller.cluster import ClusterController
@@ -13,7 +9,6 @@ from raftq.server.controller.spreading import PartitionSpreader
 from raftq.server.controller.survey import ReplicaSurvey
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import OperationDispatcher
-from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.partition_loads import PartitionLoads
@@ -21,7 +16,7 @@ from raftq.server.stats.presence import NodeStats
 
 
 class MoveControl:
-    """Owns their tasks."""
+    """Ticks them in the order in which they use each other's results."""
 
     def __init__(
         self,
@@ -34,7 +29,6 @@ class MoveControl:
         health: GroupHealth,
         survey: ReplicaSurvey,
     ) -> None:
-        self.calls = calls
         self.loads = dispatcher.add(PartitionLoads(context, calls, stats.counts))
         self.watch = MoveWatch(context, router, calls, health)
         self._repair = dispatcher.add(PlacementRepair(context, router, calls, survey))
@@ -48,14 +42,3 @@ class MoveControl:
         self.watch.tick(now)
         self._repair.tick(now)
         self.spreader.tick(now)
-
-    def serve(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work`, which responds to the request or raises the error to respond with."""
-
-        async def run() -> None:
-            try:
-                await work
-            except RaftqError as error:
-                request.fail(error)
-
-        self.calls.spawn(run()).add_done_callback(lambda _: work.close())

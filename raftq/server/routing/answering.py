@@ -1,10 +1,10 @@
-"""Callbacks that turn the result of a proposal or a linearizable read into a response."""
+"""The data path's callback that turns the result of a proposal into a response."""
 
 from collections.abc import Callable
 
 from raftq.errors import RaftqError
 from raftq.host import Done, LogPosition
-from raftq.server.routing.request import Reply, Request
+from raftq.server.routing.request import Request
 
 
 def answer_with(request: Request, answer: Callable[[object, LogPosition], None]) -> Done:
@@ -24,8 +24,3 @@ def answer_with(request: Request, answer: Callable[[object, LogPosition], None])
             request.fail(error)
 
     return done
-
-
-def answer_map(request: Request[Reply], of: Callable[[object], Reply]) -> Done:
-    """`answer_with` for a CONTROL request: `of` builds the response map from the reply."""
-    return answer_with(request, lambda reply, _position: request.answer_map(of(reply)))

@@ -25,7 +25,6 @@ from raftq.server.routing.calls import Calls
 from raftq.server.routing.eager import EagerTasks
 from raftq.server.routing.executors import route
 from raftq.server.routing.metadata_changes import ChangeFilter, MetadataWaiters
-from raftq.server.routing.operations import Operations
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import HandedOver, ServerCall, Shared
@@ -66,10 +65,8 @@ class OperationDispatcher:
 
     def __init__(self, context: NodeContext, router: Router, cluster: Calls) -> None:
         self.handlers: dict[str, tuple[ops.AnyOperation, Handler[Any, Any]]] = {}
-        self.changes = ChangeFilter()
-        self._shared = Shared(context, router, cluster, self.changes, MetadataWaiters(context))
+        self._shared = Shared(context, router, cluster, ChangeFilter(), MetadataWaiters(context))
         self._tasks = EagerTasks(context.loop)
-        self.callbacks = Operations()
         router.serve(FrameKind.CONTROL, self.handle)
         context.events.closed.listen(self._tasks.cancel)
 
@@ -88,9 +85,6 @@ class OperationDispatcher:
         is_node = request.is_internal and request.user_id in {0, NODE_USER}
         if not (is_node and isinstance(name, str) and name in ops.NODE_OPERATIONS):
             ops.check_request(fields)
-        if name in self.callbacks.handlers:
-            self.callbacks.handlers[fields.pop("do")](request, fields)
-            return
         operation, handler = self.handlers[fields.pop("do")]
         call = ServerCall(self._shared, request)
         self._tasks.run(self._serve(call, operation, handler, fields))

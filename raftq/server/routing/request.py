@@ -1,7 +1,6 @@
 """One in-flight request, from a client connection or another node."""
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
 from raftq.host import Redirect
@@ -15,14 +14,8 @@ from raftq.wire.requests import Receive
 Answer = Callable[[int, tuple[Buffer, ...]], None]
 
 
-if TYPE_CHECKING:  # Python 3.11 has no defaults for type variables at run time.
-    Reply = TypeVar("Reply", bound=Mapping[str, object], default=Any)
-else:
-    Reply = TypeVar("Reply")
-
-
-class Request(Generic[Reply]):
-    """A request, which must be answered exactly once. `Reply` is a CONTROL operation's reply type."""
+class Request:
+    """A request, which must be answered exactly once."""
 
     __slots__ = (
         "_answer",
@@ -78,7 +71,7 @@ class Request(Generic[Reply]):
         self.on_cancel = None
         answer(kind, parts)
 
-    def answer_map(self, values: Reply) -> None:
+    def answer_map(self, values: Mapping[str, object]) -> None:
         """Respond to a CONTROL request, with an error if `values` cannot be encoded."""
         try:
             encoded = cbor.encode(values, max_bytes=MAX_ANSWER_BYTES)

@@ -83,18 +83,10 @@ class Router:
             request.user_id = NODE_USER
         self.handle(request)
 
-    def lead_or_forward(self, request: Request, group: int) -> Group | None:
-        """Our replica of a queue group if it leads; otherwise the request is forwarded."""
-        group_id = self.queue_group(group)
-        replica = self.leading(group_id)
-        if replica is None:
-            self.forward(request, group_id)
-        return replica
-
     def lead_partition(
         self, request: Request, group: GroupId, queue: QueueId, partition: Partition
     ) -> Group | None:
-        """`lead_or_forward` for a request to one partition, which waits while that is moving."""
+        """Our replica if it leads. Otherwise the request is forwarded, or waits for a move to end."""
         replica = self.leading(group)
         if self.awaiting_move.intercept(request, replica, (queue, partition)):
             return None
