@@ -22,7 +22,7 @@ _ROWS_AT_ONCE: Final = 50_000
 
 
 class Ledgers(NamedTuple):
-    """The rows of all ledgers, and what their readers found besides."""
+    """The rows of all ledgers, and their readers, which know of gaps and torn lines."""
 
     rows: pa.Table
     readers: list[LedgerReader]

@@ -1,4 +1,4 @@
-"""What `audit` answers: a verdict, and for each audit what it looked at and what it found."""
+"""The result of `audit`: a verdict, and what each audit checked and found."""
 
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -47,7 +47,7 @@ def activity_cells(row: dict[str, Any]) -> list[object]:
 
 
 class Finding(NamedTuple):
-    """One violation, or a note; places that make no sense for it are None."""
+    """A violation or a note. The location fields that do not apply are None."""
 
     audit: str
     is_note: bool
@@ -66,20 +66,20 @@ class Finding(NamedTuple):
         return cls(audit, is_note, node, group, None, None, None, detail)
 
     def __str__(self) -> str:
-        places = ("node", "group", "queue", "partition", "offset")
-        named = [(name, getattr(self, name)) for name in places]
+        fields = ("node", "group", "queue", "partition", "offset")
+        named = [(name, getattr(self, name)) for name in fields]
         where = ", ".join(f"{name} {value}" for name, value in named if value is not None)
         return f"{where}: {self.detail}" if where else self.detail
 
 
 @dataclass(frozen=True, slots=True)
 class AuditSummary:
-    """One audit's answer. `violations` counts all, `findings` holds the first ones."""
+    """One audit's result. `violations` counts all of them; `findings` has only the first ones."""
 
     name: str
     question: str
     checked: int
-    """Entries, batches or messages: whatever the audit is about."""
+    """How many of `unit` were checked: entries, batches or messages."""
     unit: str
     violations: int
     notes: int
@@ -87,7 +87,7 @@ class AuditSummary:
     figures: dict[str, int]
     findings: tuple[Finding, ...]
     skipped: str = ""
-    """Why it was not asked; empty when it was."""
+    """Why it did not run; empty if it ran."""
 
     @property
     def passed(self) -> bool:
@@ -96,7 +96,7 @@ class AuditSummary:
 
 @dataclass(frozen=True, slots=True)
 class AuditReport:
-    """All answers together."""
+    """The results of all audits."""
 
     directories: tuple[str, ...]
     nodes: tuple[str, ...]
@@ -104,11 +104,11 @@ class AuditReport:
     messages: int
     """In the longest replica of each group; once, if a move has copied them."""
     copies: int
-    """Messages on all replicas: what was looked at."""
+    """The messages that were checked, summed over all replicas."""
     seconds: float
     audits: tuple[AuditSummary, ...]
     history: tuple[dict[str, Any], ...] = ()
-    """Of each replica that has let go of something: where its history begins, and what is gone."""
+    """For each compacted replica: where its log starts, and how many bodies were compacted."""
     coverage: Coverage = field(default_factory=Coverage)
     """Missing evidence and mixed clusters. Always checked, whichever audits were chosen."""
     allow_partial: bool = False
@@ -119,12 +119,12 @@ class AuditReport:
 
     @property
     def is_whole(self) -> bool:
-        """Nothing is gone: the verdict is one about everything that ever was."""
+        """Nothing was compacted or is missing, so the verdict covers the whole history."""
         return not self.history and not self.coverage.missing
 
     @property
     def verdict(self) -> Verdict:
-        # Nothing at all is not a part.
+        # An audit that found no data at all never passes.
         allow_partial = self.allow_partial and (self.groups > 0 or self.backup is not None)
         return self.coverage.verdict(
             has_violations=self.violations > 0, allow_partial=allow_partial

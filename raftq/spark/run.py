@@ -210,7 +210,7 @@ def _prepare(
     if bool(paths) == bool(url):
         raise InvalidArgument("give either data directories or the URL of a cluster (--url)")
     try:
-        # Before there are threads: two that import at once may each see half a package.
+        # Import before threads start: two that import at once may see a half-initialized package.
         import_module("raftq.spark.audits.runner")
     except ImportError as error:
         raise missing_package(error) from error
@@ -238,7 +238,7 @@ def _run(
     *,
     is_complete: bool,
 ) -> AuditReport:
-    from raftq.spark.audits.runner import questions  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.audits.runner import audit_runner  # noqa: PLC0415 - optional dependencies.
 
     sources, nodes, ledgers, chosen, begun = request
     steps = len(chosen) + 2
@@ -246,19 +246,19 @@ def _run(
     tasks = IN_PROCESS if logs and logs.entries <= _SMALL_ENTRIES else Tasks(spark)
     logs = logs or read_logs(nodes, tasks)
     planned, evidence = logs
-    answers = []
-    with questions(
+    summaries = []
+    with audit_runner(
         spark,
         tasks,
         logs,
         ledgers.rows if ledgers else None,
         machine_entries_max=machine_entries_max,
         is_complete=is_complete,
-    ) as asking:
-        messages, copies = asking.count_messages()
-        for done, (name, answer) in enumerate(asking.start(chosen).items(), 2):
+    ) as runner:
+        messages, copies = runner.count_messages()
+        for done, (name, wait) in enumerate(runner.start(chosen).items(), 2):
             progress(name, done, steps)
-            answers.append(answer())
+            summaries.append(wait())
     progress("done", steps, steps)
     coverage = evidence.coverage
     return AuditReport(
@@ -268,8 +268,8 @@ def _run(
         messages=messages,
         copies=copies,
         seconds=time.monotonic() - begun,
-        audits=tuple(answers),
-        history=tuple(found.to_map() for found in asking.history.beginnings),
+        audits=tuple(summaries),
+        history=tuple(found.to_map() for found in runner.history.beginnings),
         coverage=coverage.plus(ledgers.coverage(evidence.cluster_ids)) if ledgers else coverage,
-        activity=asking.activity.rows(evidence.catalog.names),
+        activity=runner.activity.rows(evidence.catalog.names),
     )

@@ -1,20 +1,19 @@
-"""One Spark session in this process, from nothing to nothing left behind.
+"""Starts a Spark session in this process, and cleans up after it.
 
-Theory of operation: pyspark starts a Java process (the JVM) by a chain of shell scripts that are
-steered by environment variables, and talks to it over a socket. `session` sets those variables,
-starts the JVM with a scratch directory for everything it writes, and puts the environment back as
-soon as it runs. At the end it stops Spark, then the JVM, waits for it, and removes the scratch
-directory. If this process dies instead, the JVM sees its standard input closed and ends itself.
+pyspark starts a JVM through shell scripts that read environment variables, and talks to it over a
+socket. `session` sets those variables, starts the JVM with a scratch directory for everything it writes,
+and restores the environment as soon as it runs. At the end it stops Spark and the JVM, waits for the exit,
+and removes the scratch directory. If this process dies, the JVM exits when its standard input closes.
 
 Rules:
 
-1. One session at a time in a process, and not beside a Spark that somebody else started: memory
-   and Java options count only when the JVM starts, so they would silently be ignored.
-2. With a local master nothing of the environment leaks in: a Spark of another version, a cluster's
-   configuration or another Python would break it in ways that are hard to read. With any other
-   master the environment is the user's, and is only filled in.
-3. Nothing is written outside the scratch directory and the cache of `java.py`; nothing is printed
-   but errors, on stderr.
+1. A process has one session at a time, and none if other code has started Spark. Memory and Java
+   options apply only when the JVM starts, so they would be ignored silently.
+2. With a local master, Spark's environment variables are ignored: another Spark version, a cluster's
+   configuration or another Python would cause obscure errors. With any other master they are the user's,
+   and only missing ones are set.
+3. Nothing is written outside the scratch directory and the cache of `java.py`. Only errors are printed,
+   on stderr.
 """
 
 import os
@@ -38,16 +37,16 @@ if TYPE_CHECKING:
 
 
 class SparkQueryError(RuntimeError):
-    """A query failed and nobody inside the session's block caught it; the message is Spark's."""
+    """A query failed, and the session's block did not catch the error. The message is Spark's."""
 
 
 _LOOPBACK: Final = "127.0.0.1"
 
 _EXIT_TIMEOUT_SECONDS: Final = 30.0
-"""A JVM told to end does so within a second or two; after this long it is killed."""
+"""A JVM normally exits within two seconds. After this long it is killed."""
 
 _SHORT_JOB_SETTINGS: Final = {
-    # To compile a query, or to plan it anew while it runs, costs more than a small query itself.
+    # Code generation and adaptive planning cost more than a small query itself.
     "spark.sql.codegen.wholeStage": "false",
     "spark.sql.codegen.factoryMode": "NO_CODEGEN",
     "spark.sql.adaptive.enabled": "false",
@@ -69,7 +68,7 @@ _FOREIGN_VARIABLES: Final = (
     "SPARK_SUBMIT_OPTS",
     "SPARK_TESTING",
 )
-"""What would make pyspark start another Spark, reach for a remote one, or write elsewhere."""
+"""These would make pyspark start another Spark, connect to a remote one, or write elsewhere."""
 
 
 @contextmanager
@@ -125,9 +124,9 @@ def session(
 
 
 def _pyspark_session_class() -> Any:
-    """The SparkSession of pyspark, once it is sure that a JVM of our own can be started."""
+    """Import pyspark's SparkSession, and check that this process has no JVM yet."""
     try:
-        # It takes a while to import and comes with an extra.
+        # Optional dependencies, and slow to import.
         import pandas  # noqa: F401, ICN001, PLC0415
         import pyarrow  # noqa: F401, ICN001, PLC0415
         from pyspark import SparkContext  # noqa: PLC0415
@@ -140,7 +139,7 @@ def _pyspark_session_class() -> Any:
 
 
 def missing_package(error: ImportError) -> SparkUnavailableError:
-    """What to say when a package of the extra is not there."""
+    """The error for a missing package of the extra `spark`."""
     return SparkUnavailableError(
         f"Spark needs the package {error.name}: `pip install '.[spark]'` in a checkout"
     )
@@ -149,7 +148,7 @@ def missing_package(error: ImportError) -> SparkUnavailableError:
 def _prepare(scratch: Path) -> None:
     for name in ("configuration", "local", "temporary", "warehouse"):
         (scratch / name).mkdir()
-    # Copied because Spark wants a directory, and the package may not be one.
+    # Spark needs a directory, and the package may be in a zip file.
     logging = files("raftq.spark").joinpath("log4j2.properties").read_bytes()
     (scratch / "configuration" / "log4j2.properties").write_bytes(logging)
 
@@ -178,11 +177,11 @@ def _configuration(
     shuffle_partitions: int | None,
     short_job: bool,
 ) -> dict[str, str]:
-    # Without performance data there is no file of it in /tmp to leave behind after a crash.
+    # Without performance data, a crash leaves no hsperfdata file in /tmp.
     java_options = [f"-Djava.io.tmpdir={shlex.quote(str(scratch / 'temporary'))}"]
     java_options.append("-XX:-UsePerfData")
     if short_job:
-        # The optimizing compiler and a parallel collector cost more than they give in seconds.
+        # The optimizing compiler and a parallel collector do not pay off in a job of seconds.
         java_options += ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
     configuration = {
         **(_SHORT_JOB_SETTINGS if short_job else {}),
@@ -221,7 +220,7 @@ def _merge(configuration: dict[str, str], settings: Mapping[str, str]) -> None:
 def _variables(
     *, java_home: Path, master: str, quiet: bool, scratch: Path
 ) -> dict[str, str | None]:
-    """The environment of the JVM, where it differs from ours; None takes a variable away."""
+    """How the JVM's environment differs from this process's. None removes a variable."""
     variables: dict[str, str | None] = {
         "JAVA_HOME": str(java_home),
         "PYSPARK_PYTHON": sys.executable,
@@ -233,18 +232,18 @@ def _variables(
     if is_local(master):
         return variables | dict.fromkeys(_FOREIGN_VARIABLES) | {"SPARK_LOCAL_IP": _LOOPBACK}
     given = {name: value for name in variables if (value := os.environ.get(name))}
-    # Java and the way to raftq are not for the user's cluster but for the driver in this process.
+    # JAVA_HOME and PYTHONPATH configure the driver in this process, not the user's cluster.
     return variables | given | {name: variables[name] for name in ("JAVA_HOME", "PYTHONPATH")}
 
 
 def python_path() -> str | None:
-    """PYTHONPATH with which Spark's Python workers find the raftq that runs here.
+    """The PYTHONPATH with which Spark's Python workers import the same raftq as this process.
 
-    They import it by name. From a checkout, this process may know it only by its own sys.path.
+    In a checkout, raftq may be only on this process's `sys.path`.
     """
     given = os.environ.get("PYTHONPATH")
     home = str(Path(str(files("raftq.spark"))).parent.parent)
-    # In front of the standard library, a directory of packages would hide parts of it.
+    # Ahead of the standard library, site-packages could shadow parts of it.
     if home in {sysconfig.get_path("purelib"), sysconfig.get_path("platlib")}:
         return given
     return os.pathsep.join(filter(None, [home, given]))
@@ -270,7 +269,7 @@ def _set_environment(variables: Mapping[str, str | None]) -> None:
 
 @contextmanager
 def _silence(*, quiet: bool) -> Iterator[None]:
-    """Keeps pyspark from printing, as a line of JSON, each exception that it raises as well."""
+    """Stop pyspark from also logging, as a line of JSON, each exception that it raises."""
     from pyspark.logger import PySparkLogger  # noqa: PLC0415
 
     logger = PySparkLogger.getLogger("SQLQueryContextLogger")
@@ -284,7 +283,7 @@ def _silence(*, quiet: bool) -> Iterator[None]:
 
 @contextmanager
 def _printable_errors() -> Iterator[None]:
-    """Exceptions of Spark ask the JVM for their text, and could not be printed when it is gone."""
+    """Copy the text of a Spark exception, because it cannot be printed after the JVM has exited."""
     from py4j.protocol import Py4JJavaError  # noqa: PLC0415
     from pyspark.errors.exceptions.captured import CapturedException  # noqa: PLC0415
 
@@ -295,13 +294,13 @@ def _printable_errors() -> Iterator[None]:
         try:
             text = f"{kind}: {error}"
         except Exception:
-            text = f"{kind}, and the JVM ended before it told more"
-        # Without its cause, which would be printed too; with the lines that led to it.
+            text = f"{kind}, and the JVM exited before its message could be read"
+        # Keep the traceback, but drop the cause, which cannot be printed either.
         raise SparkQueryError(text).with_traceback(error.__traceback__) from None
 
 
 def _stop() -> None:
-    """Stops Spark and its JVM, in whatever state a failed start or a dead JVM left them."""
+    """Stop Spark and its JVM, also after a failed start or a crash of the JVM."""
     # pyspark stops Spark but leaves its JVM running until this process ends, for a next session.
     # It has no public way to end the JVM and forget it, so its class attributes are used.
     from pyspark import SparkContext  # noqa: PLC0415
@@ -315,7 +314,7 @@ def _stop() -> None:
         if gateway is not None:
             gateway.shutdown()
     except Exception:  # noqa: S110
-        pass  # The JVM is gone or does not answer; it is ended below in either case.
+        pass  # The JVM is gone or does not respond. Either way it is stopped below.
     if gateway is not None:
         _end(gateway.proc)
     SparkContext._active_spark_context = None  # noqa: SLF001
@@ -327,7 +326,7 @@ def _stop() -> None:
 
 
 def _end(jvm: "subprocess.Popen[bytes]") -> None:
-    """Ends the JVM by closing its standard input, for which it waits; kills it if that fails."""
+    """Close the JVM's standard input, which makes it exit. Kill it if it does not."""
     assert jvm.stdin is not None, "pyspark starts its JVM with a pipe"
     try:
         jvm.stdin.close()
@@ -338,8 +337,8 @@ def _end(jvm: "subprocess.Popen[bytes]") -> None:
 
 
 def _undo_changes_of_pyspark(interrupt_handler: Any, scratch: Path) -> None:
-    # pyspark's handler of Ctrl-C would talk to the JVM that is gone. One that was not installed
-    # from Python cannot be put back from it.
+    # pyspark's SIGINT handler would call the JVM that has exited. The previous handler is None, and
+    # cannot be restored, if it was not installed from Python.
     in_main_thread = threading.current_thread() is threading.main_thread()
     if in_main_thread and interrupt_handler is not None:
         signal.signal(signal.SIGINT, interrupt_handler)

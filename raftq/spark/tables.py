@@ -1,28 +1,28 @@
-"""The tables of the data source: their columns, and why each is there.
+"""The tables of the data source, and their columns.
 
-    replicas   one row a replica: what its files hold, and what is wrong with them
-    entries    one row a log entry
-    batches    one row a stored publish: the header of its batch, and whether its bytes are right
-    messages   one row a message
-    events     one row for each thing that happened to a message
+    replicas   a row for each replica: what its files hold, and what is wrong with them
+    entries    a row for each log entry
+    batches    a row for each stored batch: its header, and whether its checksum verifies
+    messages   a row for each message
+    events     a row for each thing that happened to a message
 
 Rules:
 
-1. What is asked for is what is computed: Spark's Python readers know no column pruning, so the
+1. Only the requested columns are computed. Spark's Python readers have no column pruning, so the
    schema that the user gives is the projection. `schema_of(table, columns)` makes one.
-2. Unsigned 64-bit numbers (checksums, hashes, producers) have no Spark type. They keep their bits
-   and become BIGINT; `signed` does the same to a number from elsewhere.
-3. `marked` is false behind the commit mark: the entry is there, and was acknowledged or not.
-4. `digest` is the xxh3-64 of a batch's bodies, joined. A *run* are the neighbours of one partition in
-   one entry: what one acknowledgement may have covered. Ledgers name digests of such ranges.
-5. `batches` of an entry are its rows of the table of batches: both tables in one reading.
-6. What was released (`docs/STORAGE_FORMAT.md`, Compaction) is told, not guessed. A log that begins
-   behind entry `base_index` has no rows up to there. A batch whose body gave way to its digest is a
-   row with what its stamp says (queue, partition, base_offset, count) and `body_released`; what only
-   the body knew is null. It has no rows in `messages`.
-7. `error` is null but for `onError=row`, where it says why the rest of a row is missing.
-8. A move copies batches. `batches` and `messages` have only the `chosen` copy (`raftq.spark.logs.copies`),
-   unless `copies=all`; the `batches` of an entry are all of them.
+2. Spark has no unsigned 64-bit type. Checksums, hashes and producer ids keep their bits and become
+   BIGINT; `signed` converts other numbers the same way.
+3. `marked` is false past the commit mark: the entry is stored, but may not be committed.
+4. `digest` is the xxh3-64 of a batch's concatenated bodies. A *run* is the consecutive batches of one
+   partition in one entry, which one acknowledgement may cover. Ledgers record digests of such ranges.
+5. The column `batches` of an entry has its rows of the table `batches`, so one read gives both tables.
+6. Compacted data (`docs/STORAGE_FORMAT.md`, Compaction) is reported as such. A log that was truncated
+   at `base_index` has no rows up to there. A batch whose body was replaced by its digest has
+   `body_released` and the columns of its stamp (queue, partition, base_offset, count); the others are
+   null. It has no rows in `messages`.
+7. `error` is null unless `onError=row`, where it says why the rest of a row is missing.
+8. A move copies batches. `batches` and `messages` have only the `chosen` copy (see `logs.copies`),
+   unless `copies=all`. The column `batches` of an entry has all copies.
 """
 
 from collections.abc import Sequence
@@ -172,7 +172,7 @@ _ON_REQUEST: Final = frozenset(
     {"batches", "body", "body_hash", "digest", "headers", "run_count", "run_digest", "run_offset"}
     | _COPY.keys()
 )
-"""What costs a pass over the bodies, or a step of Python a message, is not given unasked."""
+"""Left out by default. Most of them cost a pass over the bodies, or Python work for each message."""
 
 TABLES: Final = tuple(_COLUMNS)
 
@@ -216,5 +216,5 @@ def arrow_schema(schema: StructType) -> pa.Schema:
 
 
 def signed(value: int) -> int:
-    """An unsigned 64-bit number as BIGINT has it."""
+    """An unsigned 64-bit number as the BIGINT with the same bits."""
     return value - (1 << 64) if value >> 63 else value

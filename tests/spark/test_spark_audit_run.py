@@ -94,7 +94,7 @@ def test_machine_finds_a_replica_whose_log_leads_elsewhere(tmp_path):
     answer = machine(plan([tmp_path]), entries_max=1_000, every=5)
     (finding,) = answer.findings
     assert (finding.node, finding.group) == (None, 1)
-    assert finding.detail.startswith("the machines differ at entry 25, or before: n1 has ")
+    assert finding.detail.startswith("the state machines differ at entry 25, or before: n1 has ")
 
 
 def test_machine_finds_a_state_that_depends_on_the_hash_seed(cluster, monkeypatch):
@@ -108,7 +108,7 @@ def test_machine_finds_a_state_that_depends_on_the_hash_seed(cluster, monkeypatc
     )
     monkeypatch.setattr(machine_audit, "REPLAY", ("-c", seeded))
     (finding,) = machine(plan([cluster]), entries_max=1_000).findings
-    assert "the machines differ at entry 33" in finding.detail
+    assert "the state machines differ at entry 33" in finding.detail
 
 
 @pytest.mark.slow

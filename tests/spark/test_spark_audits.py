@@ -144,9 +144,7 @@ def test_integrity_finds_an_entry_that_follows_another_one_than_is_before_it(spa
     write_replica(tmp_path / "n1", spliced)
     tables = Tables(spark, tmp_path)
     violations, _ = told(integrity(tables.replicas, tables.entries, tables.batches))
-    assert [detail for *_, detail in violations] == [
-        "entry 4: its chain value does not follow from its bytes"
-    ]
+    assert [detail for *_, detail in violations] == ["entry 4: its hash chain does not verify"]
 
 
 # --- Offsets ---------------------------------------------------------------------------------------
@@ -254,7 +252,7 @@ def test_replicas_tells_where_a_majority_was_given_up(spark, tmp_path):
     tables = Tables(spark, tmp_path)
     violations, notes = told(replicas(tables.replicas, tables.entries))
     assert violations == []
-    assert notes[0][-1].startswith("the majority was given up behind entry 7,")
+    assert notes[0][-1].startswith("the group lost its majority after entry 7,")
     assert len(notes) == 1
 
 
@@ -365,7 +363,7 @@ def test_order_finds_a_key_whose_messages_changed_places(spark, tmp_path):
     write_cluster(tmp_path, author, nodes=1)
     tables = Tables(spark, tmp_path)
     assert suspicions(tables.batches).count() == 1
-    detail = "sequence 2 of producer 5, epoch 0, comes behind 4, epoch 0, of the same key"
+    detail = "sequence 2 of producer 5, epoch 0, is stored after 4, epoch 0, of the same key"
     assert told(tables.order()) == ([("n1", 0, 4, detail)], [])
 
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.spark import java
-from raftq.spark.java import JavaRuntime, SparkUnavailableError, build_home_of_links, find_java
+from raftq.spark.java import JavaRuntime, SparkUnavailableError, build_wrapper_home, find_java
 
 SETTINGS = """\
 Property settings:
@@ -157,8 +157,8 @@ def test_what_does_not_answer_is_skipped(monkeypatch, tmp_path):
     message = str(raised.value)
     assert "JAVA_HOME" in message
     assert "cannot be run: No such file or directory" in message
-    assert "told no version (exit status 3)" in message
-    assert "gave no version within 0 s" in message
+    assert "printed no version (exit status 3)" in message
+    assert "printed no version within 0 s" in message
 
 
 def test_without_any_java_the_error_says_what_to_do():
@@ -170,7 +170,7 @@ def test_without_any_java_the_error_says_what_to_do():
 def test_home_of_links_drops_only_what_java_refuses(tmp_path, version, left):
     """The others arrive as they were given, also from a path that a shell would take apart."""
     real = fake_java(tmp_path / "a 'quoted' $HOME", version)
-    home = build_home_of_links(runtime_of(real, version), tmp_path / "cache")
+    home = build_wrapper_home(runtime_of(real, version), tmp_path / "cache")
     given = ["-cp", "a b:*", VECTOR, SECURITY, "", "--add-modules=java.se", 'x"y', "$HOME"]
     command = [home / "bin" / "java", *given]
     seen = subprocess.run(command, capture_output=True, text=True, check=True)
@@ -184,11 +184,11 @@ def test_home_of_links_is_built_once_and_told_apart(tmp_path):
     cache = tmp_path / "cache"
     first = runtime_of(fake_java(tmp_path / "first", "17.0.1"))
     second = runtime_of(fake_java(tmp_path / "second", "17.0.1"))
-    home = build_home_of_links(first, cache)
+    home = build_wrapper_home(first, cache)
     built = (home / "bin" / "java").stat().st_ino
-    assert build_home_of_links(first, cache) == home
+    assert build_wrapper_home(first, cache) == home
     assert (home / "bin" / "java").stat().st_ino == built
-    assert build_home_of_links(second, cache) != home
+    assert build_wrapper_home(second, cache) != home
     assert len(list(cache.iterdir())) == 2
 
 
@@ -196,7 +196,7 @@ def test_home_of_links_is_built_once_and_told_apart(tmp_path):
 def test_damaged_home_of_links_is_replaced(tmp_path, damage):
     cache = tmp_path / "cache"
     runtime = runtime_of(fake_java(tmp_path / "real", "17.0.1"))
-    script = build_home_of_links(runtime, cache) / "bin" / "java"
+    script = build_wrapper_home(runtime, cache) / "bin" / "java"
     whole = script.read_text()
     if damage == "missing":
         script.unlink()
@@ -204,7 +204,7 @@ def test_damaged_home_of_links_is_replaced(tmp_path, damage):
         script.write_text("#!/bin/sh\n")
     else:
         script.chmod(0o644)
-    home = build_home_of_links(runtime, cache)
+    home = build_wrapper_home(runtime, cache)
     assert script.read_text() == whole
     assert os.access(script, os.X_OK)
     assert list(cache.iterdir()) == [home]
@@ -214,7 +214,7 @@ def test_many_may_build_the_same_home_at_once(tmp_path):
     cache = tmp_path / "cache"
     runtime = runtime_of(fake_java(tmp_path / "real", "17.0.1"))
     with ThreadPoolExecutor(8) as pool:
-        homes = set(pool.map(lambda _: build_home_of_links(runtime, cache), range(64)))
+        homes = set(pool.map(lambda _: build_wrapper_home(runtime, cache), range(64)))
     assert list(cache.iterdir()) == list(homes)
 
 

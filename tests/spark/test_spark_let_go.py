@@ -171,7 +171,7 @@ def test_a_snapshot_that_is_not_what_the_log_leads_to_is_found(leader, tmp_path,
     monkeypatch.setattr(leader, "snapshots", wrong)
     Replica(tmp_path / "n2", leader).pack().end()
     answer = machine(plan([tmp_path]), entries_max=99, every=100)
-    assert "the machines differ at entry 47, or before" in " ".join(map(str, answer.findings))
+    assert "the state machines differ at entry 47, or before" in " ".join(map(str, answer.findings))
 
 
 def test_an_entry_without_its_bodies_is_never_replayed(cluster):
@@ -186,7 +186,7 @@ def test_without_a_snapshot_it_is_said_that_nothing_can_be_replayed(copy):
         path.unlink()
     found = [each for each in machine(plan([copy]), entries_max=99).findings if not each.is_note]
     assert [(finding.node, finding.group) for finding in found] == [("n2", 1)]
-    assert "cannot be replayed: history begins at entry 25, and there is no sound" in str(found[0])
+    assert "cannot be replayed: history begins at entry 25, and no valid snapshot" in str(found[0])
     for path in (*snapshots(copy, "n1"), *snapshots(copy, "n3")):
         path.unlink()
     history = read_history(plan([copy]))
@@ -203,8 +203,8 @@ def test_what_is_gone_was_settled_and_released(cluster):
     findings, messages, figures = released(read_history(plan([cluster])))
     assert all(finding.is_note for finding in findings)
     gone = {finding.node: finding.detail for finding in findings}
-    assert gone["n1"] == f"the bodies of {22 * COUNT} messages behind that were released"
-    assert gone["n2"].startswith("history begins at entry 25: what lies before, with what was wri")
+    assert gone["n1"] == f"the bodies of {22 * COUNT} messages were compacted"
+    assert gone["n2"].startswith("history begins at entry 25: earlier entries, written up to ")
     assert "n3" not in gone
     assert figures == {"replicas": 2, "entries_released": RELEASED}
     assert messages > 22 * COUNT
@@ -226,7 +226,7 @@ def test_entries_that_are_gone_without_a_command_are_found(tmp_path):
     Replica(tmp_path / "n1", leader).release(20, leader.chain_at(20)).end()
     findings, *_ = released(read_history(plan([tmp_path])))
     assert [str(finding) for finding in findings if not finding.is_note] == [
-        "node n1, group 1: has let go of entries up to 20, but they are released up to 0 only"
+        "node n1, group 1: has truncated entries up to 20, but that was authorized only up to 0"
     ]
 
 
@@ -361,7 +361,7 @@ def test_a_log_that_begins_behind_another_history_is_found(spark, copy, leader, 
     )
     violations, _ = told(replicas(wrong, tables.entries))
     assert violations == [
-        ("n2", 0, 0, "begins behind entry 24 with another chain value than n1, n3 has there")
+        ("n2", 0, 0, "starts after entry 24 with a different chain value than n1, n3 has there")
     ]
 
 
@@ -408,4 +408,6 @@ def test_the_verdict_says_how_far_history_goes(spark, cluster, leader, tmp_path)
     assert counted["duplicates"]["without_body"] > 22 * COUNT
     assert counted["acknowledged"]["present"] == 48 * COUNT, "n3 still has everything"
     (note,) = report.audits[4].findings
-    assert note.detail.startswith("judged as far as it is held: history begins at entry 25 on n2; ")
+    assert note.detail.startswith(
+        "checked only in the retained history: history begins at entry 25 on n2; "
+    )

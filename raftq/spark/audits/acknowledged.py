@@ -1,26 +1,26 @@
-"""Where is every message that a client was told is safe?
+"""Checks that every acknowledged message is in the log, or was settled before it was compacted.
 
-Each acknowledged message has one of four outcomes:
+The log is compared with the clients' ledgers. There are four outcomes:
 
-    present    in the log, in the very entry that was acknowledged (its chain value says so); it may
-               lie behind the commit mark, which the newest do when nodes were killed
-    released   settled, and its body gone: either its batch is in the very entry that was acknowledged,
-               proved by its chain value, with a digest in the place of its body; or the entry is held
-               nowhere, and the machine says that it was released by a command, the message settled
-    missing    nowhere, or not in the entry that was named, or with another body, or at an offset that
-               another sender was told, too: a broken promise
-    phantom    the other way around: in the log, by a producer of the ledger (by anybody, on a queue
-               of the ledger, where it names no producers), and not in the ledger
+    present    The message is in the acknowledged entry, which the chain value identifies. The entry may
+               be past the commit mark, as the newest are when nodes were killed.
+    released   The message was settled and its body compacted. Either the acknowledged entry has a digest
+               in place of the body, or no replica has the entry and the state machine confirms that a
+               command truncated it after the message was settled.
+    missing    The message is absent, is in another entry, has another body, or has an offset that was
+               also acknowledged to another sender. This is a violation.
+    phantom    The message is in the log and not in the ledger, although its producer is. If the ledger
+               names no producers for a queue, every message of that queue counts.
 
-The ledger has a digest of the bodies, the log one of the whole batch: these cannot be compared. But the
-chain value that was acknowledged covers the batch, so a batch that was released is what was sent.
+The ledger has a digest of the bodies and the log has one of the whole batch, so they cannot be compared.
+But the acknowledged chain value covers the batch, which proves that a compacted batch is what was sent.
 
 A receipt names the entry in the group that had the partition then. If that entry or its body is gone, the
 imported copy is compared with the ledger. A retry after a move gets a receipt that names the entry in which
 the new group loaded the partition's state.
 
-A message whose sender never learned its fate is in the log or not, and in no ledger. So a phantom is
-a violation only when the ledger is said to be complete: when all that was sent was acknowledged.
+A send with an unknown outcome may be in the log, and is in no ledger. So a phantom is a violation only
+if the user declares the ledger complete, meaning that every send was acknowledged.
 """
 
 from typing import Final, NamedTuple
@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import QueryResult, findings, joined, summary
+from raftq.spark.audits.query_result import QueryResult, findings, joined, summary
 
 NAME: Final = "acknowledged"
 
@@ -36,12 +36,12 @@ _ROW: Final = ("queue", "partition", "index", "row_chain", "row_offset", "row_co
 
 
 class Compaction(NamedTuple):
-    """What tells which entries are gone, and that they were released."""
+    """Tells which entries were truncated, and that a command allowed it."""
 
     bounds: DataFrame
     """One row for each partition of a group: `raftq.spark.audits.history.CompactionBound`."""
     entries: DataFrame
-    """What is held; needed of it: group, index, chain."""
+    """The stored entries, with the columns group, index and chain."""
 
 
 def acknowledged(
@@ -52,13 +52,13 @@ def acknowledged(
     loads: DataFrame | None = None,
     is_complete: bool = False,
 ) -> QueryResult:
-    """Needs of batches: node, group, queue, partition, index, base_offset, count, producer, chain,
-    chain_ok, checksum_ok, body_released, digest, run_offset, run_count, run_digest, marked, imported,
-    chosen. Without `compaction` no entry is known to be released. `loads` is None if nothing has moved;
-    else it has the queue, partition, index and chain of the entries that loaded a moved state.
+    """`batches` needs the columns node, group, queue, partition, index, base_offset, count, producer,
+    chain, chain_ok, checksum_ok, body_released, digest, run_offset, run_count, run_digest, marked,
+    imported and chosen. Without `compaction`, no entry counts as truncated. `loads` has the queue,
+    partition, index and chain of the entries that loaded a moved state; it is None if nothing has moved.
     """
-    log = _held(batches)
-    # What is noted twice was acknowledged once, and must not count for what is missing beside it.
+    log = _stored_batches(batches)
+    # A row that was recorded twice must not be counted twice, or it could hide a missing message.
     rows = ledger.dropDuplicates().withColumnsRenamed(
         {
             "base_offset": "row_offset",
@@ -68,20 +68,23 @@ def acknowledged(
             "group": "row_group",
         }
     )
-    told, originals = _with_release(rows, compaction), log.where("not imported")
+    acked, originals = _with_release(rows, compaction), log.where("not imported")
     if loads is None:
-        outcomes = _outcomes(told.withColumn("copy_digest", F.lit(None).cast("bigint")), log)
-        told = rows
+        outcomes = _outcomes(acked.withColumn("copy_digest", F.lit(None).cast("bigint")), log)
+        acked = rows
     else:
-        told = _redirected(told, log, loads)
-        outcomes = _outcomes(_with_copy(told, log), log)
-        told = _of_originals(told, originals)
+        acked = _redirected(acked, log, loads)
+        outcomes = _outcomes(_with_copy(acked, log), log)
+        acked = _of_originals(acked, originals)
     queues = _queues_without_producers(rows)
     found = joined(
         _missing(outcomes),
-        _told_twice(rows),
-        _phantoms(_strangers(told, _theirs(rows, originals, queues)), is_complete=is_complete),
-        _nameless(_strangers(told, _without_producer(rows, originals, queues))),
+        _acknowledged_twice(rows),
+        _phantoms(
+            _unrecorded(acked, _of_known_producers(rows, originals, queues)),
+            is_complete=is_complete,
+        ),
+        _of_unknown_producers(_unrecorded(acked, _without_producer(rows, originals, queues))),
     )
     messages = F.col("row_count")
     present = F.least("covered", "row_count")
@@ -98,14 +101,14 @@ def acknowledged(
     return QueryResult(found, figures)
 
 
-def _held(batches: DataFrame) -> DataFrame:
-    """What any replica holds, once; with its body if any has it."""
-    # Without its body a batch is known by its entry alone: that must be proved.
-    is_sound = F.when(F.col("body_released"), F.col("chain_ok")).otherwise(F.col("checksum_ok"))
+def _stored_batches(batches: DataFrame) -> DataFrame:
+    """Each batch that some replica stores, once. It has its body if any replica has that."""
+    # A compacted batch has no checksum, so its entry's chain value must verify instead.
+    is_valid = F.when(F.col("body_released"), F.col("chain_ok")).otherwise(F.col("checksum_ok"))
     run = F.max_by(F.struct(*_RUN), "run_count").alias("run")
     held = (
         batches.where("base_offset is not null")
-        .where(F.coalesce(is_sound, ~F.col("body_released")))
+        .where(F.coalesce(is_valid, ~F.col("body_released")))
         .groupBy(*_BATCH)
         .agg(
             F.max("producer").alias("producer"),
@@ -125,7 +128,7 @@ _RUN: Final = ("run_offset", "run_count", "run_digest")
 
 
 def _with_release(rows: DataFrame, compaction: Compaction | None) -> DataFrame:
-    """The ledger's rows, with whether their entry is held nowhere and was released, all settled."""
+    """The ledger's rows, with `is_released`: the entry was truncated everywhere after it was settled."""
     if compaction is None:
         return rows.withColumn("is_released", F.expr("false"))
     bounds = compaction.bounds.dropDuplicates(["group", "queue", "partition"]).select(
@@ -203,33 +206,33 @@ def _of_originals(rows: DataFrame, originals: DataFrame) -> DataFrame:
 
 
 def _shared() -> Column:
-    """How many messages a ledger row and a batch have in common; 0 where there is only one."""
+    """How many messages a ledger row and a batch have in common; 0 if either is null."""
     end = F.least(F.col("row_offset") + F.col("row_count"), F.col("base_offset") + F.col("count"))
     common = F.greatest(end - F.greatest("row_offset", "base_offset"), F.lit(0))
-    # Nulls are not the least or the greatest, but ignored.
+    # `least` and `greatest` ignore nulls.
     both = F.col("row_offset").isNotNull() & F.col("base_offset").isNotNull()
     return F.when(both, common).otherwise(F.lit(0))
 
 
 def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
     """The ledger's rows, with how much of each is in the log, and what is wrong."""
-    is_it = (F.col("chain") == F.col("row_chain")) & (F.col("shared") > 0)
+    is_match = (F.col("chain") == F.col("row_chain")) & (F.col("shared") > 0)
     batch_agrees = _digest_of("base_offset", "count", "digest")
     run_agrees = _digest_of("run_offset", "run_count", "run_digest")
     agrees = F.coalesce(run_agrees, batch_agrees)
     pairs = rows.join(log, ["queue", "partition", "index"], "left").withColumn("shared", _shared())
-    has_body = is_it & ~F.col("body_released")
-    judged = pairs.groupBy(*_ROW).agg(
+    has_body = is_match & ~F.col("body_released")
+    totals = pairs.groupBy(*_ROW).agg(
         F.greatest(
             F.sum(F.when(has_body, F.col("shared")).otherwise(0)),
             F.max(F.when(F.col("copy_digest").isNotNull(), F.col("row_count"))),
         ).alias("covered"),
         F.min(F.col("copy_digest") == F.col("row_digest")).alias("copy_agrees"),
-        F.sum(F.when(is_it, F.col("shared")).otherwise(0)).alias("known"),
+        F.sum(F.when(is_match, F.col("shared")).otherwise(0)).alias("known"),
         F.max("is_released").alias("is_released"),
         F.sum("shared").alias("elsewhere"),
-        F.min(F.when(is_it, F.col("marked"))).alias("is_marked"),
-        F.min(F.when(is_it, agrees)).alias("agrees"),
+        F.min(F.when(is_match, F.col("marked"))).alias("is_marked"),
+        F.min(F.when(is_match, agrees)).alias("agrees"),
         F.max("group").alias("group"),
         F.max("row_group").alias("row_group"),
     )
@@ -246,13 +249,13 @@ def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
         )
         .otherwise(F.format_string("%d are there", F.col("known")))
     )
-    return judged.withColumn("problem", problem).withColumn(
+    return totals.withColumn("problem", problem).withColumn(
         "is_compared", F.coalesce("agrees", "copy_agrees").isNotNull()
     )
 
 
 def _digest_of(offset: str, count: str, digest: str) -> Column:
-    """Whether a digest of the log is the row's; null where it is of another range, or not noted."""
+    """Whether a digest in the log equals the row's; null if it covers another range or the row has none."""
     same_range = (F.col(offset) == F.col("row_offset")) & (F.col(count) == F.col("row_count"))
     return F.when(same_range, F.col(digest) == F.col("row_digest"))
 
@@ -270,8 +273,8 @@ def _missing(outcomes: DataFrame) -> DataFrame:
     return findings(lost.withColumnRenamed("row_offset", "offset"), NAME, detail)
 
 
-def _told_twice(rows: DataFrame) -> DataFrame:
-    """Rows that share an offset with one before them: of two messages, one is in the log."""
+def _acknowledged_twice(rows: DataFrame) -> DataFrame:
+    """Rows that share an offset with an earlier row. Only one of the two messages can be in the log."""
     before = Window.partitionBy("queue", "partition").orderBy("row_offset", "row_count")
     end = F.max(F.col("row_offset") + F.col("row_count")).over(
         before.rowsBetween(Window.unboundedPreceding, -1)
@@ -291,8 +294,8 @@ def _queues_without_producers(rows: DataFrame) -> DataFrame:
     return by_queue.where("highest = 0 and lowest = 0").select("queue")
 
 
-def _theirs(rows: DataFrame, log: DataFrame, queues: DataFrame) -> DataFrame:
-    """Batches of the ledger's producers, and of anybody on the queues where it names none."""
+def _of_known_producers(rows: DataFrame, log: DataFrame, queues: DataFrame) -> DataFrame:
+    """The batches of the ledger's producers, and all batches of the queues for which it names none."""
     producers = rows.where("producer != 0").select("producer").distinct()
     return joined(
         log.join(F.broadcast(producers), "producer", "left_semi").select(log.columns),
@@ -301,17 +304,17 @@ def _theirs(rows: DataFrame, log: DataFrame, queues: DataFrame) -> DataFrame:
 
 
 def _without_producer(rows: DataFrame, log: DataFrame, queues: DataFrame) -> DataFrame:
-    """Batches on the ledger's other queues of which nobody can say any more whose they are."""
+    """The batches on the ledger's other queues whose producer is unknown, because they were compacted."""
     others = rows.select("queue").distinct().join(queues, "queue", "left_anti")
-    nameless = log.where("body_released and producer is null")
-    return nameless.join(F.broadcast(others), "queue", "left_semi").select(log.columns)
+    unknown = log.where("body_released and producer is null")
+    return unknown.join(F.broadcast(others), "queue", "left_semi").select(log.columns)
 
 
-def _strangers(rows: DataFrame, theirs: DataFrame) -> DataFrame:
-    """Those of the batches with messages that are in no row."""
-    theirs = theirs.select(*_BATCH, "producer").distinct()
+def _unrecorded(rows: DataFrame, batches: DataFrame) -> DataFrame:
+    """The batches that have messages which no ledger row covers."""
+    batches = batches.select(*_BATCH, "producer").distinct()
     ranges = rows.select("queue", "partition", "index", "row_offset", "row_count")
-    pairs = theirs.join(ranges, ["queue", "partition", "index"], "left").withColumn(
+    pairs = batches.join(ranges, ["queue", "partition", "index"], "left").withColumn(
         "shared", _shared()
     )
     return (
@@ -322,7 +325,7 @@ def _strangers(rows: DataFrame, theirs: DataFrame) -> DataFrame:
     )
 
 
-def _phantoms(strangers: DataFrame, *, is_complete: bool) -> DataFrame:
+def _phantoms(unrecorded: DataFrame, *, is_complete: bool) -> DataFrame:
     if is_complete:
         detail = F.format_string(
             "phantom: %d of %d messages of producer %d in entry %d were never acknowledged",
@@ -331,25 +334,25 @@ def _phantoms(strangers: DataFrame, *, is_complete: bool) -> DataFrame:
             F.col("producer"),
             F.col("index"),
         )
-        return findings(strangers.withColumnRenamed("base_offset", "offset"), NAME, detail)
+        return findings(unrecorded.withColumnRenamed("base_offset", "offset"), NAME, detail)
     return _counted(
-        strangers,
+        unrecorded,
         "%d messages are in the log without being in the ledger, the first here: they were sent "
         "later, never acknowledged, or recorded elsewhere",
     )
 
 
-def _nameless(strangers: DataFrame) -> DataFrame:
+def _of_unknown_producers(unrecorded: DataFrame) -> DataFrame:
     return _counted(
-        strangers,
-        "%d messages whose bodies were released are in no row of the ledger, the first here: it is not "
-        "known any more who sent them",
+        unrecorded,
+        "%d compacted messages are in no row of the ledger, the first here: their producer is no "
+        "longer known",
     )
 
 
-def _counted(strangers: DataFrame, text: str) -> DataFrame:
-    """One note a partition."""
-    by_partition = strangers.groupBy("group", "queue", "partition").agg(
+def _counted(unrecorded: DataFrame, text: str) -> DataFrame:
+    """One note for each partition."""
+    by_partition = unrecorded.groupBy("group", "queue", "partition").agg(
         F.sum("unknown").alias("unknown"), F.min("base_offset").alias("offset")
     )
     return findings(by_partition, NAME, F.format_string(text, F.col("unknown")), is_note=True)

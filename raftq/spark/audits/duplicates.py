@@ -1,9 +1,9 @@
-"""Is a producer's message in the log twice?
+"""Checks that no message of a producer is in the log twice.
 
-A producer numbers its messages in each partition. Two batches of one epoch whose numbers overlap and
-whose offsets differ hold the same message twice: a retry was taken for something new. Batches that
-were published without a producer have no numbers, and nothing can be said of them; nor of those whose
-bodies were released, for the numbers were in there: the figure `without_body` counts their messages.
+A producer numbers its messages in each partition. If two batches of one epoch have overlapping sequence
+numbers and different offsets, a retry was stored as a new batch. Batches without a producer have no
+sequence numbers, and compacted batches have lost theirs, so neither can be checked. The figure
+`without_body` counts the compacted messages.
 
 Each arrival of a partition is checked by itself, together with the batches that it imported.
 """
@@ -13,17 +13,17 @@ from typing import Final
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import QueryResult, findings, numbered_summary
+from raftq.spark.audits.query_result import QueryResult, findings, numbered_summary
 
 NAME: Final = "duplicates"
 
 
 def duplicates(batches: DataFrame) -> QueryResult:
-    """Needs of batches: node, group, queue, partition, base_offset, count, producer, epoch, sequence,
-    body_released, arrival.
+    """`batches` needs the columns node, group, queue, partition, base_offset, count, producer, epoch,
+    sequence, body_released and arrival.
     """
     numbered = batches.where("producer != 0 and base_offset is not null")
-    # By node, for replicas that have diverged are another audit's finding.
+    # By node, because the audit `replicas` reports replicas that have diverged.
     before = (
         Window.partitionBy("node", "group", "queue", "partition", "arrival", "producer", "epoch")
         .orderBy("sequence", "base_offset")

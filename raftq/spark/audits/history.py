@@ -1,15 +1,14 @@
-"""What the logs have let go of, and what their machines say of it.
+"""Finds what compaction has removed from the logs, and checks with a state machine that it was allowed.
 
-Theory of operation. A log may begin behind a released entry, and bodies of settled batches may have
-given way to their digests. That is right only if a command in the log has released it, or if it was
-settled: the machine knows. So of each group that has let go of something one replica is replayed, from
-its newest snapshot up to the commit mark: a machine that has come so far judges all replicas of the
-group, because what is settled and released stays so.
+Compaction truncates the start of a log, and replaces the bodies of batches with their digests. Truncation
+must be authorized by a RELEASE command, and a body may go only when its messages are settled. To check
+both, one replica of each compacted group is replayed from its newest snapshot to the commit mark. That
+state is valid for all replicas of the group, because neither a release nor a settlement is ever undone.
 
-A replica lets go of what its own machine has applied, and the mark of the newest commit comes with the
-next unit. So what is not proved at the mark is looked at again at the end of the log.
+A replica compacts what it has applied, but records a commit only with its next write. So whatever fails
+the check at the commit mark is checked again at the end of the log.
 
-Nothing here knows Spark.
+This module does not import Spark.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -36,28 +35,28 @@ _finding = partial(Finding.about, AUDIT)
 
 
 class LogStart(NamedTuple):
-    """Where the history of one replica begins, and how much behind that has no body any more."""
+    """Where one replica's log starts, and how many later messages have lost their body."""
 
     node: str
     group: int
     first_index: int
     until: str | None
-    """When the last entry before was written; None: not known, or nothing is gone."""
+    """When the last truncated entry was written; None if that is unknown or nothing was truncated."""
     is_released: bool
-    """It was let go of. Otherwise the replica began with a snapshot of another one."""
+    """The replica truncated its log. Otherwise it started from a snapshot of another replica."""
     bodies_released: int
     """Messages of which only offsets are known."""
 
     def __str__(self) -> str:
         parts = []
         if self.first_index > 1:
-            until = f", with what was written up to {self.until}," if self.until else ""
-            how = "was released" if self.is_released else "was in a snapshot that it began with"
+            until = f", written up to {self.until}," if self.until else ""
+            how = "were compacted" if self.is_released else "were received as a snapshot"
             parts.append(
-                f"history begins at entry {self.first_index}: what lies before{until} {how}"
+                f"history begins at entry {self.first_index}: earlier entries{until} {how}"
             )
         if self.bodies_released:
-            parts.append(f"the bodies of {self.bodies_released} messages behind that were released")
+            parts.append(f"the bodies of {self.bodies_released} messages were compacted")
         return "; ".join(parts)
 
     def to_map(self) -> dict[str, Any]:
@@ -70,8 +69,8 @@ class LogStart(NamedTuple):
 
 
 class CompactionBound(NamedTuple):
-    """Of one partition: the messages in entries up to `released_index` are those below `released`, and
-    all of them are settled. `released` is EVERYTHING if the partition was dropped, or has moved since.
+    """For one partition: the entries up to `released_index` held exactly the offsets below `released`,
+    and all of those are settled. `released` is EVERYTHING if the partition was dropped, or has moved since.
     """
 
     group: int
@@ -92,7 +91,7 @@ class GroupHistory(NamedTuple):
 def _bounds(
     group: int, machine: QueueMachine, partitions: Partitions
 ) -> tuple[CompactionBound, ...]:
-    """Of the group's partitions, and of those among `partitions` that were dropped or have left."""
+    """For the group's partitions, and for those among `partitions` that were dropped or have left."""
     through = machine.released[0]
     found = []
     for kept in machine.kept():
@@ -107,12 +106,12 @@ def _bounds(
 
 
 class CompactionHistory(NamedTuple):
-    """Of all replicas and groups that have let go of something; empty when none has."""
+    """Covers every compacted replica and group; empty if nothing was compacted."""
 
     beginnings: tuple[LogStart, ...]
     groups: tuple[GroupHistory, ...]
     checked: int
-    """Messages whose bodies are gone, on all replicas together, and whether they were settled."""
+    """The compacted messages that were checked, summed over all replicas."""
 
     @property
     def bounds(self) -> list[CompactionBound]:
@@ -133,7 +132,7 @@ class CompactionHistory(NamedTuple):
         ]
 
     def limits(self, audit: str) -> list[Finding]:
-        """What an audit must say of what it cannot see: one note a group."""
+        """One note for each group, which says what `audit` could not check."""
         return [
             _limit(audit, [found for found in self.beginnings if found.group == group])
             for group in sorted({found.group for found in self.beginnings})
@@ -154,8 +153,8 @@ def _limit(audit: str, begun: list[LogStart]) -> Finding:
         parts.append(f"history begins {', '.join(late)}")
     most = max(found.bodies_released for found in begun)
     if most:
-        parts.append(f"the bodies of up to {most} messages on a node were released")
-    detail = f"judged as far as it is held: {'; '.join(parts)}"
+        parts.append(f"the bodies of up to {most} messages on a node were compacted")
+    detail = f"checked only in the retained history: {'; '.join(parts)}"
     return _finding(None, begun[0].group, detail, is_note=True)._replace(audit=audit)
 
 
@@ -181,13 +180,13 @@ def _examine(
     members: list[Planned], partitions: Partitions
 ) -> tuple[list[LogStart], GroupHistory | None]:
     gone = {one.node: list(_stamps_without_body(one)) for one in members}
-    begun = [_beginning(one, gone[one.node]) for one in members]
+    begun = [_log_start(one, gone[one.node]) for one in members]
     shorter = [found for found in begun if found.first_index > 1 or found.bodies_released]
-    return shorter, _judged(members, gone, partitions) if shorter else None
+    return shorter, _verify_group(members, gone, partitions) if shorter else None
 
 
 def _stamps_without_body(one: Planned) -> Iterator[tuple[int, Stamp]]:
-    """(index, stamp) of the batches of a replica whose bodies are gone."""
+    """(index, stamp) of each of a replica's compacted batches."""
     for live in one.replica.ranges:
         if live.not_whole:
             chunk = SegmentChunk(one.node, one.group, one.directory, live, one.marked_through)
@@ -197,26 +196,26 @@ def _stamps_without_body(one: Planned) -> Iterator[tuple[int, Stamp]]:
                         yield row.index, batch.stamp
 
 
-def _beginning(one: Planned, gone: list[tuple[int, Stamp]]) -> LogStart:
+def _log_start(one: Planned, gone: list[tuple[int, Stamp]]) -> LogStart:
     base = one.replica.base
     return LogStart(
         node=one.node,
         group=one.group,
         first_index=one.replica.first_index,
-        until=_moment(base.log_time) if base.index and base.log_time else None,
+        until=_timestamp(base.log_time) if base.index and base.log_time else None,
         is_released=bool(base.index) and one.replica.released == base.index,
         bodies_released=sum(stamp.count for _, stamp in gone),
     )
 
 
-def _moment(micros: int) -> str:
+def _timestamp(micros: int) -> str:
     return datetime.fromtimestamp(micros / 1_000_000, UTC).isoformat(timespec="seconds")
 
 
-def _judged(
+def _verify_group(
     members: list[Planned], gone: dict[str, list[tuple[int, Stamp]]], partitions: Partitions
 ) -> GroupHistory:
-    """The first replica that can be replayed is judge over all; the one that knows most is asked first."""
+    """Verify all replicas with the first that can be replayed, trying the highest commit mark first."""
     group = members[0].group
     problems: list[Finding] = []
     for one in sorted(members, key=lambda one: one.marked_through, reverse=True):
@@ -225,7 +224,7 @@ def _judged(
             problems.append(_finding(one.node, group, NO_START.format(one.replica.first_index)))
             continue
         try:
-            return _asked(one, begins[-1], members, gone, partitions)
+            return _verify_with(one, begins[-1], members, gone, partitions)
         except (Busy, FileNotFoundError):
             raise
         except Exception as error:
@@ -234,8 +233,8 @@ def _judged(
 
 
 NO_START: Final = (
-    "history begins at entry {}, and there is no sound snapshot at or behind what was let go of: "
-    "no machine can be made that says whether it was released"
+    "history begins at entry {}, and no valid snapshot covers what was compacted, so the "
+    "compaction cannot be verified"
 )
 
 
@@ -243,14 +242,14 @@ def _end(one: Planned) -> int:
     return max(one.marked_through, one.replica.last_index)
 
 
-def _asked(
+def _verify_with(
     one: Planned,
     start: int,
     members: list[Planned],
     gone: dict[str, list[tuple[int, Stamp]]],
     partitions: Partitions,
 ) -> GroupHistory:
-    """Judged by the machine of one replica, at its mark or, if need be, at its end."""
+    """Verify with the state of one replica at its commit mark, and after a failure at its last entry."""
     mark = max(start, min(one.marked_through, one.replica.last_index))
     end = max(mark, one.replica.last_index)
     found: list[Finding] = []
@@ -259,7 +258,7 @@ def _asked(
             found = [
                 finding
                 for member in members
-                for finding in _judge(machine, member, gone[member.node])
+                for finding in _unauthorized(machine, member, gone[member.node])
             ]
             if not found or index == end:
                 return GroupHistory(
@@ -268,16 +267,20 @@ def _asked(
     raise AssertionError("states end at their stop, or raise")
 
 
-def _judge(machine: QueueMachine, one: Planned, gone: list[tuple[int, Stamp]]) -> Iterator[Finding]:
-    """What a replica has let go of without being allowed to."""
+def _unauthorized(
+    machine: QueueMachine, one: Planned, gone: list[tuple[int, Stamp]]
+) -> Iterator[Finding]:
+    """A finding for everything that a replica has compacted without being allowed to."""
     through, chain = machine.released
     base = one.replica.released
     if base > through:
-        detail = f"has let go of entries up to {base}, but they are released up to {through} only"
+        detail = f"has truncated entries up to {base}, but that was authorized only up to {through}"
         yield _finding(one.node, one.group, detail)
     held = Chains(one.directory, one.replica).at(through) if through else None
     if held is not None and held != chain and through <= one.marked_through:
-        detail = f"the release of entries up to {through} names another chain value than is there"
+        detail = (
+            f"the release of entries up to {through} names a different chain value than the log has"
+        )
         yield _finding(one.node, one.group, detail)
     needed: dict[tuple[QueueId, Partition], list[Stamp]] = {}
     for _, stamp in gone:

@@ -1,11 +1,10 @@
-"""Is every byte what was written, and every entry linked to the one before it?
+"""Verifies the checksums and the hash chain of every log.
 
-Three hashes are recomputed: the units' (by the walk that plans the read: its problems stand in the
-table of replicas), the chain's, over every entry, across the borders of units and segments, and the
-batches' own, which their producers made. What a walk lost leaves a hole in the indexes.
+Three hashes are recomputed. The scan that plans the read verifies each write unit, and reports failures
+in the table `replicas`; the entries that it cannot read show as missing indexes. The hash chain is
+verified over every entry, across units and segments. Each batch has its producer's checksum.
 
-A body that was released has no checksum any more. Its digest stands in its entry, and the entry's chain
-value proves that digest: so a link that is missing or wrong is found there as anywhere.
+A compacted batch has no checksum. Its digest is in its entry, and the entry's chain value covers that.
 """
 
 from typing import Final
@@ -13,14 +12,14 @@ from typing import Final
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import QueryResult, findings, joined, summary
+from raftq.spark.audits.query_result import QueryResult, findings, joined, summary
 
 NAME: Final = "integrity"
 
 
 def integrity(replicas: DataFrame, entries: DataFrame, batches: DataFrame) -> QueryResult:
-    """Needs of entries: node, group, index, chain_ok, bodies_released, error; of batches: also queue, partition,
-    base_offset, checksum_ok.
+    """`entries` needs the columns node, group, index, chain_ok, bodies_released and error. `batches`
+    also needs queue, partition, base_offset and checksum_ok.
     """
     damage = findings(
         replicas.select("node", "group", F.explode("problems").alias("problem")),
@@ -33,7 +32,7 @@ def integrity(replicas: DataFrame, entries: DataFrame, batches: DataFrame) -> Qu
         F.format_string(
             "entry %d: %s",
             F.col("index"),
-            F.coalesce(F.col("error"), F.lit("its chain value does not follow from its bytes")),
+            F.coalesce(F.col("error"), F.lit("its hash chain does not verify")),
         ),
     )
     bad = batches.where("checksum_ok = false or error is not null")

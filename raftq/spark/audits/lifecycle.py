@@ -1,7 +1,7 @@
 """The audits on the events of messages: `deliveries`, `settled` and `transactions`.
 
 A group's events are produced in order by one task, so they are checked there, without a shuffle.
-The checks keep their own model of who holds what, and never ask the state machine. A partition
+The checks keep their own model of the deliveries, and never query the state machine. A partition
 that arrives brings its state, which the audit `moves` compares with the one that it left with.
 """
 
@@ -27,7 +27,7 @@ _FINISHES: Final = frozenset(("acked", "dead", "discarded", FINISHED))
 
 @dataclass
 class GroupOutcome:
-    """Of one group. The counters are by audit; `findings` has the first ones of each."""
+    """The results for one group. The counters are by audit; `findings` has the first ones of each."""
 
     group: int
     checked: Counter[str] = field(default_factory=Counter)

@@ -1,14 +1,12 @@
-"""Do the machines of all replicas come to the same state?
+"""Checks that the state machines of all replicas reach the same state.
 
-Equal logs do not prove it: a machine that iterates a set comes to a state that depends on its
-process. So each node's logs are replayed in a process with a hash seed of its own, and the digests
-of the machines are compared at equal indexes. The processes are started by
-executor tasks. It looks at the groups of queues, up to what all replicas hold, and no further
-than `entries_max` entries a group.
+Equal logs do not prove that: a state machine that iterates over a set depends on its process's hash
+seed. So executor tasks replay each node's logs in a child process with a seed of its own, and the
+state digests are compared at equal indexes. The audit covers the queue groups, up to the last entry that
+all replicas have, and at most `entries_max` entries of each.
 
-Where a replica has let go of its beginning, or of bodies, its machine is made from a snapshot behind
-that. The replicas are compared from the first index on at which all of them can begin; what came
-before is said to be gone.
+A compacted log is replayed from a snapshot that covers everything compacted. The comparison starts at
+the first index that all replicas can reach, and a note says that earlier entries were not checked.
 """
 
 import json
@@ -31,7 +29,7 @@ from raftq.spark.tasks import IN_PROCESS, Tasks
 
 NAME: Final = "machine"
 REPLAY: Final = ("-m", "raftq.spark.logs.machine_replay")
-"""What the Python of each node is told to run."""
+"""The arguments of the Python process that replays one node."""
 
 _OWN_TASK_ENTRIES: Final = 10_000
 _finding = partial(Finding.about, NAME)
@@ -76,7 +74,7 @@ def machine(
                 found.append(_finding(None, group, detail, is_note=True))
             continue
         for member, begins in possible:
-            # The longer way proves more: it comes to what the snapshots of others say.
+            # An earlier start checks more: the replay must arrive at the other replicas' snapshots.
             begins = [at for at in begins if at <= common]
             own_start = next((at for at in begins if stop - at <= entries_max), begins[-1])
             item = {
@@ -105,7 +103,7 @@ def _starts(members: list[Planned]) -> list[list[Index]]:
 def _possible(
     members: list[Planned], all_starts: list[list[Index]], found: list[Finding]
 ) -> list[tuple[Planned, list[Index]]]:
-    """The replicas that can be replayed, and from where; the findings get what is to be said of it."""
+    """The replicas that can be replayed, and from which indexes. Adds findings about the others to `found`."""
     possible = []
     for member, begins in zip(members, all_starts, strict=True):
         if not begins:
@@ -114,17 +112,12 @@ def _possible(
             continue
         possible.append((member, begins))
         if begins[0]:
-            detail = (
-                f"can be replayed from its snapshot at entry {begins[0]} on: what led to it is gone"
-            )
+            detail = f"can be replayed from its snapshot at entry {begins[0]} on; earlier entries were compacted"
             found.append(_finding(member.node, member.group, detail, is_note=True))
     return possible
 
 
-NO_START: Final = (
-    "cannot be replayed: history begins at entry {}, and there is no sound snapshot at or behind what "
-    "was let go of"
-)
+NO_START: Final = "cannot be replayed: history begins at entry {}, and no valid snapshot covers what was compacted"
 
 
 def _replayed(
@@ -162,10 +155,10 @@ def _replay(seed: int, items: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _compared(
-    told: dict[str, list[dict[str, Any]]], checked: int, found: list[Finding]
+    output: dict[str, list[dict[str, Any]]], checked: int, found: list[Finding]
 ) -> MachineResult:
     digests: dict[tuple[int, int], dict[str, str]] = {}
-    for node, lines in told.items():
+    for node, lines in output.items():
         for line in lines:
             if "problem" in line:
                 detail = f"the log cannot be replayed: {line['problem']}"
@@ -181,6 +174,6 @@ def _compared(
             # From here on all later ones differ too.
             diverged.add(group)
             states = ", ".join(f"{node} has {digest}" for node, digest in sorted(by_node.items()))
-            detail = f"the machines differ at entry {index}, or before: {states}"
+            detail = f"the state machines differ at entry {index}, or before: {states}"
             found.append(_finding(None, group, detail))
     return MachineResult(found, checked, compared)

@@ -1,4 +1,4 @@
-"""Did every moved partition arrive unchanged?
+"""Checks that every moved partition arrived unchanged.
 
 The groups that took part in a move are replayed, and four things are checked:
 
@@ -189,12 +189,12 @@ def _arrived(machine: QueueMachine) -> Iterator[Partition]:
 
 def _check_stored(log: GroupCopies, partition: Partition) -> Iterator[Finding]:
     """Batches count even if compacted: the audit `released` checks that."""
-    place = log.group, partition.queue, partition.number, partition.arrival
+    where = log.group, partition.queue, partition.number, partition.arrival
     if not log.covers(partition.queue, partition.number):
         return
     gaps = [(partition.needed_from, partition.next_offset)]
     for is_imported in (True, False):
-        if stored := log.series.get(Series(*place, is_imported)):
+        if stored := log.series.get(Series(*where, is_imported)):
             for ranges in (stored.whole, stored.compacted):
                 gaps = [part for gap in gaps for part in ranges.missing(*gap)]
     needed = [part for gap in gaps for part in partition.gone(*gap).missing(*gap)]
@@ -335,10 +335,8 @@ def _check_batches(copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
         altered = []
         for offset, count, digest in stored.batches():
             compared += key.is_imported and offset in first
-            if (known := first.setdefault(offset, (count, digest, key.group)))[:2] != (
-                count,
-                digest,
-            ):
+            known = first.setdefault(offset, (count, digest, key.group))
+            if known[:2] != (count, digest):
                 altered.append((offset, known[2]))
         if altered:
             offset, group = altered[0]

@@ -1,13 +1,14 @@
-"""Are the offsets of each partition gapless, from the first to what was acknowledged last?
+"""Checks that each partition's offsets have no gap, from the first to the last acknowledged one.
 
-Every batch begins where the one before it ended, on every replica by itself; one whose body was
-released counts by its stamp. A missing end leaves no gap, so the ends are compared with those of the
-ledger.
+On each replica, every batch must start where the previous one ended. A compacted batch counts by its
+stamp. A missing tail leaves no gap, so the last offsets are compared with those in the ledger.
 
-A log from its beginning begins with offset 0, or with the first offset of its generation if the group
-was abandoned. One that begins behind what a command released begins, in each partition, with the offset
-that the release names as the lowest one kept, or below it where the replica has not let go of all that
-may go. One that began with another replica's snapshot may begin anywhere.
+The first offset depends on how the log starts:
+
+- A complete log starts at 0, or at the first offset of its generation if the group was abandoned.
+- A truncated log starts, in each partition, at the lowest offset that the RELEASE command keeps. It may
+  start lower, if the replica has not yet truncated all that it may.
+- A log that started from another replica's snapshot may start anywhere.
 
 Each arrival of a partition is checked by itself. An import leaves out compacted batches, so it may have
 gaps; the audit `moves` checks that nobody needed them.
@@ -20,7 +21,7 @@ from pyspark.sql import functions as F  # noqa: N812
 
 from raftq.ids import GENERATION_OFFSETS
 from raftq.past.moves import EVERYTHING
-from raftq.spark.audits.answer import QueryResult, findings, joined, summary
+from raftq.spark.audits.query_result import QueryResult, findings, joined, summary
 
 NAME: Final = "offsets"
 
@@ -33,8 +34,8 @@ def offsets(
     ledger: DataFrame | None,
     bounds: DataFrame | None = None,
 ) -> QueryResult:
-    """Needs of batches: node, group, index, queue, partition, base_offset, count, arrival, imported.
-    `bounds` has a row for each partition of groups that have let go of something: `raftq.spark.audits.history.CompactionBound`.
+    """`batches` needs the columns node, group, index, queue, partition, base_offset, count, arrival and
+    imported. `bounds` has a `history.CompactionBound` for each partition of a compacted group.
     """
     known = batches.where("base_offset is not null")
     in_order = Window.partitionBy(*_PARTITION, "arrival", "imported").orderBy(
@@ -69,7 +70,7 @@ def offsets(
 
 
 def _with_first(batches: DataFrame, replicas: DataFrame, bounds: DataFrame | None) -> DataFrame:
-    """With the offset that the partition's first batch has: exactly, or at most; null: unknown."""
+    """Adds `first`, the expected first offset or null. Unless `exact` is set, it is an upper bound."""
     bases = F.broadcast(replicas.select("node", "group", "base_index"))
     based = batches.join(bases, ["node", "group"], "left")
     is_whole = (F.col("base_index") == 0) & (F.col("arrival") == 0)
@@ -77,8 +78,8 @@ def _with_first(batches: DataFrame, replicas: DataFrame, bounds: DataFrame | Non
     if bounds is None:
         first, exact = F.when(is_whole, start), is_whole
     else:
-        places = ("group", "queue", "partition", "released_index", "released")
-        known = bounds.select(*places).where(F.col("released") < EVERYTHING)
+        columns = ("group", "queue", "partition", "released_index", "released")
+        known = bounds.select(*columns).where(F.col("released") < EVERYTHING)
         based = based.join(F.broadcast(known), list(_PARTITION[1:]), "left")
         is_released = F.col("base_index").between(1, F.col("released_index"))
         first = F.when(is_whole, start).when(is_released, F.col("released"))
@@ -90,7 +91,7 @@ def _short_ends(batches: DataFrame, ledger: DataFrame, bounds: DataFrame | None)
     end = F.max(F.col("base_offset") + F.col("count"))
     of_log = batches.groupBy("queue", "partition").agg(end.alias("log_end"))
     if bounds is not None:
-        # Where all of a partition is released the log does not name it any more.
+        # A partition that was truncated completely has no batch in the log.
         released = bounds.select("queue", "partition", F.col("released").alias("log_end"))
         of_log = (
             joined(of_log, released)

@@ -1,9 +1,10 @@
-"""Are a producer's messages of one key in the order in which it sent them?
+"""Checks that a producer's messages with the same key are stored in the order in which it sent them.
 
-Inside a batch they are, for offsets and sequences grow together. So batches are looked at first: one
-that lies behind a batch with a later number is a suspicion. It is a violation if both hold a
-message of the same key (or messages without a key, which share one lane): that, messages tell. Nothing
-is known of batches whose bodies were released: the figure `without_body` counts their messages.
+Within a batch they are, because offsets and sequence numbers rise together. So the batch headers are
+checked first: a batch stored after one with a higher sequence number makes its producer a suspect. Only
+the suspects' messages are read. It is a violation if both batches have a message with the same key, where
+all messages without a key count as one key. Compacted batches cannot be checked; the figure
+`without_body` counts their messages.
 """
 
 from typing import Final
@@ -11,36 +12,35 @@ from typing import Final
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import QueryResult, findings, numbered_summary
+from raftq.spark.audits.query_result import QueryResult, findings, numbered_summary
 
 NAME: Final = "order"
 
-_LANE: Final = ("node", "group", "queue", "partition", "arrival", "producer")
+_PRODUCER: Final = ("node", "group", "queue", "partition", "arrival", "producer")
 
 
 def suspicions(batches: DataFrame) -> DataFrame:
-    """The producers (by node, group, partition and arrival) with a batch behind a later one of theirs.
+    """The producers, by node, group, partition and arrival, that have a batch out of order.
 
-    Needs of batches: the places, arrival, producer, epoch, sequence, base_offset.
+    `batches` needs the columns in `_PRODUCER`, and epoch, sequence and base_offset.
     """
     numbered = batches.where("producer != 0 and base_offset is not null")
-    return _out_of_order(numbered, _LANE, "base_offset").select(*_LANE).distinct()
+    return _out_of_order(numbered, _PRODUCER, "base_offset").select(*_PRODUCER).distinct()
 
 
 def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -> QueryResult:
-    """Needs of batches: producer, base_offset, count, body_released. `messages` may be None when there
-    are no suspects; needs of them: the places, arrival, producer, epoch,
-    sequence, offset, key_hash.
+    """`batches` needs the columns producer, base_offset, count and body_released. `messages` needs those
+    in `_PRODUCER`, and epoch, sequence, offset and key_hash; it may be None if there are no suspects.
     """
     total = numbered_summary(batches)
     if messages is None:
         nothing = findings(suspects.where("false"), NAME, F.lit(""))
         return QueryResult(nothing, total)
-    looked_at = messages.join(F.broadcast(suspects), list(_LANE), "left_semi")
-    lanes = looked_at.withColumn("key_hash", F.coalesce("key_hash", F.lit(0)))
-    wrong = _out_of_order(lanes, (*_LANE, "key_hash"), "offset")
+    suspected = messages.join(F.broadcast(suspects), list(_PRODUCER), "left_semi")
+    keyed = suspected.withColumn("key_hash", F.coalesce("key_hash", F.lit(0)))
+    wrong = _out_of_order(keyed, (*_PRODUCER, "key_hash"), "offset")
     detail = F.format_string(
-        "sequence %d of producer %d, epoch %d, comes behind %d, epoch %d, of the same key",
+        "sequence %d of producer %d, epoch %d, is stored after %d, epoch %d, of the same key",
         F.col("sequence"),
         F.col("producer"),
         F.col("epoch"),
@@ -50,9 +50,9 @@ def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -
     return QueryResult(findings(wrong, NAME, detail), total)
 
 
-def _out_of_order(rows: DataFrame, lane: tuple[str, ...], place: str) -> DataFrame:
-    """Rows whose number is below one that lies before them in their lane."""
-    before = Window.partitionBy(*lane).orderBy(place).rowsBetween(Window.unboundedPreceding, -1)
+def _out_of_order(rows: DataFrame, keys: tuple[str, ...], position: str) -> DataFrame:
+    """The rows whose sequence number is below that of an earlier row with the same `keys`."""
+    before = Window.partitionBy(*keys).orderBy(position).rowsBetween(Window.unboundedPreceding, -1)
     latest = F.max(F.struct("epoch", "sequence")).over(before)
-    is_behind = F.struct("epoch", "sequence") < F.col("latest")
-    return rows.withColumn("latest", latest).where(is_behind)
+    is_late = F.struct("epoch", "sequence") < F.col("latest")
+    return rows.withColumn("latest", latest).where(is_late)

@@ -1,4 +1,4 @@
-"""After a switch, is the partition in exactly one group?
+"""Checks that a partition is in exactly one group after a move has switched.
 
 The states at the ends of both logs are compared, so compaction hides nothing.
 """
@@ -53,7 +53,7 @@ def check(
     """The group and the text of a violation. The flags tell which commands the logs hold.
 
     The source is fenced before the target activates, and departs after that. So one log may be
-    read at any moment, but the other must be known to its end.
+    read at any time, but the other must be known to its end.
     """
     source, target = ends.get(move.source), ends.get(move.target)
     has_departed |= source == "departed"

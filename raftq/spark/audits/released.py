@@ -1,12 +1,11 @@
-"""Was all that is gone settled, and released by a command?
+"""Checks that compaction removed only settled data.
 
-A log lets go of two things. Its beginning, up to an entry that the command `RELEASE` names: the command
-has then been applied, and the machine says so for ever. And bodies of batches, each replica by itself:
-the machine says that all their messages are settled. What was let go of without that is a violation, and
-so is a log from which no machine can be made that could say it. Each replica whose history does not begin
-at its beginning, or that has let go of bodies, is named in a note.
+Compaction does two things. It truncates the start of a log, up to an entry that a committed RELEASE
+command names. And each replica, on its own schedule, replaces the bodies of settled batches with their
+digests. Anything removed without that authorization is a violation. So is a log that cannot be replayed,
+because nothing can then be verified. Each compacted replica is named in a note.
 
-No query either: a machine is asked (`raftq.spark.audits.history`).
+This audit is no query: `history` replays the logs.
 """
 
 from raftq.spark.audits.history import CompactionHistory
@@ -14,7 +13,7 @@ from raftq.spark.report import Finding
 
 
 def released(history: CompactionHistory) -> tuple[list[Finding], int, dict[str, int]]:
-    """Findings, how many messages have no body (on all replicas together), and figures."""
+    """Findings, the number of compacted messages summed over all replicas, and figures."""
     figures = {
         "replicas": len(history.beginnings),
         "entries_released": sum(

@@ -1,17 +1,16 @@
-"""Do all replicas of a group hold the same log?
+"""Checks that all replicas of a group have the same log.
 
-Equal chain values at an equal index mean equal logs up to there, so one comparison an entry says
-it all, as long as the values follow from the bytes: a replica whose entry fails its chain has other
-bytes than the rest even if it states the same value. Only entries behind the commit mark may differ:
-they are not agreed upon yet.
+Equal chain values at an index mean equal logs up to there, so one comparison for each entry is enough,
+provided that the values verify. A replica whose entry fails its hash chain has other bytes than the rest,
+even if it records the same value. Entries past the commit mark may differ, since they are not agreed yet.
 
-A replica that is behind is no fault, and is named. That fewer than a majority of the replicas hold
-what is committed is one, unless a node was running and wrote on while its files were read. All data
-directories of the cluster must have been given to judge that.
+A lagging replica gets a note. It is a violation if fewer than a majority of the replicas have a committed
+entry, unless a node was running while its files were read. That check needs all data directories of the
+cluster.
 
-Replicas let go of history each by itself, so one may hold what another does not: that is no fault.
-They are compared where both hold an entry, whole or with digests in the place of bodies, which come to
-the same chain value; and where a log begins, with what the others hold there.
+Replicas compact independently, so one may have entries that another lacks. They are compared wherever
+both have an entry; replacing a body with its digest does not change the chain value. The chain value at
+which a truncated log starts is compared with the other replicas too.
 """
 
 from collections.abc import Sequence
@@ -20,7 +19,7 @@ from typing import Final
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F  # noqa: N812
 
-from raftq.spark.audits.answer import QueryResult, findings, joined, summary
+from raftq.spark.audits.query_result import QueryResult, findings, joined, summary
 
 NAME: Final = "replicas"
 
@@ -28,7 +27,7 @@ NAME: Final = "replicas"
 def replicas(
     replica_table: DataFrame, entries: DataFrame, unknown_majorities: Sequence[int] = ()
 ) -> QueryResult:
-    """Needs of entries: node, group, index, kind, commands, chain, chain_ok, marked."""
+    """`entries` needs the columns node, group, index, kind, commands, chain, chain_ok and marked."""
     marked = entries.where("marked and chain is not null")
     held = marked.groupBy("group", "index").agg(
         F.min("chain").alias("lowest"),
@@ -37,14 +36,14 @@ def replicas(
         F.min("chain_ok").alias("is_right_everywhere"),
         F.count("*").alias("copies"),
     )
-    # What differs is rare: only that is listed node by node.
+    # Differences are rare, so only they are listed node by node.
     differs = "lowest != highest or (is_right_somewhere and not is_right_everywhere)"
     different = marked.join(F.broadcast(held.where(differs)), ["group", "index"])
     return QueryResult(
         joined(
             _diverged(different.where("lowest != highest")),
             _other_bytes(different.where("lowest = highest and not chain_ok")),
-            _other_beginnings(replica_table, marked),
+            _other_starts(replica_table, marked),
             _behind(replica_table),
             _recovered(entries),
             _on_a_minority(replica_table.where(~F.col("group").isin(*unknown_majorities))),
@@ -86,8 +85,8 @@ def _other_bytes(different: DataFrame) -> DataFrame:
     return findings(first, NAME, detail)
 
 
-def _other_beginnings(replica_table: DataFrame, marked: DataFrame) -> DataFrame:
-    """Logs whose first entry follows another chain value than other replicas have there."""
+def _other_starts(replica_table: DataFrame, marked: DataFrame) -> DataFrame:
+    """The truncated logs that start from a different chain value than other replicas have at that index."""
     bases = replica_table.where("base_index > 0").select(
         "node", "group", "base_index", "base_chain"
     )
@@ -104,7 +103,7 @@ def _other_beginnings(replica_table: DataFrame, marked: DataFrame) -> DataFrame:
         .agg(F.array_join(F.sort_array(F.collect_list("other")), ", ").alias("others"))
     )
     detail = F.format_string(
-        "begins behind entry %d with another chain value than %s has there",
+        "starts after entry %d with a different chain value than %s has there",
         F.col("base_index"),
         F.col("others"),
     )
@@ -130,8 +129,8 @@ def _behind(replica_table: DataFrame) -> DataFrame:
 def _recovered(entries: DataFrame) -> DataFrame:
     decided = entries.where("kind = 'membership' and commands > 1").select("group", "index")
     detail = F.format_string(
-        "the majority was given up behind entry %d, and the group went on from one replica "
-        "(raftq cluster recover; raftq log inspect --entries tells more)",
+        "the group lost its majority after entry %d, and was recovered by force from one replica "
+        "(raftq cluster recover; raftq log inspect --entries has details)",
         F.col("index") - 1,
     )
     return findings(decided.distinct(), NAME, detail, is_note=True)
@@ -158,5 +157,5 @@ def _on_a_minority(replica_table: DataFrame) -> DataFrame:
         F.col("majority"),
         F.size("ends"),
     )
-    # Running nodes are scanned at different moments, so their ends cannot be compared.
+    # Running nodes are scanned at different times, so their ends cannot be compared.
     return findings(by_group.where("not running"), NAME, detail)

@@ -23,10 +23,10 @@ from raftq.spark.audits import (
     replicas,
 )
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.answer import QueryResult
 from raftq.spark.audits.history import CompactionHistory, read_history
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.moves import moves
+from raftq.spark.audits.query_result import QueryResult
 from raftq.spark.audits.released import released
 from raftq.spark.audits.scanned_logs import Logs
 from raftq.spark.files.columns import replica_columns
@@ -68,7 +68,7 @@ class AuditTables(NamedTuple):
 
 
 @contextmanager
-def questions(
+def audit_runner(
     spark: SparkSession,
     tasks: Tasks,
     logs: Logs,
@@ -172,17 +172,17 @@ class AuditRunner:
 
     def _timed(self, name: str) -> AuditSummary:
         begun = time.monotonic()
-        summary = self._ask(name)
+        summary = self._run_audit(name)
         return replace(summary, seconds=time.monotonic() - begun)
 
-    def _ask(self, name: str) -> AuditSummary:
+    def _run_audit(self, name: str) -> AuditSummary:
         if name == "released":
             return _listed(name, *released(self.history))
         if name == "moves":
             planned, evidence = self.logs
             unknown = evidence.unknown_majorities
-            answer = moves(planned, self.copies, evidence.catalog, self.tasks, incomplete=unknown)
-            return _listed(name, *answer)
+            result = moves(planned, self.copies, evidence.catalog, self.tasks, incomplete=unknown)
+            return _listed(name, *result)
         if name == "machine":
             if not self.machine_entries_max:
                 return skipped(name, "left out by request")
@@ -243,7 +243,7 @@ def _summary_from(
 
 
 def _listed(name: str, found: list[Finding], checked: int, figures: dict[str, int]) -> AuditSummary:
-    """The summary of an audit that is not a query."""
+    """The summary of an audit whose findings are all in `found`."""
     notes = sum(finding.is_note for finding in found)
     return replace(
         skipped(name, ""),
@@ -255,15 +255,15 @@ def _listed(name: str, found: list[Finding], checked: int, figures: dict[str, in
     )
 
 
-def _collected(name: str, answer: QueryResult) -> AuditSummary:
-    """The findings of an audit, and how many there are: one query, unless there are very many."""
-    first = answer.findings.limit(FINDINGS_MAX + 1)
-    *rows, total = first.unionByName(answer.summary, allowMissingColumns=True).collect()
+def _collected(name: str, result: QueryResult) -> AuditSummary:
+    """Collect an audit's findings and counts. That takes a second query only if there are very many."""
+    first = result.findings.limit(FINDINGS_MAX + 1)
+    *rows, total = first.unionByName(result.summary, allowMissingColumns=True).collect()
     found = [Finding(*row[: len(Finding._fields)]) for row in rows]
     summary = _listed(name, found[:FINDINGS_MAX], total.checked, total.figures)
     if len(found) <= FINDINGS_MAX:
         return summary
-    counts = {row[0]: row[1] for row in answer.findings.groupBy("is_note").count().collect()}
+    counts = {row[0]: row[1] for row in result.findings.groupBy("is_note").count().collect()}
     return replace(summary, notes=counts.get(True, 0), violations=counts.get(False, 0))
 
 

@@ -21,7 +21,7 @@ from raftq.spark.backups.scan import (
     ScanState,
     run_scans,
 )
-from raftq.spark.backups.shares import Place
+from raftq.spark.backups.shares import BackupPartition
 from raftq.spark.backups.verdict import BACKUP_AUDITS, AuditTally, PartitionAudit, PartitionLedger
 from raftq.spark.report import AUDITS, AuditReport
 from raftq.spark.tasks import Tasks
@@ -144,14 +144,14 @@ class BackupAudit:
             self._tally.violation("integrity", None, None, f"the users cannot be read: {error}")
 
     def _scans_of(
-        self, place: Place, saved: SavedPartition, named: set[int]
+        self, place: BackupPartition, saved: SavedPartition, named: set[int]
     ) -> Iterator[ScanPieces]:
         receipts = self._receipts.get((place.queue, place.partition), [])
         # Where the ledgers name no producer of a queue, they stand for all.
         is_anonymous = self._producers.get(place.queue) == {0}
-        told = None
+        acked = None
         if self._claims.is_complete and (named or is_anonymous):
-            told = union(each[:2] for each in receipts)
+            acked = union(each[:2] for each in receipts)
         producers = () if is_anonymous else named
         for share in shares.split(place, saved):
             bounds = (
@@ -160,7 +160,7 @@ class BackupAudit:
             first, stop = (bisect_left(receipts, at, key=lambda r: r.start) for at in bounds)
             digested = [each for each in receipts[first:stop] if each.digest is not None]
             expected = (
-                None if told is None else ExpectedOffsets(producers, list(told.covered(*bounds)))
+                None if acked is None else ExpectedOffsets(producers, list(acked.covered(*bounds)))
             )
             yield ScanPieces(share, digested, expected)
 
@@ -181,11 +181,11 @@ class BackupAudit:
             state = cast("Needs | str", next(results))
             scanned = [cast("Scanned", next(results)) for _ in range(count)]
             partition = PartitionAudit(self._tally, place, saved, state, scanned)
-            partition.run(self._promises(place))
+            partition.run(self._ledger_of(place))
             messages += partition.messages
         return messages
 
-    def _promises(self, place: Place) -> PartitionLedger | None:
+    def _ledger_of(self, place: BackupPartition) -> PartitionLedger | None:
         if self._claims.ledgers is None:
             return None
         receipts = self._receipts.pop((place.queue, place.partition), [])

@@ -12,7 +12,7 @@ from raftq.errors import Corrupted, ProtocolError
 from raftq.queue.structures.ranges import union
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
-from raftq.spark.backups.shares import BackupShare, Place
+from raftq.spark.backups.shares import BackupPartition, BackupShare
 
 Ranges = list[tuple[int, int]]
 _UNSIGNED = (1 << 64) - 1
@@ -37,7 +37,7 @@ class SequenceRun(NamedTuple):
 
 
 class ExpectedOffsets(NamedTuple):
-    """These producers sent nothing but these offsets. No producers stands for all."""
+    """These producers sent only these offsets. An empty `producers` stands for all."""
 
     producers: Collection[int]
     offsets: Ranges
@@ -78,7 +78,7 @@ class ScanPieces(NamedTuple):
         found = Scanned()
         digests, runs = _Digests(self.receipts, found), dict[tuple[int, int], list[SequenceRun]]()
         producers, offsets = self.expected or ((), [])
-        told = union(offsets)
+        acked = union(offsets)
         for piece in self.share.pieces:
             try:
                 batches = shares.read_piece(repository, self.share.place, piece)
@@ -93,7 +93,7 @@ class ScanPieces(NamedTuple):
                 if header.producer:
                     _add_run(runs.setdefault((header.producer, header.epoch), []), offset, header)
                 if self.expected and (not producers or header.producer in producers):
-                    found.phantoms += told.missing(offset, offset + header.count)
+                    found.phantoms += acked.missing(offset, offset + header.count)
         found.runs = [run for each in runs.values() for run in each]
         found.phantoms = list(union(found.phantoms))
         return found
@@ -102,7 +102,7 @@ class ScanPieces(NamedTuple):
 class ScanState(NamedTuple):
     """Decodes a partition's state from the objects `parts`."""
 
-    place: Place
+    place: BackupPartition
     parts: Sequence[str]
 
     def run(self, repository: Repository) -> Needs | str:

@@ -19,7 +19,7 @@ _FILE_BYTES: Final = MIB // 8
 Batches = list[tuple[pieces.CopiedBatch, Header]]
 
 
-class Place(NamedTuple):
+class BackupPartition(NamedTuple):
     """A partition, and the group that had it at the cut."""
 
     queue: int
@@ -31,7 +31,7 @@ class Place(NamedTuple):
 class BackupShare(NamedTuple):
     """Consecutive pieces of one partition."""
 
-    place: Place
+    place: BackupPartition
     pieces: Sequence[Piece]
 
     @property
@@ -39,11 +39,11 @@ class BackupShare(NamedTuple):
         return _FILE_BYTES + sum(each.size + _FILE_BYTES for each in self.pieces)
 
 
-def partitions_of(queues: Iterable[SavedQueue]) -> Iterator[tuple[Place, SavedPartition]]:
+def partitions_of(queues: Iterable[SavedQueue]) -> Iterator[tuple[BackupPartition, SavedPartition]]:
     for queue in queues:
         for number, saved in enumerate(queue.partitions):
             group = queue.groups[number] if queue.groups else None
-            yield Place(queue.id, queue.name, number, group), saved
+            yield BackupPartition(queue.id, queue.name, number, group), saved
 
 
 def select_queues(manifest: Manifest, wanted: Collection[str] | None) -> list[SavedQueue]:
@@ -71,7 +71,7 @@ def lacking(manifest: Manifest, queue: str) -> str:
     return f"backup {manifest.name} lacks the messages of queue {queue!r}, which was being imported"
 
 
-def split(place: Place, saved: SavedPartition) -> Iterator[BackupShare]:
+def split(place: BackupPartition, saved: SavedPartition) -> Iterator[BackupShare]:
     """Shares that fit a task. A partition without pieces has one."""
     first = size = 0
     for at, piece in enumerate(saved.pieces):
@@ -95,7 +95,7 @@ def pack(weights: Iterable[int]) -> list[slice]:
     return tasks
 
 
-def read_piece(repository: Repository, place: Place, piece: Piece) -> Batches:
+def read_piece(repository: Repository, place: BackupPartition, piece: Piece) -> Batches:
     """Verifies the piece and each batch. Raises: Corrupted, UnsupportedVersion, OSError."""
     data = repository.get(piece.digest)
     try:
@@ -115,7 +115,9 @@ def read_piece(repository: Repository, place: Place, piece: Piece) -> Batches:
     return found
 
 
-def read_state(repository: Repository, place: Place, parts: Sequence[str]) -> PartitionState:
+def read_state(
+    repository: Repository, place: BackupPartition, parts: Sequence[str]
+) -> PartitionState:
     """The partition at the cut. Raises: Corrupted, UnsupportedVersion, OSError."""
     decoding = state_stream.decode([repository.get(digest) for digest in parts])
     try:
@@ -128,7 +130,7 @@ def read_state(repository: Repository, place: Place, parts: Sequence[str]) -> Pa
     return partition
 
 
-def damaged(backup: str, place: Place, error: Exception) -> Corrupted:
+def damaged(backup: str, place: BackupPartition, error: Exception) -> Corrupted:
     return Corrupted(
         f"backup {backup} is damaged in partition {place.partition} of queue "
         f"{place.queue_name!r}: {error}"

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from raftq.backup.manifest import SavedPartition
 from raftq.queue.structures.ranges import union
 from raftq.spark.backups.scan import LedgerReceipt, Needs, Scanned, SequenceRun
-from raftq.spark.backups.shares import Place
+from raftq.spark.backups.shares import BackupPartition
 from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
 
 BACKUP_AUDITS: Final = {
@@ -35,7 +35,9 @@ class AuditTally:
         self.violations = Counter[str]()
         self._findings: dict[str, list[Finding]] = {name: [] for name in BACKUP_AUDITS}
 
-    def violation(self, audit: str, place: Place | None, offset: int | None, detail: str) -> None:
+    def violation(
+        self, audit: str, place: BackupPartition | None, offset: int | None, detail: str
+    ) -> None:
         self.violations[audit] += 1
         if self.violations[audit] <= FINDINGS_MAX:
             queue, _, partition, group = place or (None, None, None, None)
@@ -63,7 +65,7 @@ class PartitionAudit:
     def __init__(
         self,
         tally: AuditTally,
-        place: Place,
+        place: BackupPartition,
         saved: SavedPartition,
         state: Needs | str,
         scans: Sequence[Scanned],
@@ -80,13 +82,13 @@ class PartitionAudit:
     def _violation(self, audit: str, offset: int | None, detail: str) -> None:
         self._tally.violation(audit, self._place, offset, detail)
 
-    def run(self, promises: PartitionLedger | None) -> None:
+    def run(self, ledger: PartitionLedger | None) -> None:
         self._integrity()
         self._offsets()
         self._needed_messages()
         self._duplicates()
-        if promises is not None:
-            self._acknowledged(promises)
+        if ledger is not None:
+            self._acknowledged(ledger)
             self._phantoms()
 
     def _integrity(self) -> None:
@@ -137,13 +139,13 @@ class PartitionAudit:
             if run.stop > furthest.stop:
                 furthest = run
 
-    def _acknowledged(self, promises: PartitionLedger) -> None:
+    def _acknowledged(self, ledger: PartitionLedger) -> None:
         figures = self._tally.figures["acknowledged"]
         figures["bodies_compared"] += sum(scan.compared for scan in self._scans)
         altered = {receipt for scan in self._scans for receipt in scan.altered}
-        for receipt in promises.receipts:
+        for receipt in ledger.receipts:
             start, stop, _ = receipt
-            if start >= self._end and not promises.are_before_cut:
+            if start >= self._end and not ledger.are_before_cut:
                 figures["after_cut"] += stop - start
                 continue
             self._tally.checked["acknowledged"] += stop - start

@@ -14,7 +14,7 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Offset, Partition, QueueId
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
-from raftq.spark.backups.shares import BackupShare, Place
+from raftq.spark.backups.shares import BackupPartition, BackupShare
 from raftq.spark.files.columns import batch_columns
 from raftq.spark.files.messages import message_columns
 from raftq.spark.files.options import FileOptions
@@ -52,7 +52,9 @@ class BackupScan:
             for found in columns(rows, schema, self.rows_at_once):
                 yield self._widened(found, {"group": place.group, "marked": True})
 
-    def _rows(self, repository: Repository, place: Place, piece: Piece) -> Iterator[BatchRow]:
+    def _rows(
+        self, repository: Repository, place: BackupPartition, piece: Piece
+    ) -> Iterator[BatchRow]:
         """A damaged piece gives one row, which says why."""
         where, name = (QueueId(place.queue), Partition(place.partition)), place.queue_name
         try:

@@ -1,7 +1,6 @@
-"""Arrow record batches from rows: exactly the columns asked for, and nothing is made for others.
+"""Builds Arrow record batches from replicas, entries and batches, computing only the requested columns.
 
-Replicas, entries and batches are few; their columns are made from lists. What becomes of the many
-messages of a batch is in `messages`.
+These rows are few, so their columns are built from Python lists. `messages` converts messages.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -95,7 +94,7 @@ BATCH: Final[Extracts] = {
 
 
 PORTION_BYTES: Final = 16 * MIB
-"""Rows hold on to the bytes that they were read from: no more than this are waiting at once."""
+"""Rows keep the bytes that they were read from in memory. This limits them for one record batch."""
 
 
 def replica_columns(planned: Iterable[Planned], schema: pa.Schema) -> pa.RecordBatch:
@@ -134,7 +133,7 @@ def record_batch_rows(
 
 
 def _listed(rows: list[Any], schema: pa.Schema, extracts: Extracts) -> pa.RecordBatch:
-    """One value a row and column; a column whose extract gives None is null there."""
+    """Extract one value for each row and column. None becomes null."""
     arrays = [
         _nested(rows, field.type)
         if field.name == "batches"

@@ -1,7 +1,7 @@
-"""The messages of stored batches as Arrow record batches, without a step of Python a message.
+"""Converts the messages of stored batches to Arrow record batches, without Python work for each message.
 
-A batch's own columns lie in the file as Arrow wants them. A value that all messages of a batch
-share is made once and repeated. Only headers and hashes of bodies cost a step each.
+A batch's columns are already stored in Arrow's layout. A value that all its messages share is computed
+once and repeated. Only headers and body hashes are computed message by message.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -104,7 +104,7 @@ _OF_MESSAGE: Final[dict[str, _Make]] = {
 def message_columns(
     rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int
 ) -> Iterator[pa.RecordBatch]:
-    """The messages of the batches, some whole batches at once."""
+    """The messages of the batches. A stored batch is never split between record batches."""
     for some in record_batch_rows(rows, rows_at_once, _messages_in):
         yield _joined(some, schema)
 
@@ -125,7 +125,7 @@ def _joined(rows: list[BatchRow], schema: pa.Schema) -> pa.RecordBatch:
 
 
 def _messages_in(row: BatchRow) -> int:
-    """A batch that cannot be trusted is one row, which says why."""
+    """A damaged batch gives one row, which has the error."""
     return 1 if row.header is None or row.error else row.header.count
 
 

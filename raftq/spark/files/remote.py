@@ -27,7 +27,7 @@ from raftq.tasks import together
 from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 5.0
-"""A node that has not answered by then counts as missing."""
+"""A node that has not responded by then counts as missing."""
 
 _READ_BYTES: Final = 8 * SNAPSHOT_CHUNK_BYTES
 """In flight at once."""
@@ -173,7 +173,9 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
     for name, address in advertised.items():
         if name not in nodes:
             reason = (
-                replies[address] if isinstance(replies[address], str) else "another node answers"
+                replies[address]
+                if isinstance(replies[address], str)
+                else "another node responds at its address"
             )
             nodes[name] = NodeFiles(
                 name,

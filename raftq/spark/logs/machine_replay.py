@@ -1,14 +1,16 @@
-"""Replays one node's logs through fresh queue machines, in a process of its own.
+"""Replays one node's logs through new queue state machines, in a process of its own.
 
     python -m raftq.spark.logs.machine_replay < work        (JSON in, JSON lines out)
 
-The work names replicas: {"group", "directory", "start", "common", "stop", "every"}. Each is replayed
-from `start`; the machine's digest is told at `common`, where all others come by (0: nowhere), at every
-multiple of `every` and at `stop`, or the problem that ended the replay. Nodes are replayed in processes with different hash seeds, as they are in production: a machine that depends
-on the order of a set or of hashes comes to another state in one of them.
+The input lists replicas: {"group", "directory", "start", "common", "stop", "every"}. In place of
+"directory", an audit passes "scan": its own scan, pickled. Each replica is replayed from `start`. The
+output has its state digest at `common` (an index that all replicas reach, or 0), at every multiple of
+`every` and at `stop`; or the error that ended the replay.
 
-A log that has let go of its beginning, or of bodies, is replayed from a snapshot behind all that:
-`starts` says from which. In place of "directory", an audit passes "scan": its own scan, pickled.
+Each node's process has a different hash seed, as in production. So a state machine that depends on the
+order of a set reaches different states.
+
+A compacted log is replayed from a snapshot that covers everything compacted; `starts` lists those.
 """
 
 import json
@@ -36,9 +38,9 @@ def starts(directory: Location, replica: Replica) -> list[Index]:
 def states(
     directory: Location, replica: Replica, *, start: int, stop: int
 ) -> Iterator[tuple[int, QueueMachine]]:
-    """(index, machine) at `start`, one of `starts`, and behind each entry; always the same machine.
+    """(index, state machine) at `start`, one of `starts`, and after each entry. The object is reused.
 
-    Raises: Corrupted when the log cannot be replayed so far.
+    Raises: Corrupted if the log cannot be replayed up to `stop`.
     """
     metas = [snapshot.meta for snapshot in replica.snapshots if snapshot.index == start]
     begun = directories.start_of(metas[0]) if metas and metas[0] else BEGINNING
@@ -62,9 +64,9 @@ def digests(
     stop: int,
     every: int,
 ) -> Iterator[tuple[int, str]]:
-    """(index, digest in hex) of a replica's machine, as it was at these indexes.
+    """(index, state digest in hex) at `common`, at `stop` and at each multiple of `every`.
 
-    Raises: Corrupted when the log cannot be replayed so far.
+    Raises: Corrupted if the log cannot be replayed up to `stop`.
     """
     replica = replica or read_replica(list_names(directory), partial(open_file, directory))
     for index, machine in states(directory, replica, start=start, stop=stop):
@@ -84,14 +86,14 @@ def main() -> None:
             bounds = {name: item[name] for name in ("start", "common", "stop", "every")}
             found = digests(directory, replica, **bounds)
             for index, digest in found:
-                _tell(group=group, index=index, digest=digest)
+                _print(group=group, index=index, digest=digest)
         except (Busy, FileNotFoundError) as error:
-            _tell(group=group, problem=str(error), retriable=True)
-        except Exception as error:  # A machine that raises is what is looked for.
-            _tell(group=group, problem=f"{type(error).__name__}: {error}")
+            _print(group=group, problem=str(error), retriable=True)
+        except Exception as error:  # A state machine that raises is a finding.
+            _print(group=group, problem=f"{type(error).__name__}: {error}")
 
 
-def _tell(**values: object) -> None:
+def _print(**values: object) -> None:
     sys.stdout.write(json.dumps(values) + "\n")
 
 

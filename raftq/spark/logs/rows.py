@@ -1,9 +1,9 @@
-"""From the live ranges of a replica to its entries and stored batches, each judged.
+"""Reads and verifies the entries and stored batches in a replica's live ranges.
 
-What a row costs is a few steps of Python an entry or a batch, never a message.
+Python does some work for each entry and batch, and none for each message.
 
-A batch whose body was released is known by its stamp alone: where it was published, and how many
-messages it had. Its digest stands in its place, and could look like anything: it is never read.
+A compacted batch has only its stamp, which gives its partition, offset and message count. A digest has
+replaced its body, and is never parsed as a batch.
 """
 
 from collections.abc import Iterator
@@ -25,18 +25,18 @@ KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
 
 
 class EntryRow(NamedTuple):
-    """One entry. `chain_ok` is None when the entry before it is lost: then nothing proves it.
+    """One entry. `chain_ok` is None if the previous entry is lost, so that it cannot be verified.
 
-    Without an entry the bytes at `index` could not be read, and `error` says why.
+    If `found` is None, the bytes at `index` could not be read, and `error` says why.
     """
 
     chunk: SegmentChunk
-    index: int  # type: ignore[assignment]  # Hides a method of tuples that nobody needs.
+    index: int  # type: ignore[assignment]  # Shadows an unused tuple method.
     found: FoundEntry | None
     chain_ok: bool | None
     error: str | None
     batches: "tuple[BatchRow, ...]" = ()
-    """Where they were asked for."""
+    """Set only if the read asks for them."""
 
     @property
     def size(self) -> int:
@@ -48,9 +48,9 @@ class EntryRow(NamedTuple):
 
 
 class BatchRow(NamedTuple):
-    """One stored batch. Without a header its body was released, or `error` says why it is none.
+    """One stored batch. If `header` is None, the batch was compacted, or `error` says why it is unreadable.
 
-    `data` is unpacked if the contents were asked for; else that of a compressed batch has no readable ones.
+    `data` is decompressed only if the read asks for the contents.
     """
 
     row: EntryRow
@@ -78,15 +78,15 @@ class BatchRow(NamedTuple):
 
 
 class BatchRun(NamedTuple):
-    """Neighbours of one partition in one entry; `digest` is over all their bodies, joined."""
+    """Consecutive batches of one partition in one entry. `digest` covers their concatenated bodies."""
 
     base_offset: int
-    count: int  # type: ignore[assignment]  # Hides a method of tuples that nobody needs.
+    count: int  # type: ignore[assignment]  # Shadows an unused tuple method.
     digest: int
 
 
 def entry_rows(chunk: SegmentChunk) -> Iterator[EntryRow]:
-    """The entries of a chunk, in order. What lies behind bytes that are not understood is lost."""
+    """The entries of a chunk, in order. Unreadable bytes end it, with a row that has the error."""
     live = chunk.live
     before = live.first_index - 1
     follows = live.previous_chain is not None
@@ -115,10 +115,10 @@ def batch_rows(
     queues: frozenset[int] | None = None,
     partitions: frozenset[int] | None = None,
 ) -> list[BatchRow]:
-    """The batches of an entry; of these queues and partitions, if some are named.
+    """The batches of an entry; only those of `queues` and `partitions`, if they are given.
 
-    An entry that cannot be read gives one row, which says why. `check` computes checksums, `contents`
-    unpacks what is compressed, which costs more than all the rest.
+    An unreadable entry gives one row, which has the error. `check` verifies checksums. `contents`
+    decompresses, which costs more than everything else.
     """
     if row.found is None:
         return [BatchRow(row, NO_STAMP, memoryview(b""), None, None, row.error)]
@@ -127,8 +127,8 @@ def batch_rows(
     except RaftqError as error:
         return [BatchRow(row, NO_STAMP, memoryview(b""), None, None, str(error))]
     return [
-        _judged(row, stamp, None if is_gone else data, check=check, contents=contents)
-        for stamp, data, is_gone in found
+        _verified(row, stamp, None if is_compacted else data, check=check, contents=contents)
+        for stamp, data, is_compacted in found
         if (queues is None or stamp.queue in queues)
         and (partitions is None or stamp.partition in partitions)
     ]
@@ -137,12 +137,12 @@ def batch_rows(
 def publishes(found: FoundEntry) -> list[tuple[Stamp, memoryview, bool]]:
     """Each stamp of an entry, its body, and whether that is only the digest. Raises: RaftqError."""
     return [
-        (batch.read_stamp(header), memoryview(body), is_gone)
-        for (header, body), is_gone in zip(
+        (batch.read_stamp(header), memoryview(body), is_compacted)
+        for (header, body), is_compacted in zip(
             commands(found.entry), replaced(found.entry), strict=True
         )
         # A membership or a metadata command can look like a stamp, but has no body.
-        if (is_gone or len(body))
+        if (is_compacted or len(body))
         and len(header) == batch.STAMP_BYTES
         and header[0] == batch.PUBLISH
     ]
@@ -156,7 +156,7 @@ def blobs_start(data: memoryview, header: Header) -> int:
 
 
 def bodies_of(data: memoryview, header: Header) -> memoryview:
-    """All bodies of a batch, one behind the other."""
+    """The concatenated bodies of a batch."""
     start = blobs_start(data, header)
     return data[start : start + header.body_bytes]
 
@@ -198,10 +198,10 @@ def _run(rows: list[BatchRow]) -> BatchRun:
 
 
 NO_STAMP = Stamp(QueueId(-1), Partition(-1), Offset(-1), 0, 0)
-"""Stands for what cannot be read."""
+"""The stamp of an unreadable batch."""
 
 
-def _judged(
+def _verified(
     row: EntryRow, stamp: Stamp, data: memoryview | None, *, check: bool, contents: bool
 ) -> BatchRow:
     checksum_ok: bool | None = None
@@ -212,11 +212,8 @@ def _judged(
     except RaftqError as error:
         return BatchRow(row, stamp, data, None, False if check else None, str(error))
     problem = None
-    if (header.queue, header.partition, header.count) != (
-        stamp.queue,
-        stamp.partition,
-        stamp.count,
-    ):
+    stamped = stamp.queue, stamp.partition, stamp.count
+    if (header.queue, header.partition, header.count) != stamped:
         problem = (
             f"the batch says queue {header.queue}, partition {header.partition}, "
             f"{header.count} messages; its stamp says {stamp.queue}, {stamp.partition}, {stamp.count}"

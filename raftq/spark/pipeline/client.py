@@ -14,7 +14,7 @@ from raftq.ids import ProducerId
 from raftq.wire import operations as ops
 
 _COUNTER_OPENER: Final = 1
-_PAGE_LETTERS: Final = 500
+_PAGE_DEAD_LETTERS: Final = 500
 
 
 class ProducerPosition(NamedTuple):
@@ -84,7 +84,10 @@ class PipelineClient(PartitionClient):
     ) -> AsyncIterator[tuple[int, int, str]]:
         """The offset, delivery count and reason of dead letters from `start` on. Needs no key."""
         page = ops.ListLetters(
-            name=queue.name, subscription=subscription, partition=partition, limit=_PAGE_LETTERS
+            name=queue.name,
+            subscription=subscription,
+            partition=partition,
+            limit=_PAGE_DEAD_LETTERS,
         )
         after = start - 1
         while letters := (await self._call(ops.DEAD_LETTERS(**page | {"after_offset": after})))[

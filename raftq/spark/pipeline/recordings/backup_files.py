@@ -23,7 +23,7 @@ from raftq.spark.pipeline.recordings.recording import (
 
 class _SavedShard(NamedTuple):
     location: BackupLocation
-    place: shares.Place
+    place: shares.BackupPartition
     pieces: Sequence[Piece]
 
     @property

@@ -70,7 +70,7 @@ class ReplayTarget(NamedTuple):
 
 
 class Fingerprint(NamedTuple):
-    """Of a sequence of messages."""
+    """The count and digest of a sequence of messages."""
 
     messages: int
     digest: bytes

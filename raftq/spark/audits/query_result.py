@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F  # noqa: N812 - what everybody calls it.
 
-_PLACES: Final = {
+_LOCATION: Final = {
     "node": "string",
     "group": "bigint",
     "queue": "bigint",
@@ -22,13 +22,13 @@ class QueryResult(NamedTuple):
 
 
 def findings(rows: DataFrame, audit: str, detail: Column, *, is_note: bool = False) -> DataFrame:
-    """One finding a row; a place that the rows do not name is null."""
-    places = [
+    """One finding for each row. A location column that `rows` lacks is null."""
+    location = [
         (F.col(name) if name in rows.columns else F.lit(None)).cast(kind).alias(name)
-        for name, kind in _PLACES.items()
+        for name, kind in _LOCATION.items()
     ]
     head = [F.lit(audit).alias("audit"), F.lit(is_note).alias("is_note")]
-    return rows.select(*head, *places, detail.alias("detail"))
+    return rows.select(*head, *location, detail.alias("detail"))
 
 
 def summary(rows: DataFrame, checked: Column, **figures: Column) -> DataFrame:
@@ -44,7 +44,7 @@ def summary(rows: DataFrame, checked: Column, **figures: Column) -> DataFrame:
 
 
 def numbered_summary(batches: DataFrame) -> DataFrame:
-    """One row: batches that have a producer's numbers, their messages, and those without a body."""
+    """One row that counts the batches with sequence numbers, their messages, and compacted messages."""
     is_numbered = F.col("producer") != 0
     return summary(
         batches.where("base_offset is not null"),
@@ -55,7 +55,7 @@ def numbered_summary(batches: DataFrame) -> DataFrame:
 
 
 def joined(first: DataFrame, *others: DataFrame) -> DataFrame:
-    """All findings of several looks."""
+    """The union of the rows, by column name."""
     for other in others:
         first = first.unionByName(other)
     return first
