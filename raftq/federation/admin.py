@@ -20,7 +20,12 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.federation.clusters.health import ClusterRow, FederationStatus, least_utilized, survey
+from raftq.federation.clusters.health import (
+    ClusterRow,
+    FederationStatus,
+    least_utilized,
+    probe_clusters,
+)
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import check_quotas
 from raftq.federation.member import ClusterClient, MemberClient, log
@@ -133,7 +138,7 @@ class FederationAdministration:
         """Probe every cluster. Returns what `raftq federation status --json` prints."""
         registry = self._registry
         queues = await registry.list_queues()
-        clusters = await survey(registry, await registry.list_clusters())
+        clusters = await probe_clusters(registry, await registry.list_clusters())
         return {
             "clusters": [cast("ClusterRow", asdict(each)) for each in clusters],
             "queues": [

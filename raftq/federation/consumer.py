@@ -33,7 +33,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._reconnects = bool(options.get("reconnect"))
         self._options: dict[str, Any] = options | {"reconnect": True}
         self._parts: dict[MemberClient, Consumer[AnyFederated]] = {}
-        self._leaving: dict[Consumer[AnyFederated], MemberClient] = {}
+        self._former: dict[Consumer[AnyFederated], MemberClient] = {}
         """Former parts. Their consumers fetch nothing, and extend what the application still holds."""
         self._active: list[tuple[MemberClient, Consumer[AnyFederated]]] = []
         self._taken: deque[AnyFederated] = deque()
@@ -86,11 +86,11 @@ class FederatedConsumer(Generic[AnyFederated]):
             with suppress(RaftqError):
                 member = self._registry.member(message.cluster)
                 await member.run(member.nack(message, count=False))
-        self._leaving |= {consumer: member for member, consumer in self._parts.items()}
+        self._former |= {consumer: member for member, consumer in self._parts.items()}
         self._parts.clear()
-        self._announce()
-        await asyncio.gather(*(self._close_part(each, error) for each in list(self._leaving)))
-        self._announce()
+        self._notify()
+        await asyncio.gather(*(self._close_part(each, error) for each in list(self._former)))
+        self._notify()
 
     async def close(self) -> None:
         """Send pending acks, requeue prefetched messages and end the iteration."""
@@ -104,7 +104,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         Raises: StaleReceipt.
         """
         self._registry.resources.router.check_loop()
-        for consumer, member in [*self._leaving.items(), *((c, m) for m, c in self._active)]:
+        for consumer, member in [*self._former.items(), *((c, m) for m, c in self._active)]:
             with suppress(ConnectionFailed, QueueNotFound):
                 await member.run(consumer.flush())
 
@@ -116,16 +116,12 @@ class FederatedConsumer(Generic[AnyFederated]):
                 layout = (await registry.lookup(self._queue)).layout
                 members = list(map(registry.member, layout.readable))
                 for member in [each for each in self._parts if each not in members]:
-                    self._leave(member)
+                    self._drop_part(member)
                 await asyncio.gather(
-                    *(
-                        self._close_part(each)
-                        for each in list(self._leaving)
-                        if self._is_done(each)
-                    ),
+                    *(self._close_part(each) for each in list(self._former) if self._is_done(each)),
                     *(self._open_part(each) for each in members if each not in self._parts),
                 )
-                self._announce()
+                self._notify()
                 if not members or self._reconnects:
                     working = registry.now()
                 elif self._active:  # A lost cluster stays active until its probes have failed.
@@ -137,7 +133,7 @@ class FederatedConsumer(Generic[AnyFederated]):
                 await asyncio.sleep(_FOLLOW_SECONDS)
         except Exception as error:  # Otherwise the iteration would wait forever.
             self._error = error
-            self._announce()
+            self._notify()
 
     async def _open_part(self, member: MemberClient) -> None:
         with suppress(ConnectionFailed, QueueNotFound):
@@ -147,17 +143,17 @@ class FederatedConsumer(Generic[AnyFederated]):
             if consumer.prefetch != self.prefetch:  # It was set meanwhile.
                 consumer.prefetch = self._options["prefetch"]
             self._opened(consumer)
-            self._announce()
+            self._notify()
 
     def _opened(self, consumer: Consumer[AnyFederated]) -> None:
         """For subclasses: a part's consumer has opened, and has no message yet."""
 
-    def _leave(self, member: MemberClient) -> None:
+    def _drop_part(self, member: MemberClient) -> None:
         """Requeue what was prefetched from a part, and fetch no more."""
         if consumer := self._parts.pop(member, None):
             consumer.prefetch = 0
-            self._leaving[consumer] = member
-            self._announce()
+            self._former[consumer] = member
+            self._notify()
 
     def _is_done(self, consumer: Consumer[AnyFederated]) -> bool:
         return bool(self._options.get("auto_ack")) or not consumer.has_unsettled()
@@ -165,7 +161,7 @@ class FederatedConsumer(Generic[AnyFederated]):
     async def _close_part(
         self, consumer: Consumer[AnyFederated], error: BaseException | None = None
     ) -> None:
-        member = self._leaving[consumer]
+        member = self._former[consumer]
         with suppress(RaftqError):
             await member.run(consumer.__aexit__(None, error, None))
         with suppress(TimeoutError):  # If the cluster is down, only stop the consumer's tasks.
@@ -173,9 +169,9 @@ class FederatedConsumer(Generic[AnyFederated]):
                 await consumer.close()
         # With `auto_ack` these are acknowledged already, so nobody else will get them.
         self._taken.extend(iter(consumer.take_ready, None))
-        self._leaving.pop(consumer, None)
+        self._former.pop(consumer, None)
 
-    def _announce(self) -> None:
+    def _notify(self) -> None:
         active = [part for part in self._parts.items() if part[0].problem is None]
         if active != self._active or self._taken or self.is_closed or self._error:
             self._active = active
@@ -194,7 +190,7 @@ class FederatedConsumer(Generic[AnyFederated]):
     def put_back(self, message: AnyFederated) -> None:
         """Internal: the application did not get this message, so it is the next one again."""
         self._taken.appendleft(message)
-        self._announce()
+        self._notify()
 
     def __aiter__(self) -> Self:
         return self
@@ -217,7 +213,7 @@ class FederatedConsumer(Generic[AnyFederated]):
             takes = [partial(self._take, *part, gone) for part in rotated(self._active, self._turn)]
             await race([*takes, self._changed.wait])
             for member in gone:
-                self._leave(member)
+                self._drop_part(member)
         return self._taken.popleft()
 
     async def _take(

@@ -324,16 +324,16 @@ class MemberClient(ClusterClient):
     async def _settling_after_move(
         self, name: str, queue: QueueId
     ) -> tuple[FollowingSettling, QueueId] | None:
-        place = await self.moved_to(name, queue)
-        return (place[0]._settling, place[1]) if place else None  # noqa: SLF001
+        moved = await self.moved_to(name, queue)
+        return (moved[0]._settling, moved[1]) if moved else None  # noqa: SLF001
 
     async def arrival(self, name: str, queue: QueueId) -> Arrival | None:
         """Where the queue with this id is now, if it is here or has only been moved exactly."""
-        if place := await self.moved_to(name, queue):
-            return await place[0].arrival(name, place[1])
+        if moved := await self.moved_to(name, queue):
+            return await moved[0].arrival(name, moved[1])
         info = await queue_with_id(self._router, name, queue, self.timeout)
-        if info is None and (place := await self.moved_to(name, queue)):  # It left meanwhile.
-            return await place[0].arrival(name, place[1])
+        if info is None and (moved := await self.moved_to(name, queue)):  # It left meanwhile.
+            return await moved[0].arrival(name, moved[1])
         return Arrival(self.name, self._router, info) if info else None
 
     def tolerant(self, consumer: Settler) -> Settler:
@@ -372,8 +372,8 @@ async def _arrival(
     reference: "weakref.ref[MemberClient]", name: str, queue: QueueId
 ) -> Arrival | None:
     member = reference()
-    place = await member.moved_to(name, queue) if member else None
-    return await place[0].arrival(name, place[1]) if place else None
+    moved = await member.moved_to(name, queue) if member else None
+    return await moved[0].arrival(name, moved[1]) if moved else None
 
 
 async def _probe(router: Router, seconds: float) -> None:

@@ -139,9 +139,9 @@ class PartProducer(Producer):
         """None if the batch is not stored there. Raises: RaftqError if that remains unknown."""
         tried = None
         while arrival := await self._locate(self.queue, self.queue_id):
-            if tried == (place := (arrival.cluster, arrival.queue.id)):
+            if tried == (location := (arrival.cluster, arrival.queue.id)):
                 return None  # It was deleted there, or its messages were copied.
-            tried = place
+            tried = location
             try:
                 return await self._resend_to(arrival, failed, data)
             except QueueNotFound:  # It may have moved again.

@@ -20,7 +20,7 @@ from raftq.federation.receiving import rotated
 
 
 class PolledParts(FederatedConsumer[Any]):
-    """Has the internal methods that `Consumer` has for a worker. The parts take turns.
+    """Has the internal methods that `Consumer` has for a worker. The parts are polled round-robin.
 
     Each part's consumer isolates a suspect from its own messages, and this class from the others'.
     """
@@ -61,9 +61,9 @@ class PolledParts(FederatedConsumer[Any]):
         consumer.hand_out_only(partial(self._may_run, consumer), self._wake)
         self._wake.set()
 
-    def _announce(self) -> None:
+    def _notify(self) -> None:
         before = self._active
-        super()._announce()
+        super()._notify()
         if self._active != before or self._error:
             self._wake.set()
 
@@ -97,7 +97,7 @@ class PolledParts(FederatedConsumer[Any]):
             try:
                 message: BaseMessage | None = part[1].poll()
             except QueueNotFound:
-                self._leave(part[0])
+                self._drop_part(part[0])
                 continue
             if message:
                 self._turn, self._running[message] = turn, part

@@ -90,7 +90,7 @@ class FederatedProducer:
         layout = (await registry.lookup(self.queue)).layout
         self._max_bytes = None
 
-        async def ask(member: MemberClient) -> None:
+        async def request_limit(member: MemberClient) -> None:
             try:
                 info = await member.run(member.current_queue(self.queue))
             except RaftqError:
@@ -98,9 +98,12 @@ class FederatedProducer:
             else:
                 self._max_bytes = info.max_message_bytes
 
-        asks = [partial(ask, registry.member(name)) for name in registry.available(layout.writable)]
-        if asks:
-            await race([*asks, partial(asyncio.sleep, min(_LIMIT_SECONDS, registry.timeout))])
+        requests = [
+            partial(request_limit, registry.member(name))
+            for name in registry.available(layout.writable)
+        ]
+        if requests:
+            await race([*requests, partial(asyncio.sleep, min(_LIMIT_SECONDS, registry.timeout))])
 
     async def _check_size(self, size: int) -> None:
         await self._learn_limit()  # It may have been raised.

@@ -66,8 +66,10 @@ class FederatedDeadLetter(DeadLetter):
     cluster: str
 
 
-def _on_cluster(letter: DeadLetter, cluster: str) -> FederatedDeadLetter:
-    values = {each.name: getattr(letter, each.name) for each in fields(letter) if each.init}
+def _on_cluster(dead_letter: DeadLetter, cluster: str) -> FederatedDeadLetter:
+    values = {
+        each.name: getattr(dead_letter, each.name) for each in fields(dead_letter) if each.init
+    }
     return FederatedDeadLetter(**values, cluster=cluster)
 
 
@@ -235,11 +237,11 @@ class QueueAdministration:
     ) -> dict[str, Result]:
         found: dict[str, Result] = {}
 
-        async def ask(member: MemberClient) -> None:
+        async def run_on(member: MemberClient) -> None:
             with suppress(ConnectionFailed, QueueNotFound):
                 found[member.name] = await member.run(work(member))
 
-        await together(ask(self._registry.member(name)) for name in clusters)
+        await together(run_on(self._registry.member(name)) for name in clusters)
         return {name: found[name] for name in sorted(found)}
 
     async def get_queue(self, name: str) -> FederatedQueue:
@@ -268,7 +270,7 @@ class QueueAdministration:
         queue, first = await self._on_any(name, describe)
         clusters = sorted(queue.layout.parts)
         found = await self._on_available(clusters, describe)
-        outlooks = [part.outlook for part in found.values()]
+        statuses = [part.outlook for part in found.values()]
         return FederatedDescription(
             name,
             queue.revision,
@@ -276,8 +278,8 @@ class QueueAdministration:
             subscription,
             tuple(row for part in found.values() for row in part.partitions),
             replace(
-                max(outlooks, key=lambda each: each.oldest_ready_age or 0, default=first.outlook),
-                next_deadline=min(filter(None, (o.next_deadline for o in outlooks)), default=None),
+                max(statuses, key=lambda each: each.oldest_ready_age or 0, default=first.outlook),
+                next_deadline=min(filter(None, (o.next_deadline for o in statuses)), default=None),
             ),
             sum(part.open_partitions for part in found.values()),
             tuple(clusters),
@@ -423,7 +425,9 @@ class QueueAdministration:
             for part in parts
         )
         pairs = zip(parts, found, strict=True)
-        return [_on_cluster(letter, part.name) for part, some in pairs for letter in some][:limit]
+        return [
+            _on_cluster(dead_letter, part.name) for part, some in pairs for dead_letter in some
+        ][:limit]
 
     async def redrive(
         self,

@@ -181,7 +181,7 @@ class FederatedSender:
         if not available:
             call.left += left
             return []
-        shares, has_spare = [], len(available) > 1
+        shares, can_fail_over = [], len(available) > 1
         if routes is not None:
             lists: dict[str | None, list[int]] = {None: call.left}
             by_key: dict[bytes | None, list[int]] = {None: []}
@@ -190,7 +190,7 @@ class FederatedSender:
                 if key is not None and key not in by_key:
                     by_key[key] = lists.setdefault(layout.cluster_for(key, available), [])
                 by_key[key].append(position)
-            fails_over = has_spare and layout.prefer == "availability"
+            fails_over = can_fail_over and layout.prefer == "availability"
             shares = [_Share(name, fails_over, some) for name, some in lists.items() if name]
             left = by_key[None]
         turn = self._turns.get(call.queue) or self._registry.outside.entropy.bits(30)
@@ -199,7 +199,7 @@ class FederatedSender:
         for number in range(min(len(left), len(available))):
             stop = start + size + (number < extra)
             name = available[(turn + number) % len(available)]
-            shares.append(_Share(name, has_spare, left[start:stop]))
+            shares.append(_Share(name, can_fail_over, left[start:stop]))
             start = stop
         return shares
 

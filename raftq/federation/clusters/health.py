@@ -78,7 +78,7 @@ class FederationStatus(TypedDict):
     queues: list[QueueRow]
 
 
-async def survey(registry: Registry, names: Iterable[str]) -> list[ClusterStatus]:
+async def probe_clusters(registry: Registry, names: Iterable[str]) -> list[ClusterStatus]:
     return await asyncio.gather(*(_status(registry, name) for name in names))
 
 
@@ -123,7 +123,7 @@ async def least_utilized(registry: Registry, avoid: Iterable[str] = ()) -> str:
         raise InvalidArgument(
             "no cluster accepts queues; add one with `raftq federation add NAME CLUSTER_URL`"
         )
-    rows, avoided = await survey(registry, names), list(avoid)
+    rows, avoided = await probe_clusters(registry, names), list(avoid)
     working = [row for row in rows if row.error is None]
     if not working:
         raise ConnectionFailed(f"no cluster is available; {rows[0].name!r}: {rows[0].error}")

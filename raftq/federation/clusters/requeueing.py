@@ -21,14 +21,14 @@ _RETRY_SECONDS: Final = 0.1
 async def requeue_moved(members: list[MemberClient], *, goodbye: bool) -> None:
     """Without `goodbye` the deliveries fail as they do after a crash."""
     await together(
-        _release(member, name, queue, goodbye=goodbye)
+        _requeue(member, name, queue, goodbye=goodbye)
         for member in members
         if member.session_ids()
         for queue, name in member.received_from.items()
     )
 
 
-async def _release(member: MemberClient, name: str, queue: QueueId, *, goodbye: bool) -> None:
+async def _requeue(member: MemberClient, name: str, queue: QueueId, *, goodbye: bool) -> None:
     with suppress(RaftqError, TimeoutError):
         async with asyncio.timeout(min(member.timeout, member.allow(_SECONDS_MAX))):
             while True:
@@ -48,9 +48,9 @@ async def _attempt(member: MemberClient, name: str, queue: QueueId, *, goodbye: 
                 return False
             if not found.has_left:
                 break
-        if (place := await holder.moved_to(name, number)) is None:
+        if (moved := await holder.moved_to(name, number)) is None:
             return True
-        holder, number = place
+        holder, number = moved
     if (holder, number) == (member, queue):
         return True
     try:

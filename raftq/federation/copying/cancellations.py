@@ -8,7 +8,7 @@ from raftq.wire import operations as ops
 
 
 async def has_delayed(client: PartitionClient, queue: str) -> bool:
-    """Whether the queue has anything that could be cancelled."""
+    """Whether the queue has scheduled messages, which could be cancelled."""
     return any(each.delayed for each in (await client.describe_queue(queue)).subscriptions.values())
 
 

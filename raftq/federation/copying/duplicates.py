@@ -54,11 +54,11 @@ class DuplicateFinder:
             if offset in discarded
             or (
                 offset < recorded_from
-                and self._is_repeat(dedup, time, history.at(offset).dedup_window_us)
+                and self._is_duplicate(dedup, time, history.at(offset).dedup_window_us)
             )
         }
 
-    def _is_repeat(self, dedup: bytes, time: int, window: int) -> bool:
+    def _is_duplicate(self, dedup: bytes, time: int, window: int) -> bool:
         """Apply the window to settled history, by the source's log time."""
         seen = self._first_seen
         while seen and next(iter(seen.values())) <= time - window:

@@ -40,7 +40,7 @@ _LONG_AGO: Final = DELAY_MICROS_MAX + 1
 
 
 class RepublishingCopy:
-    """`position` is the next source offset. After an error, make a new one."""
+    """Copies one partition. `position` is the next source offset. After an error, make a new one."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class RepublishingCopy:
         self.history = OptionHistory(PublishOptions.of(self._from.config))
         self.on_gap: Callable[[range], None] = self._refuse_gap
         """Called with offsets that the source no longer stores. They are skipped unless it raises."""
-        self.repeats = DuplicateFinder(*source, partition)
+        self.duplicates = DuplicateFinder(*source, partition)
         self._cancellations = Cancellations(self._source, self._from.name, partition)
         self.copied_ids: set[bytes] | None = None
         """Every dedup id that the target was given. With None, no ids are copied."""
@@ -88,16 +88,17 @@ class RepublishingCopy:
         async with aclosing(responses):
             async for response in responses:
                 offsets = range(self.position, stop)
-                repeats = await self.repeats.among(response, offsets, self.history)
-                if repeats and not self.target_queue.config.get("dedup_window_us"):
-                    self._cancellations.pending |= repeats  # The target cannot discard them itself.
+                duplicates = await self.duplicates.among(response, offsets, self.history)
+                if duplicates and not self.target_queue.config.get("dedup_window_us"):
+                    # The target cannot discard them itself.
+                    self._cancellations.pending |= duplicates
                 if any(map(self._has_delays, response)):
                     end = response[-1].base_offset + read_header(response[-1].data).count
                     await self._cancellations.find(self.position, min(end, stop))
                 for stored in response:
                     if stored.base_offset > self.position:
                         await self._skip_to(stored.base_offset)
-                    await self._write(stored, stop, repeats)
+                    await self._write(stored, stop, duplicates)
         await self._writer.flush()
         if self.position < stop:
             if (await self._source.bounds(self._from))[self.partition].stop < stop:
@@ -168,7 +169,7 @@ class RepublishingCopy:
             f"{self.partition} were removed before they were copied"
         )
 
-    async def _write(self, stored: StoredBatch, stop: int, repeats: set[int]) -> None:
+    async def _write(self, stored: StoredBatch, stop: int, duplicates: set[int]) -> None:
         batch, config = Batch(bytes(stored.data)), self.target_queue.config
         options = self.history.at(stored.base_offset)
         appended = self.history.wall_time(stored.log_time)
@@ -185,8 +186,8 @@ class RepublishingCopy:
                 if appended >= self.dedup_since:
                     ids = self._new_ids(batch.dedup_hashes[first:last])
                     columns = columns._replace(dedup_hashes=ids)
-                if repeats:
-                    columns = _mark_repeats(columns, self.position, repeats)
+                if duplicates:
+                    columns = _mark_duplicates(columns, self.position, duplicates)
             self._writer.write(self._schedule(columns), partial(self._on_copied, last - first))
             self.position += last - first
 
@@ -242,7 +243,7 @@ def _with_age(columns: Columns, batch: Batch, appended: int, part: slice) -> Col
     )
 
 
-def _mark_repeats(columns: Columns, first: int, offsets: set[int]) -> Columns:
+def _mark_duplicates(columns: Columns, first: int, offsets: set[int]) -> Columns:
     """The messages at `offsets` keep their place in the log, but the target discards them."""
     ids = columns.dedup_hashes or [None] * len(columns.bodies)
     marked = [ALWAYS_REPEATED if at in offsets else each for at, each in enumerate(ids, first)]

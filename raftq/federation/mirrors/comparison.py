@@ -84,7 +84,7 @@ class Comparison:
         self._partition = partition
         self._producer = producer
         self._now = self._source.wall_us()
-        self._repeats = DuplicateFinder(*source, partition)
+        self._duplicates = DuplicateFinder(*source, partition)
 
     async def run(self, offsets: range) -> tuple[Counter[str], list[range]]:
         """The findings in these offsets of the target, and the runs of source offsets in them.
@@ -136,7 +136,7 @@ class Comparison:
         await cancellations.find(offsets.start, offsets.stop)
         async for response in source.batches(queue, partition, offsets):
             withdrawn = (
-                await self._repeats.among(response, offsets, history) | cancellations.pending
+                await self._duplicates.among(response, offsets, history) | cancellations.pending
             )
             for stored in response:
                 for original in _messages(stored, history):

@@ -293,7 +293,7 @@ class Mirror:
             counter = self._counter(partition)
             copy = RepublishingCopy((source, queue), (target, other), partition, producer, counter)
             copy.on_gap = partial(self._on_gap, partition)
-            copy.repeats.holds = hold.subscriptions.names
+            copy.duplicates.holds = hold.subscriptions.names
             if (await copy.open()).position:
                 return copy
             if end := present[partition].stop:

@@ -1,7 +1,7 @@
 """Finds what a move would lose, before it changes anything.
 
-A move that is not exact sends every message again, so the target's options apply to it afresh. The checks read the
-messages that would be copied, and try those options on them.
+A move that is not exact publishes every message again, so the target's options apply to it. The checks
+read the messages that would be copied, and try those options on them.
 """
 
 import asyncio
@@ -67,7 +67,7 @@ async def check_move(
     for source in sources:
         queue = await source.run(source.describe_queue(name))
         try:
-            await _check_ties(source, name)
+            await _check_dependents(source, name)
             if is_exact and source is sources[0]:
                 continue
             if await list_holds(source, name):
@@ -88,8 +88,8 @@ async def check_move(
             ) from None
 
 
-async def _check_ties(source: MemberClient, name: str) -> None:
-    """What ties a queue to its cluster, however it is moved."""
+async def _check_dependents(source: MemberClient, name: str) -> None:
+    """Refuse a queue that another queue or a mirror depends on, even for an exact move."""
     for other in await source.list_queues():
         if other.config.get("dead_letter_queue") == name:
             raise _LossError(f"it takes the dead letters of {other.name!r}; move that queue first")
@@ -232,7 +232,7 @@ class _PartitionCheck:
         await asyncio.sleep(_TICK_SECONDS)
         needed, _ = await self._needed()
         alive = _overlap(self._expired, needed)
-        # A message that expires in a consumer's hands is marked, and ends when it comes back.
+        # A message that expires while it is delivered is marked, and discarded when it is requeued.
         marked = [] if has_dead else (await self._needed("discarded"))[0]
         if sum(map(len, alive)) > sum(map(len, _overlap(alive, marked))):
             raise _LossError(

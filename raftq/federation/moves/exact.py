@@ -5,7 +5,7 @@
    instead, which stops them from receiving, and the mover waits for the messages in flight.
 2. The target queue is created, with that revision in a label, and the partitions are copied and fenced.
 3. A compare-and-swap from that revision decides: the target replaces the source in the layout.
-   Any other change of the layout dooms the attempt.
+   Any other change of the layout makes that swap fail, and so aborts the attempt.
 4. `ending` tells both clusters.
 """
 

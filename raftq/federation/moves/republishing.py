@@ -1,4 +1,4 @@
-"""Moves a part by publishing its messages again, where `exact_move` cannot. Every step can be repeated.
+"""Moves a part by publishing its messages again, if an exact move is impossible. Every step can be repeated.
 
 1. Preparing: the target queue is created. Clients do not know it yet.
 2. Copying: clients stop receiving from the source, and its unsettled messages are copied.
@@ -63,7 +63,7 @@ async def adopt_copy(target: MemberClient, name: str) -> int:
 async def close_part(
     source: MemberClient, name: str, queue: int, destination: Destination | None
 ) -> None:
-    """Turn direct senders away to `destination`, or with None accept them again. Needs feature level 3."""
+    """Redirect direct senders to `destination`, or with None accept them again. Needs feature level 3."""
     request = ops.CLOSE_QUEUE(
         name=name, id=QueueId(queue), destination=msgspec.to_builtins(destination)
     )
@@ -215,9 +215,9 @@ class RepublishingMove:
             self._copied_ids[copy.partition] = set()
         copy.copied_ids = self._copied_ids.get(copy.partition)
         copy.dedup_since = self._source.wall_us() - queue.config.get("dedup_window_us", 0)
-        place: ops.OfPartition = {"name": self._name, "partition": copy.partition}
+        of_partition: ops.OfPartition = {"name": self._name, "partition": copy.partition}
         while True:
-            page = await self._source.call(ops.UNSETTLED(start=copy.position, **place))
+            page = await self._source.call(ops.UNSETTLED(start=copy.position, **of_partition))
             copy.history = OptionHistory.read(page, queue.config)
             ranges, more = page["ranges"], page["more"]
             if queue.config.get("retain") == "log":
@@ -235,7 +235,7 @@ class RepublishingMove:
 
     async def _subscribe(self, copy: RepublishingCopy, name: str, begin: int, expires: int) -> None:
         """Start a subscription on the target at the copy of source offset `begin`."""
-        place: ops.OfPartition = {"name": self._name, "partition": copy.partition}
+        of_partition: ops.OfPartition = {"name": self._name, "partition": copy.partition}
         fields = ops.SubscribePartition(
             subscription=name, expires_after=expires, name=self._name, partition=copy.partition
         )
@@ -243,7 +243,7 @@ class RepublishingMove:
             await self._target.call(ops.SUBSCRIBE_PARTITION(**fields))
             return
         for _ in range(_SUBSCRIBE_ATTEMPTS):  # In a merge, consumers advance `earliest`.
-            page = await self._target.call(ops.UNSETTLED(start=0, **place))
+            page = await self._target.call(ops.UNSETTLED(start=0, **of_partition))
             if name in dict(page["starts"]):
                 return
             start = max([page["earliest"], *await copy.locate([begin])])
