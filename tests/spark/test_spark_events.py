@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from replication import replicated
-from spark_let_go import Leader, Replica
+from spark_compacted import Leader, Replica
 from spark_replicas import QUEUE, Author, rows, write_replica
 
 import raftq
@@ -199,7 +199,7 @@ def test_a_stopped_node_is_missing_evidence_and_never_damage(cluster, thread):
     stopping = remote_nodes(connection)[2].directory
     thread.call(lambda: cluster.kill_node("n3"))
     try:
-        with pytest.raises(Busy, match=r"node n3 .* stopped answering"):
+        with pytest.raises(Busy, match=r"node n3 .* stopped responding"):
             stopping.names()
         missing = read_logs(remote_nodes(connection), IN_PROCESS).evidence.coverage.missing
         assert "(node n3) did not serve" in missing[0]

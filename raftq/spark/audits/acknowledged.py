@@ -215,7 +215,7 @@ def _shared() -> Column:
 
 
 def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
-    """The ledger's rows, with how much of each is in the log, and what is wrong."""
+    """The ledger's rows, with how many messages of each are in the log, and the `problem` if any."""
     is_match = (F.col("chain") == F.col("row_chain")) & (F.col("shared") > 0)
     batch_agrees = _digest_of("base_offset", "count", "digest")
     run_agrees = _digest_of("run_offset", "run_count", "run_digest")

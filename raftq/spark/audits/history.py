@@ -45,7 +45,7 @@ class LogStart(NamedTuple):
     is_released: bool
     """The replica truncated its log. Otherwise it started from a snapshot of another replica."""
     bodies_released: int
-    """Messages of which only offsets are known."""
+    """How many retained messages have had their body compacted."""
 
     def __str__(self) -> str:
         parts = []

@@ -96,7 +96,7 @@ class NodeDirectory:
             with self.shared.use() as opened:
                 yield opened
         except OSError as error:
-            raise Busy(f"node {self.node} ({self.address}) stopped answering: {error}") from error
+            raise Busy(f"node {self.node} ({self.address}) stopped responding: {error}") from error
 
     def call(self, requests: list[ops.Call[ops.Reply]]) -> list[ops.Reply]:
         for request in requests if self.group is not None else ():

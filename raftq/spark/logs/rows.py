@@ -149,7 +149,7 @@ def publishes(found: FoundEntry) -> list[tuple[Stamp, memoryview, bool]]:
 
 
 def blobs_start(data: memoryview, header: Header) -> int:
-    """Where the bodies begin: the keys, then the headers, follow them up to the end."""
+    """Where the bodies start. They are followed by the keys, and then the headers."""
     lengths = batch.column(data, header, "header_length")
     headers_bytes = 0 if lengths is None else int(np.frombuffer(lengths, "<u4").sum())
     return len(data) - headers_bytes - header.key_bytes - header.body_bytes

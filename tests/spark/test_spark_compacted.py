@@ -11,7 +11,7 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from spark_let_go import BODIES, PRODUCER, Replica, build, released_leader
+from spark_compacted import BODIES, PRODUCER, Replica, build, released_leader
 from spark_replicas import QUEUE, read, rows
 from xxhash import xxh3_64_intdigest
 
@@ -193,10 +193,10 @@ def test_without_a_snapshot_it_is_said_that_nothing_can_be_replayed(copy):
     assert not [finding for finding in history.findings if not finding.is_note]
     shutil.rmtree(copy / "n3")
     findings, *_ = released(read_history(plan([copy])))
-    assert ["no machine can be made" in finding.detail for finding in findings[:2]] == [True, True]
+    assert ["cannot be verified" in finding.detail for finding in findings[:2]] == [True, True]
 
 
-# --- Was it right to let go? -----------------------------------------------------------------------
+# --- Was compaction allowed? -----------------------------------------------------------------------
 
 
 def test_what_is_gone_was_settled_and_released(cluster):
@@ -373,7 +373,7 @@ def test_who_sent_what_is_gone_is_said_to_be_unknown(spark, copy, leader, tmp_pa
     assert violations == []
     (note,) = notes
     assert note[:3] == ("", 0, 0)
-    assert note[3].startswith(f"{2 * COUNT} messages whose bodies were released are in no row")
+    assert note[3].startswith(f"{2 * COUNT} compacted messages are in no row")
 
 
 def test_the_verdict_says_how_far_history_goes(spark, cluster, leader, tmp_path):
