@@ -28,7 +28,7 @@ __all__ = [
     "HELD",
     "KINDS",
     "Entry",
-    "Event",
+    "LogEvent",
     "events",
     "events_of_steps",
 ]
@@ -59,7 +59,7 @@ DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 _RENAMED: Final = {"rejected": "nacked", "released": "requeued", "interrupted": "requeued"}
 
 
-class Event(NamedTuple):
+class LogEvent(NamedTuple):
     """One event for `count` consecutive messages. Times are microseconds since 1970."""
 
     event: str
@@ -84,7 +84,7 @@ class Event(NamedTuple):
         return self.offset + self.count
 
 
-def events(replay: Replay[QueueMachine], entries: Iterable[Entry]) -> Iterator[Event]:
+def events(replay: Replay[QueueMachine], entries: Iterable[Entry]) -> Iterator[LogEvent]:
     """The events in log order, beginning with the deliveries that are open at the start.
 
     Raises: Corrupted; AssertionError for a command that no leader could have admitted.
@@ -94,7 +94,7 @@ def events(replay: Replay[QueueMachine], entries: Iterable[Entry]) -> Iterator[E
 
 def events_of_steps(
     replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
-) -> Iterator[Event]:
+) -> Iterator[LogEvent]:
     """Like `events`. Each step must be applied to `replay` when it is taken."""
     machine, guests = replay.machine, Guests()
     for event in _events(replay, steps):
@@ -102,10 +102,10 @@ def events_of_steps(
         yield event if shown == event.session else event._replace(session=shown)
 
 
-def _events(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> Iterator[Event]:
+def _events(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
     machine = replay.machine
     for queue, partition, _ in machine.partitions():
-        start = Event("delivered", queue, partition, 0, 0, replay.index, 0)
+        start = LogEvent("delivered", queue, partition, 0, 0, replay.index, 0)
         yield from _in_flight(start, machine.standings(queue, partition, Offset(0), EVERYTHING))
     journal, transitions = machine.keep_journal(), Transitions(machine)
     times, members = _PublishTimes(), range(0)
@@ -127,7 +127,7 @@ def _events(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> It
             yield from _arrived(moved.partition, step)
         for change in changes:
             timed_out = kind == layout.TICK and change.kind == "interrupted"
-            event = Event(
+            event = LogEvent(
                 "expired" if timed_out else _RENAMED.get(change.kind, change.kind),
                 change.queue,
                 change.partition,
@@ -145,10 +145,10 @@ def _events(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> It
             yield from times.attach(event) if event.event in KINDS else (event,)
 
 
-def _arrived(partition: PartitionState, step: AppliedCommand) -> Iterator[Event]:
+def _arrived(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:
     """The state with which a move puts a partition into service."""
     where = partition.queue, partition.number
-    event = Event(ARRIVED, *where, 0, partition.next_offset, step.meta.index, step.meta.log_time)
+    event = LogEvent(ARRIVED, *where, 0, partition.next_offset, step.meta.index, step.meta.log_time)
     yield event
     found = standings(partition)
     yield from _in_flight(event._replace(event=HELD), found)
@@ -178,7 +178,7 @@ def _declared(commit: Commit) -> list[Change]:
     ]
 
 
-def _in_flight(event: Event, found: dict[str, list[Standing]]) -> Iterator[Event]:
+def _in_flight(event: LogEvent, found: dict[str, list[Standing]]) -> Iterator[LogEvent]:
     for name, ranges in found.items():
         for each in ranges:
             if each.state == IN_FLIGHT:
@@ -219,7 +219,7 @@ class _PublishTimes:
             self._partitions[key] = array("q", [0]), array("q", [0])
         return self._partitions[key]
 
-    def attach(self, event: Event) -> Iterator[Event]:
+    def attach(self, event: LogEvent) -> Iterator[LogEvent]:
         """The event with `published_at`, split where its messages differ in it."""
         key = event.queue, event.partition
         if event.event == "published":

@@ -18,7 +18,7 @@ from raftq.batch import encode_stamp
 from raftq.embedded import Cluster
 from raftq.errors import Busy, Corrupted, InvalidArgument, QueueNotFound
 from raftq.past.coverage import Coverage
-from raftq.past.events import Event
+from raftq.past.events import LogEvent
 from raftq.queue import commands
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.consuming import deliver, settle
@@ -285,12 +285,12 @@ def test_a_delivery_from_compacted_history_can_be_acked(tmp_path):
 )
 def test_event_sequences(kinds, expected):
     outcome = GroupOutcome(1)
-    check([Event(kind, 1, 0, 0, 5, 1, 0, "s", delivery=1) for kind in kinds.split()], outcome)
+    check([LogEvent(kind, 1, 0, 0, 5, 1, 0, "s", delivery=1) for kind in kinds.split()], outcome)
     assert outcome.violations == expected
 
 
 def test_activity_is_merged_by_hour_and_rendered_as_text():
-    first = Event("delivered", 1, 0, 0, 98, 1, 11_000, delivery_count=1, published_at=1_000)
+    first = LogEvent("delivered", 1, 0, 0, 98, 1, 11_000, delivery_count=1, published_at=1_000)
     one, other = Activity(), Activity()
     one.add(first)
     other.add(first._replace(count=2, log_time=501_000))

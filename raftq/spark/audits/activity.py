@@ -8,7 +8,7 @@ from itertools import accumulate
 from typing import Any, Final
 
 from raftq.limits import SECOND
-from raftq.past.events import KINDS, Event
+from raftq.past.events import KINDS, LogEvent
 
 _HOUR_SECONDS: Final = 3600
 _PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
@@ -23,7 +23,7 @@ class Activity:
         self.counts = defaultdict[tuple[int, int], Counter[str]](Counter)
         self.waits = defaultdict[tuple[int, int], Counter[int]](Counter)
 
-    def add(self, event: Event) -> None:
+    def add(self, event: LogEvent) -> None:
         if event.event not in KINDS:
             return
         key = event.queue, event.log_time // (_HOUR_SECONDS * SECOND)

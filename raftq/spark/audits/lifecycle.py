@@ -12,7 +12,7 @@ from itertools import groupby
 from typing import Final
 
 from raftq.errors import Corrupted
-from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, Event
+from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.audits.activity import Activity
 from raftq.spark.logs.events import group_events
@@ -35,7 +35,7 @@ class GroupOutcome:
     findings: list[Finding] = field(default_factory=list)
     activity: Activity = field(default_factory=Activity)
 
-    def violation(self, audit: str, event: Event, start: int, stop: int, text: str) -> None:
+    def violation(self, audit: str, event: LogEvent, start: int, stop: int, text: str) -> None:
         self.violations[audit] += 1
         if self.violations[audit] <= FINDINGS_MAX:
             detail = f"entry {event.index}: {stop - start} messages {text}"
@@ -65,7 +65,7 @@ def audit_group(members: Sequence[Planned]) -> GroupOutcome:
     return outcome
 
 
-def check(events: Iterable[Event], outcome: GroupOutcome) -> None:
+def check(events: Iterable[LogEvent], outcome: GroupOutcome) -> None:
     """Check the events of one group, which are in log order."""
     subscriptions = defaultdict[tuple[int, int, str | None], _Subscription](_Subscription)
     for (_, transaction), run in groupby(events, lambda event: (event.index, event.transaction)):
@@ -92,7 +92,7 @@ class _Subscription:
         self._finished = RangeSet()
         self._deliveries = defaultdict[int | None, RangeSet](RangeSet)
 
-    def apply(self, event: Event, outcome: GroupOutcome) -> None:
+    def apply(self, event: LogEvent, outcome: GroupOutcome) -> None:
         if event.event == "delivered":
             self._deliver(event, outcome)
         elif event.event == HELD:
@@ -104,7 +104,7 @@ class _Subscription:
         if event.event in _FINISHES:
             _add(self._finished, event)
 
-    def _deliver(self, event: Event, outcome: GroupOutcome) -> None:
+    def _deliver(self, event: LogEvent, outcome: GroupOutcome) -> None:
         outcome.checked["deliveries"] += event.count
         for taken, when in (
             (self._held, "while an overlapping delivery still held them"),
@@ -114,11 +114,11 @@ class _Subscription:
                 outcome.violation("deliveries", event, *part, f"were delivered {when}")
         self._hold(event)
 
-    def _hold(self, event: Event) -> None:
+    def _hold(self, event: LogEvent) -> None:
         _add(self._held, event)
         _add(self._deliveries[event.delivery], event)
 
-    def _settle(self, event: Event, outcome: GroupOutcome) -> None:
+    def _settle(self, event: LogEvent, outcome: GroupOutcome) -> None:
         outcome.checked["settled"] += event.count
         own = self._deliveries[event.delivery]
         for part in own.missing(event.offset, event.stop):
@@ -130,7 +130,7 @@ class _Subscription:
             del self._deliveries[event.delivery]
 
 
-def _check_transaction(events: list[Event], outcome: GroupOutcome) -> None:
+def _check_transaction(events: list[LogEvent], outcome: GroupOutcome) -> None:
     outcome.checked["transactions"] += 1
     ranges = defaultdict[tuple[str, int, int, str | None], RangeSet](RangeSet)
     for event in events:
@@ -146,7 +146,7 @@ def _check_transaction(events: list[Event], outcome: GroupOutcome) -> None:
                     outcome.violation("transactions", event, *part, text)
 
 
-def _add(ranges: RangeSet, event: Event) -> None:
+def _add(ranges: RangeSet, event: LogEvent) -> None:
     for part in list(ranges.missing(event.offset, event.stop)):
         ranges.add(*part)
 

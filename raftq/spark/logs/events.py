@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from raftq.errors import Corrupted
 from raftq.past import directory as directories
-from raftq.past.events import KINDS, Entry, Event, events_of_steps
+from raftq.past.events import KINDS, Entry, LogEvent, events_of_steps
 from raftq.past.record import BEGINNING, Start
 from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
@@ -19,7 +19,7 @@ from raftq.spark.logs.rows import entry_rows
 _ROWS_AT_ONCE: Final = 20_000
 
 
-def group_events(members: Sequence[Planned]) -> tuple[int, Iterator[Event]]:
+def group_events(members: Sequence[Planned]) -> tuple[int, Iterator[LogEvent]]:
     """The index after which a group's events are known, and the events, each once.
 
     Raises: Corrupted, also while iterating.
@@ -90,7 +90,7 @@ class EventScan:
 
     def read(self, members: Sequence[Planned]) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set."""
-        waiting: list[Event] = []
+        waiting: list[LogEvent] = []
         rows, problem = 0, None
         try:
             for event in self._selected(group_events(members)[1]):
@@ -108,7 +108,7 @@ class EventScan:
         if problem:
             yield pa.RecordBatch.from_pylist([problem], self.schema)
 
-    def _selected(self, found: Iterable[Event]) -> Iterator[Event]:
+    def _selected(self, found: Iterable[LogEvent]) -> Iterator[LogEvent]:
         for event in found:
             if (
                 event.event not in KINDS
@@ -122,10 +122,10 @@ class EventScan:
                 for start in range(event.offset, event.stop, _ROWS_AT_ONCE):
                     yield event._replace(offset=start, count=min(_ROWS_AT_ONCE, event.stop - start))
 
-    def _batch(self, found: list[Event], members: Sequence[Planned]) -> pa.RecordBatch:
+    def _batch(self, found: list[LogEvent], members: Sequence[Planned]) -> pa.RecordBatch:
         mark = max(one.marked_through for one in members)
         values = {
-            **dict(zip(Event._fields, zip(*found, strict=True), strict=True)),
+            **dict(zip(LogEvent._fields, zip(*found, strict=True), strict=True)),
             "group": [members[0].group] * len(found),
             "queue_name": [self.names.get(event.queue) for event in found],
             "marked": [event.index <= mark for event in found],
