@@ -64,9 +64,11 @@ class EagerTask:
         self._awaited = None
         try:
             awaited = self._work.send(None) if error is None else self._work.throw(error)
-        except (StopIteration, asyncio.CancelledError):
+        except BaseException as end:
             del self._tasks.running[self]
-            return
+            if isinstance(end, StopIteration | asyncio.CancelledError):
+                return
+            raise
         if awaited is None:  # `asyncio.sleep(0)` yields no future.
             awaited = Signal[None](loop=self._tasks.loop)
             self._tasks.loop.call_soon(awaited.set, None)
