@@ -9,7 +9,7 @@ import typer
 from typer.core import TyperCommand
 
 from raftq import __version__
-from raftq.cli.framework.conversion import Group
+from raftq.cli.framework.conversion import CommandGroup
 from raftq.cli.framework.output import print_failure, wants_json
 from raftq.cli.registry import COMMANDS, LazyCommands, load
 from raftq.errors import RaftqError
@@ -38,7 +38,7 @@ def _redacted_usage_errors() -> Iterator[None]:
         raise
 
 
-class Commands(Group):
+class RootGroup(CommandGroup):
     """The group `raftq`."""
 
     def __init__(self, **settings: Any) -> None:
@@ -78,7 +78,7 @@ class Commands(Group):
 
 app = typer.Typer(
     name="raftq",
-    cls=Commands,
+    cls=RootGroup,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 import typer
 
 
-class Entry(NamedTuple):
+class CommandEntry(NamedTuple):
     """A command, or a group of commands."""
 
     target: str
@@ -17,77 +17,85 @@ class Entry(NamedTuple):
 
 
 COMMANDS: Final = {
-    "dev": Entry(
+    "dev": CommandEntry(
         "servers.dev:dev", "Run a cluster on this machine for development. Ctrl-C stops it."
     ),
-    "node": Entry(
+    "node": CommandEntry(
         "servers.node:node",
         "Run one node. On SIGTERM or Ctrl-C it transfers its leaderships and exits.",
     ),
-    "gateway": Entry("servers.gateway:gateway", "Serve the Amazon SQS API in front of a cluster."),
-    "send": Entry(
+    "gateway": CommandEntry(
+        "servers.gateway:gateway", "Serve the Amazon SQS API in front of a cluster."
+    ),
+    "send": CommandEntry(
         "messages.send:send",
         "Send messages: the arguments, a file, or else each line of standard input.",
     ),
-    "receive": Entry(
+    "receive": CommandEntry(
         "messages.receive:receive", "Receive messages, print them, and then acknowledge them."
     ),
-    "worker": Entry(
+    "worker": CommandEntry(
         "messages.worker:worker", "Call a Python function for each message of one or more queues."
     ),
-    "tail": Entry(
+    "tail": CommandEntry(
         "messages.receive:tail",
         "Print messages as they arrive, without consuming them. Ctrl-C stops it.",
     ),
-    "top": Entry(
+    "top": CommandEntry(
         "queues.top:top",
         "Watch nodes and queues: depth, age of the oldest message, rates and consumers.",
     ),
-    "mirror": Entry(
+    "mirror": CommandEntry(
         "replication.mirror:mirror",
         "Copy a queue to another cluster continuously, exactly once and in order.",
     ),
-    "usage": Entry(
+    "usage": CommandEntry(
         "security.usage:usage",
         "Report the messages and bytes that each user sent and received, and throttled requests.",
     ),
-    "audit": Entry(
+    "audit": CommandEntry(
         "logs.audit:audit",
         "Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.",
     ),
-    "export": Entry(
+    "export": CommandEntry(
         "logs.export:export",
         "Export messages to Parquet, partitioned by queue and day, so that they outlive retention.",
     ),
-    "replay": Entry(
+    "replay": CommandEntry(
         "logs.replay:replay",
         "Replay a recorded log against a cluster, measure it, and verify the result.",
     ),
-    "simulate": Entry(
+    "simulate": CommandEntry(
         "simulate:simulate",
         "Run the real node and client code on simulated disks, networks and clocks.",
     ),
-    "demo": Entry(
+    "demo": CommandEntry(
         "demo.command:demo",
         "Send real files through a local cluster, kill a leader halfway, and verify the result.",
     ),
-    "queue": Entry(
+    "queue": CommandEntry(
         "queues.commands:app", "Create, inspect, update, pause, move, promote and delete queues."
     ),
-    "dead": Entry("messages.dead:app", "Inspect, redrive and purge dead letters."),
-    "cluster": Entry(
+    "dead": CommandEntry("messages.dead:app", "Inspect, redrive and purge dead letters."),
+    "cluster": CommandEntry(
         "cluster.commands:app",
         "Show cluster status; rebalance; drain, remove or replace a node; recover from quorum loss.",
     ),
-    "federation": Entry("replication.federation:app", "Use several clusters behind one name."),
-    "backup": Entry(
+    "federation": CommandEntry(
+        "replication.federation:app", "Use several clusters behind one name."
+    ),
+    "backup": CommandEntry(
         "backup.commands:app", "Back up a running cluster, and restore queues into one."
     ),
-    "tls": Entry("security.tls:app", "Create and renew TLS certificates."),
-    "user": Entry("security.users:app", "Manage users, permissions, tokens and access keys."),
-    "quota": Entry("security.users:quotas", "Limit what users and queues may use."),
-    "log": Entry("logs.log:app", "Inspect and verify log files offline, without changing them."),
-    "bench": Entry("bench.group:app", "Benchmark raftq, alone or against other brokers."),
+    "tls": CommandEntry("security.tls:app", "Create and renew TLS certificates."),
+    "user": CommandEntry(
+        "security.users:app", "Manage users, permissions, tokens and access keys."
+    ),
+    "quota": CommandEntry("security.users:quotas", "Limit what users and queues may use."),
+    "log": CommandEntry(
+        "logs.log:app", "Inspect and verify log files offline, without changing them."
+    ),
+    "bench": CommandEntry("bench.group:app", "Benchmark raftq, alone or against other brokers."),
 }
 
 
@@ -119,7 +127,7 @@ def _build(name: str, target: Any) -> Any:
     # `raftq --help` builds no command, and so does not need the shared options.
     from raftq.cli.framework.declared import App  # noqa: PLC0415
 
-    parent = App(rich_markup_mode="markdown")
+    parent = App()
     if isinstance(target, typer.Typer):
         parent.add_typer(target, name=name)
     else:

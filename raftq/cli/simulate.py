@@ -1,4 +1,4 @@
-"""`raftq simulate`: whole clusters in virtual time, with faults, each run made of a seed."""
+"""`raftq simulate`: run whole clusters in virtual time, with faults drawn from a seed."""
 
 import itertools
 import math
@@ -91,7 +91,7 @@ def simulate(
     raftq simulate --seeds 8 --bug ack-before-fsync
     ```
     """
-    # Nobody else needs the simulator, and it starts this process anew with fixed hashes.
+    # The simulator is slow to import, and restarts this process with a fixed hash seed.
     from raftq.sim.reexec import fix_hashes  # noqa: PLC0415
 
     kinds, bug = _read_names(kind or (), bug)
@@ -119,7 +119,7 @@ def simulate(
         if not result.is_clean:
             failed.append(result.seed)
         _show(result, as_json=as_json)
-    _judge(failed, seeds, options, as_json=as_json)
+    _conclude(failed, seeds, options, as_json=as_json)
 
 
 def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...], str | None]:
@@ -192,7 +192,9 @@ def _flags(options: dict[str, Any]) -> list[str]:
     return flags + [f"--{name}" for name in ("moves", "limits") if options[name]]
 
 
-def _judge(failed: Collection[int], seeds: int, options: dict[str, Any], *, as_json: bool) -> None:
+def _conclude(
+    failed: Collection[int], seeds: int, options: dict[str, Any], *, as_json: bool
+) -> None:
     if failed:
         again = _reproduction(min(failed), options)
         print_error(
@@ -215,7 +217,7 @@ def _results(seeds: range, jobs: int, options: dict[str, Any]) -> "Iterator[Resu
 def _results_until(
     deadline: float, first: int, jobs: int, options: dict[str, Any]
 ) -> "Iterator[Result]":
-    """In the order in which they end. No run begins after `deadline` (monotonic seconds)."""
+    """Yield results as runs finish. No run starts after `deadline` (monotonic seconds)."""
     seeds = itertools.count(first)
     running: set[Future[Result]] = set()
     with ProcessPoolExecutor(jobs, initializer=exit_with_pool) as pool:
@@ -230,7 +232,7 @@ def _results_until(
 
 
 def _soak(seconds: float, first: int, jobs: int, options: dict[str, Any], *, as_json: bool) -> None:
-    """Seeds from `first` on, for so many seconds: those that are not clean, and the sums."""
+    """Run seeds from `first` on for `seconds`. Print those that fail, and then the totals."""
     from raftq.sim.summary import Summary  # noqa: PLC0415
 
     summary = Summary()
@@ -248,7 +250,7 @@ def _soak(seconds: float, first: int, jobs: int, options: dict[str, Any], *, as_
         rows = [(name.replace("_", " "), value) for name, value in totals.items()]
         print_table(("", "total"), rows)
         print_table(("fault", "times"), faults)
-    _judge(summary.failed, summary.seeds, options, as_json=as_json)
+    _conclude(summary.failed, summary.seeds, options, as_json=as_json)
 
 
 def _run(work: tuple[int, dict[str, Any]]) -> "Result":

@@ -1,6 +1,6 @@
-"""What a directory of a local cluster holds, and who listens on this machine: asked before a start.
+"""Inspects a local cluster's data directories and ports before it starts.
 
-Rule: nothing is written and nothing is kept locked; whoever starts may still lose a race, and says so.
+Nothing is written and no lock is kept, so a start can still lose a race. The node then reports it.
 """
 
 import fcntl
@@ -17,26 +17,27 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.storage import small_file
 
 _IDENTITY: Final = "node"
-"""The file in which a data directory says whose it is (see docs/operating/local-cluster.md)."""
+"""The file that names a data directory's node and cluster (see docs/operating/local-cluster.md)."""
 
 _LISTENING: Final = "0A"
 """The state of a listening socket in /proc/net/tcp."""
 
 
-class Found(NamedTuple):
-    """The nodes that belong to a cluster already; its founders and their peer addresses, if known."""
+class StoredCluster(NamedTuple):
+    """The nodes that have data, and the members with their peer addresses, if known."""
 
-    there: tuple[str, ...]
-    founders: dict[str, Address]
-    given_up: tuple[str, ...] = ()
-    """Those whose data is of the cluster as it was before its majority was given up."""
+    present: tuple[str, ...]
+    members: dict[str, Address]
+    superseded: tuple[str, ...] = ()
+    """Nodes whose data belongs to the cluster as it was before a quorum recovery."""
     is_recovered: bool = False
-    """Whether a majority was given up once, so that fewer may be there."""
+    """Whether the cluster was recovered from quorum loss, so that a minority may be all there is."""
 
 
 def members(directory: Path) -> dict[str, Address]:
-    """The nodes of the cluster that one node's directory belongs to; none while it belongs to none, or
-    cannot be read: what is wrong then the node itself says.
+    """The cluster members that a node's data directory records.
+
+    Empty if it has joined no cluster or cannot be read. The node itself reports read errors.
     """
     with suppress(OSError, ValueError, KeyError, TypeError, Corrupted):
         return _members(_identity(directory / _IDENTITY))
@@ -49,37 +50,37 @@ def _identity(path: Path) -> dict[str, Any]:
 
 
 def _members(identity: dict[str, Any]) -> dict[str, Address]:
-    """Of an empty directory none: it has promised nothing to anybody yet."""
+    """A directory in the state "empty" has not joined a cluster, and so has no members."""
     rows = identity["members"] if identity["state"] != "empty" else ()
     return {str(row[0]): Address(row[1], row[2]) for row in rows}
 
 
-def look(data: Path) -> Found:
-    """Which cluster a directory holds."""
-    there: list[str] = []
-    founders: dict[str, Address] = {}
+def read_cluster(data: Path) -> StoredCluster:
+    """Read the identity of every node below `data`."""
+    present: list[str] = []
+    members: dict[str, Address] = {}
     clusters: dict[str, object] = {}
     former: list[object] = []
     for path in sorted(data.glob(f"n[0-9]/{_IDENTITY}")):
-        there.append(path.parent.name)
+        present.append(path.parent.name)
         with suppress(OSError, ValueError, KeyError, TypeError, Corrupted):
             fields = _identity(path)
             if not (known := _members(fields)):
-                there.pop()
+                present.pop()
             else:
-                founders = known
+                members = known
                 clusters[path.parent.name] = fields["cluster"]
                 former += fields.get("former", ())
-    given_up = tuple(name for name, cluster in clusters.items() if cluster in former)
-    return Found(tuple(there), founders, given_up, bool(former))
+    superseded = tuple(name for name, cluster in clusters.items() if cluster in former)
+    return StoredCluster(tuple(present), members, superseded, bool(former))
 
 
 def check_is_free(directory: Path) -> None:
-    """Raises: InvalidArgument when a process has the node's directory."""
+    """Raises: InvalidArgument if another process has locked the data directory."""
     try:
         file = os.open(directory / "lock", os.O_RDWR | os.O_CLOEXEC)
     except OSError:
-        return  # There is none yet; what else is wrong the node itself says.
+        return  # No lock file yet. The node itself reports any other error.
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -93,12 +94,12 @@ def check_is_free(directory: Path) -> None:
 
 
 def in_use(addresses: list[Address]) -> list[int]:
-    """The ports at which nobody can listen now."""
+    """The ports of those addresses that cannot be bound."""
     ports: list[int] = []
     for host, port in addresses:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family, socket.SOCK_STREAM) as probe:
-            # As a node does: connections that have ended are no hindrance.
+            # Bind as a node does, so that connections in TIME_WAIT do not count.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((host, port))
@@ -107,15 +108,15 @@ def in_use(addresses: list[Address]) -> list[int]:
     return ports
 
 
-def who_listens(port: int) -> str | None:
-    """The process at a port and how it was started; None where this system, or user, cannot tell."""
+def listener_of(port: int) -> str | None:
+    """Describe the process that listens on a port. None if /proc does not show it to this user."""
     sockets = {f"socket:[{inode}]" for inode in _inodes(port)}
     for descriptors in Path("/proc").glob("[0-9]*/fd") if sockets else ():
         with suppress(OSError):
             if any(str(each.readlink()) in sockets for each in descriptors.iterdir()):
                 process = descriptors.parent
                 words = process.joinpath("cmdline").read_bytes().decode("utf-8", "replace")
-                return f"process {process.name} ({_shown(words.split(chr(0)))})"
+                return f"process {process.name} ({_describe_command(words.split(chr(0)))})"
     return None
 
 
@@ -130,8 +131,8 @@ def _inodes(port: int) -> list[str]:
     return inodes
 
 
-def _shown(words: list[str]) -> str:
-    """A command, short; of a node, whose it is."""
+def _describe_command(words: list[str]) -> str:
+    """A shortened command line, or for a raftq node its data directory."""
     if "node" in words and "--data" in words[:-1]:
         return f"a raftq node on {words[words.index('--data') + 1]}"
     return " ".join(words).strip()[:80]

@@ -1,4 +1,4 @@
-"""A cluster of processes on this machine: `raftq dev`, the demo and the tests kill nodes with it.
+"""A local cluster of node processes, which can be killed, paused and restarted.
 
     async with Processes(3, data=directory) as processes, processes.client() as client:
         processes.kill("n2")
@@ -6,14 +6,13 @@
 
 Rules
 
-1. Each node is `python -m raftq node` in a process and a session of its own: Ctrl-C in a terminal
-   reaches whoever started them, who stops them in order.
-2. None outlives this process, however it ends (`parent.py`).
-3. What a node says goes to `DATA/NAME.log`, appended; its data is below `DATA/NAME`.
-4. Ready is what the nodes themselves say at /health/ready, once our own process has opened its ports:
-   nobody else answers in its name.
-5. What runs already is not touched: a directory or a port of somebody else is refused before the
-   first log is opened.
+1. Each node runs `python -m raftq node` in its own session, so Ctrl-C in a terminal reaches only
+   the parent, which shuts the nodes down.
+2. No node outlives this process, however it ends (`raftq/cli/framework/parent.py`).
+3. A node appends its log to `DATA/NAME.log`, and keeps its data in `DATA/NAME`.
+4. A node is ready when /health/ready says so. It is polled only after the child has reported its
+   ports open, so that no other process can respond in its place.
+5. A directory or port that is in use is refused before any log file is opened.
 """
 
 import asyncio
@@ -38,11 +37,11 @@ from raftq.launcher import local_data
 
 READY_SECONDS: Final = 30.0
 STOP_SECONDS: Final = 15.0
-_LOOK_SECONDS: Final = 0.02
-_ANSWER_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 0.02
+_RESPONSE_SECONDS: Final = 1.0
 _PEER_PORTS: Final = 100
 _ADMIN_PORTS: Final = 200
-"""With a fixed port, the peers' and the admin ports lie this much above the clients'."""
+"""With a fixed client port, the offsets of the peer and admin ports."""
 
 
 class NodeAddresses(NamedTuple):
@@ -54,7 +53,7 @@ class NodeAddresses(NamedTuple):
 
 
 class Processes:
-    """Nodes n1, n2, … as processes. `port` is n1's for clients, the others follow; 0: free ones.
+    """Nodes n1, n2, … as processes. Their client ports count up from `port`; 0 picks free ones.
 
     With `tls`, all ports use certificates that are kept in `DATA/tls`.
     With `admin_password`, the cluster is secured and its URLs log in as `admin`.
@@ -86,18 +85,18 @@ class Processes:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._listening: set[str] = set()
         self._log_begin: dict[str, int] = {}
-        self._is_alone = False
-        """The cluster was recovered, and some nodes are still to be replaced: one may be all."""
+        self._is_recovering = False
+        """The cluster was recovered and has nodes yet to be replaced, so one node may be a quorum."""
 
     # --- Addresses -----------------------------------------------------------------------------
 
     @property
     def url(self) -> str:
-        """What clients connect to: every node."""
+        """The client URL that lists all nodes."""
         return f"{self._url_prefix}{','.join(self.addresses[name].clients for name in self.names)}"
 
     def url_of(self, name: str) -> str:
-        """One node."""
+        """The client URL of one node."""
         return f"{self._url_prefix}{self.addresses[name].clients}"
 
     def client(self) -> AsyncClient:
@@ -109,11 +108,11 @@ class Processes:
         return self.data / name
 
     def log_path(self, name: str) -> Path:
-        """What the node has said."""
+        """A node's log file."""
         return self.data / f"{name}.log"
 
-    async def _choose_addresses(self, founders: dict[str, Address]) -> None:
-        """Founders listen for their peers where their data says."""
+    async def _choose_addresses(self, members: dict[str, Address]) -> None:
+        """Existing members keep the peer addresses that their data directories record."""
         count = len(self.names)
         if self._port:
             rows = [
@@ -121,24 +120,24 @@ class Processes:
                 for above in (0, _PEER_PORTS, _ADMIN_PORTS)
             ]
         else:
-            # Those of founders may look free: nobody listens there yet.
-            taken = set(founders.values())
+            # The members' peer ports look free, because they are not bound yet.
+            taken = set(members.values())
             found = await free_addresses(RealNetwork(), RealEntropy(), 3 * count + len(taken))
             free = [address for address in found if address not in taken][: 3 * count]
             rows = [free[:count], free[count : 2 * count], free[2 * count :]]
         rows[1] = [
-            founders.get(name, address) for name, address in zip(self.names, rows[1], strict=True)
+            members.get(name, address) for name, address in zip(self.names, rows[1], strict=True)
         ]
-        self._check_apart({*rows[0], *rows[2]} & set(founders.values()))
-        self._check_ports([address for row in rows for address in row], peers=bool(founders))
+        self._check_no_overlap({*rows[0], *rows[2]} & set(members.values()))
+        self._check_ports([address for row in rows for address in row], peers=bool(members))
         texts = [[format_address(address) for address in row] for row in rows]
         self.addresses = {
             name: NodeAddresses(*columns)
             for name, columns in zip(self.names, zip(*texts, strict=True), strict=True)
         }
 
-    def _check_apart(self, addresses: set[Address]) -> None:
-        """Raises: InvalidArgument when the nodes themselves are to listen for their peers there."""
+    def _check_no_overlap(self, addresses: set[Address]) -> None:
+        """Raises: InvalidArgument if there are any: client or admin addresses that are also peer addresses."""
         if addresses:
             ports = ", ".join(str(address.port) for address in sorted(addresses))
             raise InvalidArgument(
@@ -151,15 +150,15 @@ class Processes:
         return self._port + 1_000 if 0 < self._port < 60_000 else 7400
 
     def _check_ports(self, addresses: list[Address], *, peers: bool) -> None:
-        """Raises: InvalidArgument when somebody listens at one of them."""
+        """Raises: InvalidArgument if one of the addresses is in use."""
         used = local_data.in_use(addresses)
         if not used:
             return
         advice = f"--port {self._other_port}"
         if peers:
-            # Another --port moves all but these.
+            # Peer ports are stored in the data, so --port does not change them.
             advice += " with another --data (the peers' ports belong to the data)"
-        by = local_data.who_listens(used[0])
+        by = local_data.listener_of(used[0])
         raise InvalidArgument(
             f"port{'s' * (len(used) > 1)} {', '.join(map(str, used))} in use"
             f"{f', {used[0]} by {by}' if by else ''}; stop who has them, or choose others: {advice}"
@@ -168,18 +167,19 @@ class Processes:
     # --- Starting and stopping -----------------------------------------------------------------
 
     async def start(self, *, patience: float | None = None) -> None:
-        """Start every node and wait until all are ready; with `patience`, after so many seconds
-        until a majority is.
+        """Start all nodes and wait until they are ready. After `patience` seconds, a majority is enough.
 
-        Raises: ConnectionFailed when a node ends instead (with `patience`: too many of them), with
-        what it said last; NoQuorum; InvalidArgument when directory or ports are somebody else's.
+        Raises:
+            ConnectionFailed: A node exited (with `patience`: too many did). It quotes the node's log.
+            NoQuorum: The nodes were not ready in time.
+            InvalidArgument: A data directory or a port is in use.
         """
-        found = local_data.look(self.data)
+        found = local_data.read_cluster(self.data)
         self._check_nodes(found)
         for name in self.names:
             local_data.check_is_free(self.directory(name))
-        await self._choose_addresses(found.founders)
-        # Not before: a start that is refused leaves nothing behind.
+        await self._choose_addresses(found.members)
+        # Files are created only now, so that a refused start leaves nothing behind.
         try:
             if self.tls_ca is not None:
                 from raftq.embedded.tls import local_certificates  # noqa: PLC0415 - needs the extra.
@@ -201,32 +201,32 @@ class Processes:
             self.kill_all()
             raise
 
-    def _check_nodes(self, found: local_data.Found) -> None:
-        """Compare whom the directory knows with who is to be started.
+    def _check_nodes(self, found: local_data.StoredCluster) -> None:
+        """Check that the stored cluster has the nodes that are to be started.
 
         Raises: InvalidArgument.
         """
-        there, founders = found.there, sorted(found.founders)
-        if len(there) < 2 and not founders:
-            return  # One may be all that an interrupted first start has left.
-        founders = founders or [f"n{number}" for number in range(1, int(there[-1][1:]) + 1)]
-        cluster = f"{self.data} holds a cluster of the nodes {', '.join(founders)}"
-        if founders != list(self.names):
+        present, members = found.present, sorted(found.members)
+        if len(present) < 2 and not members:
+            return  # An interrupted first start may have left one directory.
+        members = members or [f"n{number}" for number in range(1, int(present[-1][1:]) + 1)]
+        cluster = f"{self.data} holds a cluster of the nodes {', '.join(members)}"
+        if members != list(self.names):
             raise InvalidArgument(
-                f"{cluster}; start it with --nodes {len(founders)}, or use another directory"
+                f"{cluster}; start it with --nodes {len(members)}, or use another directory"
             )
-        gone = [name for name in founders if name not in there]
-        if found.given_up:
-            names = ", ".join(found.given_up)
+        missing = [name for name in members if name not in present]
+        if found.superseded:
+            names = ", ".join(found.superseded)
             raise InvalidArgument(
                 f"{cluster}, which was recovered without {names}: together they would be the cluster "
                 f"that was given up; run `raftq cluster recover --data DIR --rejoin` on the "
                 f"directories of {names}, and start again"
             )
-        self._is_alone = bool(gone) and found.is_recovered
-        if 2 * len(gone) >= len(founders) and not found.is_recovered:
+        self._is_recovering = bool(missing) and found.is_recovered
+        if 2 * len(missing) >= len(members) and not found.is_recovered:
             raise InvalidArgument(
-                f"{cluster}, but the data of {', '.join(gone)} is gone, and without a majority "
+                f"{cluster}, but the data of {', '.join(missing)} is gone, and without a majority "
                 "nothing can be served: restore what is gone, go on from what is left (raftq cluster "
                 "recover), or use another directory"
             )
@@ -257,7 +257,7 @@ class Processes:
         self._running[name] = process
 
     def command(self, name: str) -> list[str]:
-        """What starts that node."""
+        """A node's command line."""
         addresses = self.addresses[name]
         members = ",".join(f"{each}={self.addresses[each].peers}" for each in self.names)
         return [
@@ -279,32 +279,32 @@ class Processes:
         return process is not None and process.poll() is None
 
     def process_id(self, name: str) -> int:
-        """Of a node that was started."""
+        """The process id of a started node."""
         return self._running[name].pid
 
     def kill(self, name: str) -> None:
-        """SIGKILL; returns when the process is gone."""
+        """Send SIGKILL to a node and wait for its exit."""
         process = self._running[name]
         process.kill()
         self._reap(process)
 
     def kill_all(self) -> None:
-        """SIGKILL to all that run; returns when they are gone."""
+        """Send SIGKILL to all nodes and wait for their exit."""
         for name in self._running:
             self.kill(name)
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: the node falls silent, its connections stay."""
+        """Send SIGSTOP. The node stops responding, but its connections stay open."""
         self._running[name].send_signal(signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         self._running[name].send_signal(signal.SIGCONT)
 
     async def terminate(self, *names: str, seconds: float = STOP_SECONDS) -> None:
-        """SIGTERM, upon which a node hands its leaderships over; returns when they are gone.
+        """Send SIGTERM, on which a node transfers its leaderships, and wait for the nodes to exit.
 
-        Raises: ConnectionFailed when one of them had to be killed, or failed at the end.
+        Raises: ConnectionFailed if one had to be killed, or exited with an error.
         """
         processes = {name: self._running[name] for name in names}
         for process in processes.values():
@@ -313,9 +313,9 @@ class Processes:
             async with asyncio.timeout(seconds):
                 # Popen has no event to wait for, but works in any loop.
                 while any(process.poll() is None for process in processes.values()):  # noqa: ASYNC110
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
         except TimeoutError:
-            pass  # Judged below: who still runs is killed and named.
+            pass  # Nodes that still run are killed and reported below.
         failed = [name for name, process in processes.items() if process.poll() != 0]
         for name in names:
             self.kill(name)
@@ -326,7 +326,7 @@ class Processes:
             )
 
     async def stop(self) -> None:
-        """SIGTERM to every node; whoever does not stop is killed. Twice is fine."""
+        """Terminate all nodes, and kill those that do not exit. Safe to repeat."""
         running = [name for name in self.names if self.is_running(name)]
         try:
             for name in running:
@@ -347,14 +347,14 @@ class Processes:
     async def ready(self, *, seconds: float = READY_SECONDS) -> None:
         """Wait until every running node is ready.
 
-        Raises: ConnectionFailed when one of them ends meanwhile; NoQuorum with what is missing.
+        Raises: ConnectionFailed if one exits meanwhile; NoQuorum with the reasons after `seconds`.
         """
         await self._wait([name for name in self.names if self.is_running(name)], seconds, None)
 
     async def _wait(self, names: list[str], seconds: float, patience: float | None) -> None:
-        """Until all of `names` are ready, or a majority when `patience` is over."""
+        """Wait until all of `names` are ready, or a majority after `patience` seconds."""
         begun = asyncio.get_running_loop().time()
-        majority = 1 if self._is_alone else len(names) // 2 + 1
+        majority = 1 if self._is_recovering else len(names) // 2 + 1
         while True:
             running = [name for name in names if self.is_running(name)]
             if len(running) < (len(names) if patience is None else majority):
@@ -375,13 +375,13 @@ class Processes:
                     f"see {self.log_path(name)}",
                     outcome="not_applied",
                 )
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_POLL_SECONDS)
 
     def last_words(self, name: str) -> str:
-        """How a node ended."""
+        """Describe a node's exit: the signal, or the status and its last log line."""
         status = self._running[name].returncode
         if status < 0:
-            # Whatever it said last, somebody else ended it.
+            # Its last log line does not explain a signal.
             return f"{name} was ended by signal {_signal_name(-status)}; see {self.log_path(name)}"
         with self.log_path(name).open("rb") as log:
             log.seek(self._log_begin[name])
@@ -389,11 +389,11 @@ class Processes:
         return f"{name} ended with status {status}: {lines[-1] if lines else 'it said nothing'}"
 
     async def not_ready(self, name: str) -> list[str]:
-        """What the node itself says against being ready; empty when it is."""
+        """The reasons why a node is not ready. Empty if it is."""
         if not self._listens(name):
             return ["it has not opened its ports yet"]
         try:
-            async with asyncio.timeout(_ANSWER_SECONDS):
+            async with asyncio.timeout(_RESPONSE_SECONDS):
                 status, body = await self.ask(name, "/health/ready")
         except TimeoutError:
             return ["it does not answer"]
@@ -405,7 +405,7 @@ class Processes:
         return [str(reason) for reason in found.get("reasons", [])] or [f"status {status}"]
 
     def _listens(self, name: str) -> bool:
-        """Whether our process has said that its ports are open; else another's may answer there."""
+        """Whether the child has reported its ports open. Until then another process may hold them."""
         output = self._running[name].stdout
         if name not in self._listening and output is not None and not output.closed:
             try:
@@ -416,7 +416,7 @@ class Processes:
         return name in self._listening
 
     async def ask(self, name: str, path: str) -> tuple[int, bytes]:
-        """One page of a node's admin port: status and body.
+        """GET a path on a node's admin port. Returns the status and the body.
 
         Raises: OSError, EOFError, ValueError.
         """
@@ -434,7 +434,7 @@ class Processes:
         return int(status[1]), body
 
     async def count_syncs(self) -> int:
-        """How often the nodes, together, have synced their logs since they started."""
+        """The total number of log syncs of the running nodes since they started."""
         syncs = 0
         for name in filter(self.is_running, self.names):
             async with AsyncClient(self.url_of(name), tls_ca=self.tls_ca) as client:

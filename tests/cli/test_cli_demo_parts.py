@@ -7,9 +7,9 @@ import pytest
 from cli_fakes import make_messages
 
 from raftq.cli.demo import input as inputs
-from raftq.cli.demo.publish import Publisher
+from raftq.cli.demo.publish import DemoPublisher
 from raftq.cli.demo.rebuild import Rebuild
-from raftq.cli.demo.record import NOTHING, Record, digest
+from raftq.cli.demo.record import NOTHING, SeenMessages, digest
 from raftq.cli.demo.verdict import Verdict
 from raftq.client.producing.receipts import Receipt
 from raftq.embedded.ledger import digest_of
@@ -42,18 +42,18 @@ def test_the_standard_library_is_large_and_has_no_packages_of_others():
 
 
 def test_long_lines_are_cut(monkeypatch):
-    monkeypatch.setattr(inputs, "PIECE_BYTES", 4)
+    monkeypatch.setattr(inputs, "LINE_BYTES_MAX", 4)
     assert inputs.split_lines(b"123456789\nx\n") == [b"1234", b"5678", b"9\n", b"x\n"]
 
 
 @pytest.mark.parametrize("size", [1, 2, 100])
-def test_portions_hold_every_line_and_a_manifest_for_each_file(tree, size):
+def test_chunks_hold_every_line_and_a_manifest_for_each_file(tree, size):
     files = inputs.find_files(tree)
-    portions = list(inputs.portions(files, size))
-    assert all(len(portion.bodies) == size for portion in portions[:-1])
-    bodies = [body for portion in portions for body in portion.bodies]
-    headers = [header for portion in portions for header in portion.headers]
-    keys = [key for portion in portions for key in portion.keys]
+    chunks = list(inputs.chunks(files, size))
+    assert all(len(chunk.bodies) == size for chunk in chunks[:-1])
+    bodies = [body for chunk in chunks for body in chunk.bodies]
+    headers = [header for chunk in chunks for header in chunk.headers]
+    keys = [key for chunk in chunks for key in chunk.keys]
     assert bodies[:3] == [b"one\n", b"two\r\n", b"three"]
     assert headers == [
         {"line": 1},
@@ -63,7 +63,7 @@ def test_portions_hold_every_line_and_a_manifest_for_each_file(tree, size):
         {"manifest": True},
     ]
     assert keys == [b"a"] * 4 + [b"sub/b"]
-    manifests = [manifest for portion in portions for manifest in portion.manifests]
+    manifests = [manifest for chunk in chunks for manifest in chunk.manifests]
     assert [inputs.decode_manifest(bodies[3]), inputs.decode_manifest(bodies[4])] == manifests
     assert [(manifest.lines, manifest.size) for manifest in manifests] == [(3, 14), (0, 0)]
     assert inputs.count_messages(files) >= 1
@@ -73,9 +73,9 @@ def received(tree):
     """A rebuild of all files, and what they should be."""
     rebuild = Rebuild()
     originals = {}
-    (portion,) = inputs.portions(inputs.find_files(tree), 100)
-    originals |= {manifest.name: manifest for manifest in portion.manifests}
-    rebuild.take(make_messages(portion.bodies, keys=portion.keys, headers=portion.headers))
+    (chunk,) = inputs.chunks(inputs.find_files(tree), 100)
+    originals |= {manifest.name: manifest for manifest in chunk.manifests}
+    rebuild.take(make_messages(chunk.bodies, keys=chunk.keys, headers=chunk.headers))
     return rebuild, originals
 
 
@@ -117,7 +117,7 @@ def test_the_same_message_twice_is_a_duplicate_unless_it_was_handed_out_again(tr
 
 
 def test_a_record_knows_what_is_missing_elsewhere():
-    first, second = Record(), Record()
+    first, second = SeenMessages(), SeenMessages()
     for offset in range(3):
         assert first.note(1, offset, digest(b"%d" % offset))
     assert not first.note(1, 2, digest(b"2"))
@@ -132,7 +132,7 @@ def test_a_record_knows_what_is_missing_elsewhere():
 
 
 def test_receipts_become_rows_of_neighbours_in_one_entry():
-    publisher = Publisher(None, "q", 3)
+    publisher = DemoPublisher(None, "q", 3)
     chain = b"\x02" * 16
     places = [(0, 5, 9), (0, 6, 9), (0, 7, 10), (1, 8, 11), (0, 9, 10)]
     receipts = [Receipt(p, o, 1, index, chain, "quorum", False, 1) for p, o, index in places]
@@ -150,7 +150,7 @@ def test_receipts_become_rows_of_neighbours_in_one_entry():
 
 
 def test_the_gap_is_the_longest_of_any_partition_after_the_kill():
-    publisher = Publisher(None, "q", 3)
+    publisher = DemoPublisher(None, "q", 3)
     publisher.acknowledged_at = {0: [0.0, 5.0, 5.1, 5.6], 1: [5.0, 5.2], 2: [9.0]}
     assert publisher.longest_gap(5.05) == pytest.approx(0.5)
     assert publisher.longest_gap(9.5) is None

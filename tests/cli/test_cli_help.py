@@ -9,7 +9,7 @@ import typer
 
 from raftq import __version__
 from raftq.cli import registry
-from raftq.cli.framework.declared import Command
+from raftq.cli.framework.declared import RaftqCommand
 from raftq.cli.main import app
 
 
@@ -72,7 +72,7 @@ def test_the_listed_summaries_are_those_of_the_commands():
 def test_a_command_is_declared_with_the_shared_options(path):
     command = reduce(lambda group, word: group.commands[word], path, ROOT)
     flags = {flag for each in command.params for flag in each.opts}
-    assert isinstance(command, Command)
+    assert isinstance(command, RaftqCommand)
     if "--url" in flags:
         assert {"--tls-ca", "--token-file"} <= flags
 

@@ -31,7 +31,7 @@ from typer.testing import CliRunner
 
 import raftq
 import raftq.contrib.kombu
-from raftq.cli.framework.options import Servers
+from raftq.cli.framework.options import ServerOptions
 from raftq.cli.main import app
 from raftq.client import tracing
 from raftq.client.transport.url import parse_url
@@ -153,7 +153,7 @@ def test_representations(planted):
             planted.check(
                 [client, federated, federated.status(), client.status(), client.whoami()],
                 [client.list_users(), client.list_tokens(), planted.node],
-                [parse_url(url), parse_url(url).with_login(), Servers(url, 1.0)],
+                [parse_url(url), parse_url(url).with_login(), ServerOptions(url, 1.0)],
                 [
                     Settings(url=url),
                     SparkConnection.resolve(url),

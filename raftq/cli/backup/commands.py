@@ -23,12 +23,12 @@ from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     JsonOption,
-    Servers,
+    ServerOptions,
     TimeoutOption,
     ToOption,
 )
 from raftq.cli.framework.output import iso, print_json, print_result, print_text, print_warning
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
@@ -39,7 +39,7 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.limits import MIB, SECOND
 from raftq.parsing import parse_path
 
-app = App(no_args_is_help=True, help="Back up a running cluster, and restore queues into one.")
+app = App(help="Back up a running cluster, and restore queues into one.")
 
 Destination = Annotated[
     str,
@@ -78,7 +78,7 @@ def _repository(destination: str) -> Repository:
 
 @contextmanager
 def _locking(repository: Repository, *, as_json: bool) -> Iterator[None]:
-    """Around a command that takes a lock."""
+    """Wraps a command that takes the backup store's lock."""
     try:
         with exit_on_sigterm():
             yield
@@ -88,7 +88,7 @@ def _locking(repository: Repository, *, as_json: bool) -> Iterator[None]:
 
 
 def _shown(
-    bar: Progress, written: Callable[[], int] = lambda: 0
+    bar: ProgressBar, written: Callable[[], int] = lambda: 0
 ) -> Callable[[str, int, int], None]:
     """Shows each phase in percent."""
     current = ""
@@ -138,7 +138,7 @@ def create(
     passphrase_file: PassphraseOption = None,
     users: Annotated[bool, typer.Option(help="Back up the users, with their credentials.")] = True,
     strict: StrictOption = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Back up all queues at one consistent cut, with the users and settings, while clients keep running.
@@ -160,7 +160,7 @@ def create(
 
     async def work(client: AsyncClient) -> Manifest:
         set_threads(THREADS)
-        with Progress() as bar:
+        with ProgressBar() as bar:
             progress = _shown(bar, lambda: repository.written_bytes)
             return await creating.create(
                 client,
@@ -224,7 +224,7 @@ def verify(
     """
     repository, passphrase = _repository(destination), possible_passphrases(passphrase_file)
     manifest = repository.manifest(backup)
-    with Progress() as bar:
+    with ProgressBar() as bar:
         verifying.verify(repository, manifest, progress=_shown(bar))
     if passphrase:
         read_users(repository, manifest, passphrase, needs_users=False)
@@ -321,7 +321,7 @@ def restore(
                 as_json=as_json,
             )
             manifest = begun
-        with Progress() as bar:
+        with ProgressBar() as bar:
             return await restoring.restore(
                 client,
                 repository,
@@ -334,7 +334,7 @@ def restore(
                 progress=_shown(bar),
             )
 
-    result = with_client(Servers(url, timeout), work)
+    result = with_client(ServerOptions(url, timeout), work)
     _warn_of_incomplete(manifest, as_json=as_json)
     _show_restored(result, as_json=as_json)
 

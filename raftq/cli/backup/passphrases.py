@@ -13,7 +13,7 @@ from raftq.errors import InvalidArgument
 
 
 def new_passphrase(file: Path | None, *, as_json: bool = False) -> str | None:
-    """The one to encrypt with. Anything but one line of text, such as random bytes, is a key.
+    """The passphrase to encrypt with. Anything but one line of text, such as random bytes, is a key.
 
     Raises: InvalidArgument, typer.BadParameter.
     """
@@ -40,7 +40,7 @@ def new_passphrase(file: Path | None, *, as_json: bool = False) -> str | None:
 
 
 def possible_passphrases(file: Path | None) -> list[str]:
-    """Those to decrypt with. Stored backups may have been encrypted under a file's raw bytes.
+    """The passphrases to try for decryption. Stored backups may be encrypted under a file's raw bytes.
 
     Raises: InvalidArgument, typer.BadParameter.
     """
@@ -55,7 +55,7 @@ def possible_passphrases(file: Path | None) -> list[str]:
 
 
 def _lines(data: bytes, label: str) -> list[str] | None:
-    """Those that are not blank, or None if it is not text."""
+    """The lines that are not blank, or None if the content is not text."""
     try:
         return list(filter(None, decode_lines(data, label)))
     except InvalidArgument:

@@ -1,4 +1,4 @@
-"""`raftq cluster abandon`: gives up groups of which no replica survives."""
+"""`raftq cluster abandon`: restart the partitions of groups that have no surviving replica."""
 
 import sys
 from typing import Annotated
@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, YesOption
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
@@ -16,7 +16,7 @@ from raftq.wire import operations as ops
 def abandon(
     groups: Annotated[
         list[int] | None,
-        typer.Argument(min=0, metavar="[GROUP]...", help="The groups to give up."),
+        typer.Argument(min=0, metavar="[GROUP]...", help="The groups to abandon."),
     ] = None,
     *,
     all_lost: Annotated[
@@ -29,11 +29,11 @@ def abandon(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="List what would be lost, and change nothing.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    yes: YesOption = False,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Give up groups that have no surviving replica, and restart their partitions empty.
+    """Abandon groups that have no surviving replica, and restart their partitions empty.
 
     Refused for a group that has a replica on a running node, or on a node that may only be down.
     Replace lost nodes first, or name them with `--lost`.

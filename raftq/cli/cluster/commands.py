@@ -1,4 +1,4 @@
-"""`raftq cluster`: how the nodes and their groups are, and whose places others take."""
+"""`raftq cluster status` and `raftq cluster replace`, and the group of cluster commands."""
 
 import asyncio
 from typing import Annotated, Final
@@ -12,7 +12,7 @@ from raftq.cli.cluster.recover import recover
 from raftq.cli.cluster.relocate import relocate
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.moves import show_moves
@@ -22,9 +22,7 @@ from raftq.ids import METADATA_GROUP
 from raftq.wire import operations as ops
 
 app = App(
-    no_args_is_help=True,
-    rich_markup_mode="markdown",
-    help="Show cluster status; rebalance; drain, remove or replace a node; recover from quorum loss.",
+    help="Show cluster status; rebalance; drain, remove or replace a node; recover from quorum loss."
 )
 app.command()(recover)
 app.command()(abandon)
@@ -39,7 +37,7 @@ _STATUS_RETRY_SECONDS = 0.25
 
 @app.command()
 def status(
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show nodes, their load, groups and leaders, as the node that answers sees them.
@@ -177,7 +175,7 @@ def _show_status(found: ops.Status) -> None:
 @app.command()
 def replace(
     node: Annotated[str, typer.Argument(help="Name of the lost node.")],
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Replace a node that has lost its data directory.
@@ -226,7 +224,7 @@ def _feature_level_line(found: ops.Status) -> str:
 
 
 def _show_placement(found: ops.Status) -> None:
-    """All groups of the cluster, unless each is simply on every node."""
+    """Print where the groups are placed, unless every group is on every node."""
     groups, everywhere = found.get("placement", ()), [node["name"] for node in found["nodes"]]
     if all(group["nodes"] == group["target"] == everywhere for group in groups):
         return
@@ -244,7 +242,7 @@ def _show_placement(found: ops.Status) -> None:
 
 
 def _show_load(found: ops.Status) -> None:
-    """What each node that is up says of itself; rates are messages a second."""
+    """Print the load that each node reports. Rates are in messages per second."""
     print_text("")
     print_table(
         ("node", "heard", "connections", "consumers", "leads", *_RATES, "free disk", "late"),

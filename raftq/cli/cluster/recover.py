@@ -1,8 +1,7 @@
-"""`raftq cluster recover`: what is left when a majority is lost for good, and going on from it.
+"""`raftq cluster recover`: inspect a surviving node after permanent quorum loss, and recover from it.
 
-Rule: everything that is decided here is said first, in words that an operator at three in the morning
-understands, and confirmed by the node's name or `--yes`. What is known of each group is printed also
-where nothing is done: it says which survivor is the one to choose.
+The plan and its consequences are printed first, and confirmed with the node's name or `--yes`. The
+replicas are listed even if nothing is changed, because the operator needs them to choose a survivor.
 """
 
 import sys
@@ -13,7 +12,7 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 import typer
 
-from raftq.cli.framework.options import DIRECTORY, JsonOption
+from raftq.cli.framework.options import DIRECTORY, JsonOption, YesOption
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.embedded.recovery import (
@@ -93,7 +92,7 @@ FromOption = Annotated[
 
 
 class _Plan(NamedTuple):
-    """What is to be done with one data directory."""
+    """The recovery of one data directory."""
 
     groups: list[GroupId]
     skipped: Collection[GroupId] = ()
@@ -117,7 +116,7 @@ def recover(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Show the replicas and the plan, and change nothing.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: YesOption = False,
     as_json: JsonOption = False,
     *,
     survivors: SurvivorsOption = None,
@@ -147,23 +146,23 @@ def recover(
         if pending is not None:
             _finish_first(recovery, pending, dry_run=dry_run, as_json=as_json)
             return
-        name, holdings = recovery.inspect()
+        name, replicas = recovery.inspect()
         if undo_rejoin:
             _undo_rejoin(recovery, name, dry_run=dry_run, as_json=as_json)
             return
         if rejoin:
             recovery.check_rejoin()
         if source is not None:
-            holdings = recovery.inspect_aside(named[0], source)
+            replicas = recovery.inspect_aside(named[0], source)
         if survivors is not None:
             recovery.check([])
-            plan = _share(recovery.survivor(), holdings, survivors)
+            plan = _share(recovery.survivor(), replicas, survivors)
         elif everything or (rejoin and not named):
-            plan = _all_held(holdings, skipped, rejoins=rejoin)
+            plan = _all_held(replicas, skipped, rejoins=rejoin)
         else:
             plan = _Plan(named, rejoins=rejoin)
         if not as_json:
-            _show(name, holdings, recovery.moved_aside(), plan)
+            _show(name, replicas, recovery.moved_aside(), plan)
         decision = None
         if plan.groups or plan.rejoins or everything:
             recovery.check(plan.groups, plan.skipped)
@@ -173,9 +172,9 @@ def recover(
                 decision = recovery.decide(plan.groups, rejoins=plan.rejoins)
                 recovery.finish()
         if as_json:
-            print_json(_result(recovery.survivor(), holdings, plan, decision))
+            print_json(_result(recovery.survivor(), replicas, plan, decision))
         elif decision is not None:
-            _say_what_next(name, decision)
+            _print_next_steps(name, decision)
 
 
 def _check_options(options: Mapping[str, object], groups: int) -> None:
@@ -192,21 +191,21 @@ def _check_options(options: Mapping[str, object], groups: int) -> None:
         raise InvalidArgument("--skip needs --all or --rejoin")
 
 
-def _all_held(holdings: list[ReplicaReport], skipped: list[GroupId], *, rejoins: bool) -> _Plan:
-    if absent := sorted(set(skipped) - {held.group for held in holdings}):
+def _all_held(replicas: list[ReplicaReport], skipped: list[GroupId], *, rejoins: bool) -> _Plan:
+    if absent := sorted(set(skipped) - {held.group for held in replicas}):
         raise InvalidArgument(f"--skip {absent[0]}: that group has no replica here")
     if rejoins:
-        groups = [held.group for held in holdings if held.group and not held.obstacle]
+        groups = [held.group for held in replicas if held.group and not held.obstacle]
     else:
-        groups = whole_node(holdings)
-        if holdings and METADATA_GROUP not in groups:
+        groups = whole_node(replicas)
+        if replicas and METADATA_GROUP not in groups:
             raise InvalidArgument("--all needs group 0, which has no replica here; use --rejoin")
     return _Plan([group for group in groups if group not in skipped], skipped, rejoins)
 
 
-def _share(own: Survivor, holdings: list[ReplicaReport], path: Path) -> _Plan:
+def _share(own: Survivor, replicas: list[ReplicaReport], path: Path) -> _Plan:
     groups, sources = share_of(own, _read_survivors(path))
-    skipped = [held.group for held in holdings if held.group not in groups]
+    skipped = [held.group for held in replicas if held.group not in groups]
     return _Plan(groups, skipped, METADATA_GROUP not in groups, sources)
 
 
@@ -275,7 +274,7 @@ def _undo_rejoin(recovery: QuorumRecovery, name: str, *, dry_run: bool, as_json:
         )
 
 
-def _show(name: str, holdings: list[ReplicaReport], aside: list[str], plan: _Plan) -> None:
+def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _Plan) -> None:
     print_text(f"{name} holds:")
     print_table(
         (
@@ -303,10 +302,10 @@ def _show(name: str, holdings: list[ReplicaReport], aside: list[str], plan: _Pla
                 " ".join(map(str, held.membership.voters)),
                 held.last_chain.hex()[:16],
             )
-            for held in holdings
+            for held in replicas
         ],
     )
-    for held in holdings:
+    for held in replicas:
         for problem in held.problems:
             print_text(f"group {held.group}: {problem}")
         if held.condition == "amnesiac":
@@ -340,7 +339,7 @@ def _confirm(name: str, *, as_json: bool) -> None:
         raise InvalidArgument("nothing was done: that is not the node's name")
 
 
-def _say_what_next(name: str, decision: Decision) -> None:
+def _print_next_steps(name: str, decision: Decision) -> None:
     for row in decision.rows:
         print_text(f"group {row.group} was recovered on {name}, as replica {row.replica}")
     if decision.successor:
@@ -350,7 +349,7 @@ def _say_what_next(name: str, decision: Decision) -> None:
 
 
 def _result(
-    own: Survivor, holdings: list[ReplicaReport], plan: _Plan, decision: Decision | None
+    own: Survivor, replicas: list[ReplicaReport], plan: _Plan, decision: Decision | None
 ) -> dict[str, Any]:
     return {
         "node": own.node,
@@ -373,7 +372,7 @@ def _result(
                 "problems": held.problems,
                 "obstacle": held.obstacle,
             }
-            for held in holdings
+            for held in replicas
         ],
         "recovered": [{"group": row.group, "replica": row.replica} for row in decision.rows]
         if decision is not None

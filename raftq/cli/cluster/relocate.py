@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raftq.cli.framework.options import DIRECTORY, JsonOption
+from raftq.cli.framework.options import DIRECTORY, JsonOption, YesOption
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.cli.servers.node_settings import parse_cluster
@@ -31,7 +31,7 @@ def relocate(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Show the new addresses, and change nothing.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Give a stopped cluster, or a backup of one, new peer addresses and a new cluster id.

@@ -6,9 +6,9 @@ from typing import Annotated, Any, cast
 import typer
 
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, Servers
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.cluster import ClusterAdmin, Transferred
 from raftq.client.client import AsyncClient
@@ -29,7 +29,7 @@ def rebalance(
     cancel: Annotated[
         bool, typer.Option("--cancel", help="Start no further partition move.")
     ] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Spread replicas and leaders over nodes and racks, and partitions over groups, starting now.
@@ -52,7 +52,7 @@ def drain(
     cancel: Annotated[bool, typer.Option("--cancel", help="Let it hold replicas again.")] = False,
     wait: WaitOption = False,
     dry_run: DryRunOption = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Move all replicas off a node. It stays a member and still forwards client requests.
@@ -73,7 +73,7 @@ def remove(
     name: NodeArgument,
     wait: WaitOption = False,
     dry_run: DryRunOption = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Drain a node, running or dead, and remove it for good. Its process then exits.
@@ -94,7 +94,7 @@ def transfer(
     group: Annotated[int, typer.Argument(min=0, help="The group; 0 holds the metadata.")],
     name: NodeArgument,
     dry_run: DryRunOption = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Transfer a group's leadership to another of its voters.
@@ -105,7 +105,7 @@ def transfer(
     """
 
     async def work(client: AsyncClient) -> Transferred:
-        with Progress() as bar:
+        with ProgressBar() as bar:
             if not dry_run:
                 bar.phase("transferring leadership")
             return await client.cluster.transfer(group, name, dry_run=dry_run)
@@ -120,7 +120,7 @@ def transfer(
 
 def what_if(
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="The nodes that fail.")],
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show which groups and queues would lose quorum if these nodes stopped now.
@@ -181,7 +181,7 @@ def configure(
     groups: Annotated[int | None, typer.Option(min=1, help="Raise the number of groups.")] = None,
     wait: WaitOption = False,
     dry_run: DryRunOption = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show or change the replication factor and the controller's settings.
@@ -211,7 +211,7 @@ COMMANDS = (rebalance, drain, remove, transfer, what_if, configure)
 class _Change:
     """Starts a change, prints its plan and follows its progress."""
 
-    def __init__(self, servers: Servers, *, wait: bool, dry_run: bool, as_json: bool) -> None:
+    def __init__(self, servers: ServerOptions, *, wait: bool, dry_run: bool, as_json: bool) -> None:
         self._servers = servers
         self._wait = wait and not dry_run
         self._dry_run = dry_run
@@ -290,5 +290,5 @@ async def _follow(admin: ClusterAdmin, node: str | None) -> None:
             bar.note(note)
         noted.update(notes)
 
-    with Progress() as bar:
+    with ProgressBar() as bar:
         await admin.wait(node, on_progress=show)

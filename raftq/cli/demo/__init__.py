@@ -1,19 +1,19 @@
-"""`raftq demo`: real input, three processes, one of them killed half way, everything counted.
+"""`raftq demo`: send real files through three nodes, kill one halfway, and check every message.
 
-    input      files of this machine, as messages: a line each, and a manifest for each file
-    publish    one producer; what was acknowledged to it, and when
-    rebuild    competing consumers; the files built anew on the other side
-    nodes      the leader that is killed and started again; the replicas compared
-    audit      what Spark finds in the files that the nodes have left
-    replay     those files, replayed by Spark into a new node
-    verdict    the figures, and whether all is right
-    command    the command, its phases, and what it shows
+    input      local files as messages: one per line, and a manifest per file
+    publish    the producer, which records each acknowledgement and its time
+    rebuild    competing consumers, which reassemble the files
+    record     the digests of the messages that a client has seen
+    nodes      kills and restarts a leader, and compares the replicas
+    audit      audits the nodes' files with Spark
+    replay     replays those files into a new node with Spark
+    verdict    the results, and the checks that failed
+    command    the command, its phases and its output
 
 Rules
 
-1. A message counts as acknowledged when its receipt has come, and as consumed when a consumer has
-   received it; both are noted by partition and offset, with a digest of the body, by different
-   clients. Nothing is concluded from a count alone.
-2. The demo fails if anything is lost, handed out twice without a reason, out of order, not
-   identical, or simply not known.
+1. A message is acknowledged when its receipt arrives, and consumed when a consumer receives it.
+   Separate clients record both by partition and offset, with a digest of the body. No check
+   relies on counts alone.
+2. The demo fails if a message is lost, duplicated, reordered or altered, or its outcome is unknown.
 """

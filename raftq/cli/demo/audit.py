@@ -1,13 +1,13 @@
-"""The demo's last question, asked by somebody else: Spark reads what the nodes have left behind."""
+"""The demo's independent check: Spark audits the files that the nodes wrote."""
 
 from pathlib import Path
 from typing import NamedTuple
 
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 
 
-class Audited(NamedTuple):
-    """What the audit said. `verdict` is "passed", "failed", "incomplete", or why there is none."""
+class AuditOutcome(NamedTuple):
+    """The audit's result. `verdict` is "passed", "failed", "incomplete", or why it did not run."""
 
     verdict: str
     seconds: float | None = None
@@ -15,8 +15,8 @@ class Audited(NamedTuple):
     violations: tuple[str, ...] = ()
 
 
-def run_audit(data: Path, ledger: Path, progress: Progress) -> Audited:
-    """All audits over the data of all nodes, and the ledger of the one producer there was."""
+def run_audit(data: Path, ledger: Path, progress: ProgressBar) -> AuditOutcome:
+    """Run all audits on the nodes' data and the producer's ledger."""
     # Spark comes with an extra.
     from raftq.spark.java import SparkUnavailableError  # noqa: PLC0415
     from raftq.spark.run import audit  # noqa: PLC0415
@@ -25,10 +25,10 @@ def run_audit(data: Path, ledger: Path, progress: Progress) -> Audited:
     try:
         report = audit([data], ledger=ledger, ledger_is_complete=True, progress=progress.step)
     except SparkUnavailableError as error:
-        return Audited(f"not run: {error}")
+        return AuditOutcome(f"not run: {error}")
     except SparkQueryError as error:
-        return Audited("failed", violations=(str(error),))
-    return Audited(
+        return AuditOutcome("failed", violations=(str(error),))
+    return AuditOutcome(
         report.verdict,
         round(report.seconds, 1),
         next(each.passed for each in report.audits if each.name == "replicas"),

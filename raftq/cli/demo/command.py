@@ -1,7 +1,7 @@
 """The command and its phases: start, publish, kill, restart, drain, compare, audit, replay, report.
 
-Everything runs in this process but the nodes: the producer and each consumer are clients of their
-own, and know nothing of each other but the queue's name.
+Everything but the nodes runs in this process. The producer and each consumer have their own client,
+and share only the queue's name.
 """
 
 import asyncio
@@ -16,13 +16,13 @@ import typer
 from raftq.cli.demo import input as inputs
 from raftq.cli.demo.audit import run_audit
 from raftq.cli.demo.nodes import Digests, kill_leader, restart_later
-from raftq.cli.demo.publish import PORTION_MESSAGES, Publisher
+from raftq.cli.demo.publish import CHUNK_MESSAGES, DemoPublisher
 from raftq.cli.demo.rebuild import Rebuild, consume
 from raftq.cli.demo.replay import run_replay
 from raftq.cli.demo.verdict import Verdict
 from raftq.cli.framework.options import DIRECTORY, FILE, JsonOption
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.embedded.ledger import write_ledger
 from raftq.env import loop
@@ -34,8 +34,7 @@ PARTITIONS: Final = 4
 NODES: Final = 3
 CONSUMERS: Final = 2
 STALL_SECONDS: Final = 45.0
-"""Longer than a visibility timeout: after this much time without a new message, what is missing is
-lost."""
+"""After this long without a new message, the missing ones count as lost. It exceeds the visibility timeout."""
 
 LEDGER_NAME: Final = "ledger.jsonl"
 
@@ -62,9 +61,9 @@ def demo(
 
     Three node processes, one producer, two consumers. Each line of the input is a message; the
     consumers rebuild every file. Halfway, the leader of the busiest partition is killed with
-    SIGKILL, and started again later. In the end every file must be identical, nothing lost,
-    delivered twice or out of order, the replicas equal, and an audit by Spark must find no fault in what
-    they wrote. Last, Spark replays the log into a new node, which must then hold the same messages.
+    SIGKILL, and started again later. Every file must arrive intact, with no message lost,
+    duplicated or reordered. The replicas must be equal, and pass an audit on Spark.
+    Last, Spark replays the log into a new node, which must then hold the same messages.
     Exits with status 0 only if every check passes.
 
     ```
@@ -76,9 +75,9 @@ def demo(
     begun = time.monotonic()
     files = inputs.find_files(given)
     directory = _directory(keep)
-    # What went wrong is there to be looked at: only after a good end is anything removed.
+    # The directory is removed only after a success, so that a failure can be investigated.
     try:
-        with Progress() as progress:
+        with ProgressBar() as progress:
             verdict = loop.run(_Demo(directory, files, progress).run())
             if audit:
                 progress.phase("auditing all replicas with Spark")
@@ -94,12 +93,12 @@ def demo(
     else:
         shutil.rmtree(directory)
     verdict.total_seconds = round(time.monotonic() - begun, 1)
-    _say(verdict, as_json=as_json)
+    _print_verdict(verdict, as_json=as_json)
     raise typer.Exit(1 if faults else 0)
 
 
 def _directory(keep: Path | None) -> Path:
-    """A new directory, or the one that was asked for."""
+    """The empty directory `keep`, or else a temporary one."""
     if keep is None:
         return Path(tempfile.mkdtemp(prefix="raftq-demo-"))
     if not is_empty(keep):
@@ -108,7 +107,7 @@ def _directory(keep: Path | None) -> Path:
     return keep.resolve()
 
 
-def _say(verdict: Verdict, *, as_json: bool) -> None:
+def _print_verdict(verdict: Verdict, *, as_json: bool) -> None:
     if as_json:
         print_json(verdict.to_map())
     else:
@@ -123,9 +122,11 @@ def _say(verdict: Verdict, *, as_json: bool) -> None:
 
 
 class _Demo:
-    """One run."""
+    """One run of the demo, up to the comparison of the replicas."""
 
-    def __init__(self, directory: Path, files: list[inputs.SourceFile], progress: Progress) -> None:
+    def __init__(
+        self, directory: Path, files: list[inputs.SourceFile], progress: ProgressBar
+    ) -> None:
         self._directory = directory
         self._files = files
         self._progress = progress
@@ -141,11 +142,11 @@ class _Demo:
         progress.phase(f"starting {NODES} nodes")
         async with self._processes as processes, processes.client() as client:
             made = await client.create_queue(QUEUE, partitions=PARTITIONS)
-            publisher = Publisher(client, QUEUE, made.id)
+            publisher = DemoPublisher(client, QUEUE, made.id)
             progress.phase("publishing and consuming", total=expected)
             consumers = [asyncio.create_task(self._consumer()) for _ in range(CONSUMERS)]
             await publisher.run(
-                inputs.portions(self._files, min(PORTION_MESSAGES, 1 + expected // 16)),
+                inputs.chunks(self._files, min(CHUNK_MESSAGES, 1 + expected // 16)),
                 half=expected // 2,
                 half_way=lambda: self._kill(publisher),
                 progress=lambda: self._show(publisher),
@@ -163,7 +164,7 @@ class _Demo:
             identical = await Digests(processes).are_equal()
             status = await client.status()
         write_ledger(self._directory / LEDGER_NAME, publisher.rows, cluster=status["cluster"])
-        verdict = self._judge(publisher, identical=identical)
+        verdict = self._verdict(publisher, identical=identical)
         verdict.killed = self._killed
         gap = publisher.longest_gap(self._killed_at)
         verdict.failover_ms = None if gap is None else round(1_000 * gap)
@@ -174,21 +175,21 @@ class _Demo:
         async with self._processes.client() as client:
             await consume(client, QUEUE, self._rebuild)
 
-    def _show(self, publisher: Publisher) -> None:
+    def _show(self, publisher: DemoPublisher) -> None:
         acknowledged, consumed = publisher.record.count, self._rebuild.record.count
         self._progress.advance(acknowledged, f"{consumed:,} consumed")
 
-    async def _kill(self, publisher: Publisher) -> None:
+    async def _kill(self, publisher: DemoPublisher) -> None:
         partition = publisher.busiest_partition()
-        # A client of its own: it finds out who leads while the producer's is busy.
+        # A separate client looks up the leader, because the producer's is busy.
         async with self._processes.client() as client:
             killed, killed_at = await kill_leader(self._processes, client, QUEUE, partition)
         self._killed, self._killed_at = killed, killed_at
         self._progress.note(f"killed {killed}, the leader of partition {partition}")
         self._restart = asyncio.create_task(restart_later(self._processes, killed))
 
-    async def _drain(self, publisher: Publisher, consumers: list[asyncio.Task[None]]) -> None:
-        """Until everything acknowledged has been consumed, or nothing new comes any more."""
+    async def _drain(self, publisher: DemoPublisher, consumers: list[asyncio.Task[None]]) -> None:
+        """Wait until every acknowledged message is consumed, or the consumers stall."""
         self._progress.phase("draining", total=publisher.record.count)
         last, changed_at = -1, time.monotonic()
         while not any(consumer.done() for consumer in consumers):
@@ -205,7 +206,7 @@ class _Demo:
             if consumer.done():
                 consumer.result()
 
-    def _judge(self, publisher: Publisher, *, identical: bool) -> Verdict:
+    def _verdict(self, publisher: DemoPublisher, *, identical: bool) -> Verdict:
         rebuild = self._rebuild
         acknowledged, consumed = publisher.record, rebuild.record
         for error in publisher.failures:

@@ -1,8 +1,8 @@
-"""The demo's input: files, and the messages that stand for them.
+"""Turns the demo's input files into messages.
 
-Every line is a message: its key is the file's name, its header the number of the line, its body the
-line with its ending. One more per file, the manifest, says what the file must be like in the end.
-A line that is longer than a message should be is cut; the pieces count as lines.
+Each line is a message: the key is the file's name, a header holds the line number, and the body
+includes the line ending. A last message per file, the manifest, holds its size and checksum.
+A very long line is split, and its chunks count as lines.
 """
 
 import hashlib
@@ -17,7 +17,7 @@ from raftq.errors import InvalidArgument
 
 LINE_HEADER: Final = "line"
 MANIFEST_HEADER: Final = "manifest"
-PIECE_BYTES: Final = 256 * 1024
+LINE_BYTES_MAX: Final = 256 * 1024
 
 _line_headers: Final[list[dict[str, Any]]] = []
 
@@ -29,8 +29,8 @@ class SourceFile(NamedTuple):
     path: Path
 
 
-class Manifest(NamedTuple):
-    """What a rebuilt file is compared with."""
+class FileManifest(NamedTuple):
+    """The size and checksum that a rebuilt file must have."""
 
     name: bytes
     lines: int
@@ -42,13 +42,15 @@ class Manifest(NamedTuple):
         return json.dumps(fields | {"size": self.size, "sha256": self.sha256}).encode("ascii")
 
 
-def decode_manifest(body: bytes) -> Manifest:
+def decode_manifest(body: bytes) -> FileManifest:
     fields = json.loads(body)
-    return Manifest(os.fsencode(fields["path"]), fields["lines"], fields["size"], fields["sha256"])
+    return FileManifest(
+        os.fsencode(fields["path"]), fields["lines"], fields["size"], fields["sha256"]
+    )
 
 
 def find_files(given: Path | None) -> list[SourceFile]:
-    """The files of the input: Python's own standard library, or what was given, in a fixed order.
+    """The files at `given`, or else those of Python's standard library, sorted.
 
     Raises: InvalidArgument.
     """
@@ -72,67 +74,67 @@ def find_files(given: Path | None) -> list[SourceFile]:
 
 
 def split_lines(content: bytes) -> list[bytes]:
-    """The lines with their endings; joined they are the content again."""
+    """Split into lines that keep their endings, so that joining them restores the content."""
     lines = content.splitlines(keepends=True)
-    if max(map(len, lines), default=0) <= PIECE_BYTES:
+    if max(map(len, lines), default=0) <= LINE_BYTES_MAX:
         return lines
     return [
-        line[start : start + PIECE_BYTES]
+        line[start : start + LINE_BYTES_MAX]
         for line in lines
-        for start in range(0, len(line), PIECE_BYTES)
+        for start in range(0, len(line), LINE_BYTES_MAX)
     ]
 
 
 def line_headers(count: int) -> list[dict[str, Any]]:
-    """Headers of the lines 1 to `count`; the same objects for every file."""
+    """The headers of lines 1 to `count`. All files share these objects."""
     known = _line_headers
     known.extend({LINE_HEADER: number} for number in range(len(known) + 1, count + 1))
     return known[:count]
 
 
-class Portion(NamedTuple):
+class MessageChunk(NamedTuple):
     """Messages that are sent by one call, and the manifests among them."""
 
     bodies: list[bytes]
     keys: list[bytes]
     headers: list[dict[str, Any]]
-    manifests: list[Manifest]
+    manifests: list[FileManifest]
 
 
-def portions(files: list[SourceFile], messages: int) -> Iterator[Portion]:
-    """The messages of all files in order, in portions of so many.
+def chunks(files: list[SourceFile], messages: int) -> Iterator[MessageChunk]:
+    """Yield the messages of all files in order, in chunks of `messages`.
 
     Raises: OSError.
     """
-    portion = Portion([], [], [], [])
+    chunk = MessageChunk([], [], [], [])
     for file in files:
         content = file.path.read_bytes()
         lines = split_lines(content)
-        manifest = Manifest(
+        manifest = FileManifest(
             file.name, len(lines), len(content), hashlib.sha256(content).hexdigest()
         )
         headers = line_headers(len(lines))
         start = 0
         while start < len(lines):
-            stop = min(len(lines), start + messages - len(portion.bodies))
-            portion.bodies.extend(lines[start:stop])
-            portion.headers.extend(headers[start:stop])
-            portion.keys.extend([file.name] * (stop - start))
+            stop = min(len(lines), start + messages - len(chunk.bodies))
+            chunk.bodies.extend(lines[start:stop])
+            chunk.headers.extend(headers[start:stop])
+            chunk.keys.extend([file.name] * (stop - start))
             start = stop
-            if len(portion.bodies) == messages:
-                yield portion
-                portion = Portion([], [], [], [])
-        portion.bodies.append(manifest.encode())
-        portion.headers.append({MANIFEST_HEADER: True})
-        portion.keys.append(file.name)
-        portion.manifests.append(manifest)
-        if len(portion.bodies) == messages:
-            yield portion
-            portion = Portion([], [], [], [])
-    if portion.bodies:
-        yield portion
+            if len(chunk.bodies) == messages:
+                yield chunk
+                chunk = MessageChunk([], [], [], [])
+        chunk.bodies.append(manifest.encode())
+        chunk.headers.append({MANIFEST_HEADER: True})
+        chunk.keys.append(file.name)
+        chunk.manifests.append(manifest)
+        if len(chunk.bodies) == messages:
+            yield chunk
+            chunk = MessageChunk([], [], [], [])
+    if chunk.bodies:
+        yield chunk
 
 
 def count_messages(files: list[SourceFile]) -> int:
-    """How many messages the files will be: a quick count for the progress bar, made exact later."""
+    """Estimate the number of messages, for the progress bar and the halfway point."""
     return sum(file.path.read_bytes().count(b"\n") + 1 for file in files)

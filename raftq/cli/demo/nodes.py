@@ -1,4 +1,4 @@
-"""The demo's nodes: the leader that is killed, and the replicas compared in the end."""
+"""Kills and restarts a leader during the demo, and compares the replicas at the end."""
 
 import asyncio
 import time
@@ -14,16 +14,16 @@ from raftq.launcher.processes import Processes
 from raftq.wire import operations as ops
 
 DOWN_SECONDS: Final = 2.0
-"""How long the killed node stays away: others have long taken over, and it must catch up after."""
+"""The killed node's downtime: long enough for a failover, and for it to fall behind."""
 
 COMPARE_SECONDS: Final = 30.0
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 
 
 async def kill_leader(
     processes: Processes, client: AsyncClient, queue: str, partition: int
 ) -> tuple[str, float]:
-    """SIGKILL to the node that leads the partition; its name, and when (monotonic seconds)."""
+    """Kill the partition's leader. Returns its name and the time, in monotonic seconds."""
     while True:
         found = await client.describe_queue(queue)
         leader = found.partitions[partition].leader
@@ -31,17 +31,17 @@ async def kill_leader(
             killed_at = time.monotonic()
             processes.kill(leader)
             return leader, killed_at
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 async def restart_later(processes: Processes, name: str) -> None:
-    """Start the killed node again, after a while."""
+    """Restart the killed node after `DOWN_SECONDS`."""
     await asyncio.sleep(DOWN_SECONDS)
     processes.start_node(name)
 
 
 class Digests:
-    """Asks every node, not any node, for the digests of its replicas."""
+    """Requests the replicas' digests from each node directly."""
 
     def __init__(self, processes: Processes) -> None:
         outside = real_outside()
@@ -57,7 +57,7 @@ class Digests:
                 groups = await self._groups()
                 for group in groups:
                     while not await self._agree(group):  # noqa: ASYNC110
-                        await asyncio.sleep(_LOOK_SECONDS)
+                        await asyncio.sleep(_POLL_SECONDS)
         except (TimeoutError, RaftqError):
             return False
         finally:

@@ -1,7 +1,7 @@
-"""The demo's producer: sends portions, several at a time, and notes what was acknowledged and when.
+"""The demo's producer. It keeps several chunks in flight, and records each acknowledgement.
 
-A portion's messages go to several partitions, so its receipts are noted in runs: neighbours in one
-partition and one entry of the log. A run is a row of the ledger.
+A chunk's messages go to several partitions. Each run of consecutive offsets in one partition and
+one log entry becomes a row of the ledger.
 """
 
 import asyncio
@@ -11,63 +11,63 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import pairwise
 from typing import Final
 
-from raftq.cli.demo.input import Manifest, Portion
-from raftq.cli.demo.record import Record, digest
+from raftq.cli.demo.input import FileManifest, MessageChunk
+from raftq.cli.demo.record import SeenMessages, digest
 from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import Receipt
 from raftq.embedded.ledger import NO_GROUP, LedgerRow, digest_of
 from raftq.errors import RaftqError
 
-PORTION_MESSAGES: Final = 2_000
-PORTIONS_IN_FLIGHT: Final = 12
-"""Enough to keep every partition busy; few enough that acknowledgements come every few ms."""
+CHUNK_MESSAGES: Final = 2_000
+CHUNKS_IN_FLIGHT: Final = 12
+"""Enough to keep every partition busy, and few enough that acknowledgements arrive every few ms."""
 
 PRODUCER_NAME: Final = "raftq-demo"
 
 
-class Publisher:
-    """Publishes everything; look at its fields at any time."""
+class DemoPublisher:
+    """Publishes the input. Its attributes can be read while it runs."""
 
     def __init__(self, client: AsyncClient, queue: str, queue_id: int) -> None:
-        self.record = Record()
+        self.record = SeenMessages()
         self.rows: list[LedgerRow] = []
-        self.manifests: dict[bytes, Manifest] = {}
+        self.manifests: dict[bytes, FileManifest] = {}
         self.messages = 0
         """Sent so far, acknowledged or not."""
         self.failures: list[RaftqError] = []
         self.seconds = 0.0
         self.acknowledged_at: dict[int, list[float]] = {}
-        """By partition: when an acknowledgement came, in seconds of the monotonic clock."""
+        """The times of each partition's acknowledgements, in monotonic seconds."""
         self._client = client
         self._queue = queue
         self._queue_id = queue_id
 
     async def run(
         self,
-        portions: Iterable[Portion],
+        chunks: Iterable[MessageChunk],
         *,
         half: int,
         half_way: Callable[[], Awaitable[None]],
         progress: Callable[[], None],
     ) -> None:
-        """Send all portions; `half_way` is called once, when `half` messages have been sent.
+        """Send all chunks, and call `half_way` once `half` messages have been sent.
 
-        Errors of a call are kept; what it sent is not acknowledged then.
+        The error of a failed send is kept in `failures`, and its messages count as unacknowledged.
         """
         begun = time.monotonic()
         in_flight: deque[asyncio.Task[None]] = deque()
         async with self._client.producer(self._queue, name=PRODUCER_NAME) as producer:
-            for portion in portions:
-                self.messages += len(portion.bodies)
-                self.manifests |= {manifest.name: manifest for manifest in portion.manifests}
-                task = asyncio.create_task(self._send(producer, portion))
+            for chunk in chunks:
+                self.messages += len(chunk.bodies)
+                self.manifests |= {manifest.name: manifest for manifest in chunk.manifests}
+                task = asyncio.create_task(self._send(producer, chunk))
                 in_flight.append(task)
-                # Its batches are in the outboxes now, before those of the next portion.
+                # Let the task queue its batches before those of the next chunk.
                 await asyncio.sleep(0)
-                if self.messages - len(portion.bodies) < half <= self.messages:
+                if self.messages - len(chunk.bodies) < half <= self.messages:
                     await half_way()
-                if len(in_flight) >= PORTIONS_IN_FLIGHT:
+                if len(in_flight) >= CHUNKS_IN_FLIGHT:
                     await in_flight.popleft()
                     progress()
             while in_flight:
@@ -75,16 +75,16 @@ class Publisher:
                 progress()
         self.seconds = time.monotonic() - begun
 
-    async def _send(self, producer: Producer, portion: Portion) -> None:
+    async def _send(self, producer: Producer, chunk: MessageChunk) -> None:
         try:
             receipts = await producer.send_many(
-                portion.bodies, keys=portion.keys, headers=portion.headers
+                chunk.bodies, keys=chunk.keys, headers=chunk.headers
             )
         except RaftqError as error:
             self.failures.append(error)
             return
         now = time.monotonic()
-        self._note(receipts, portion.bodies, now)
+        self._note(receipts, chunk.bodies, now)
 
     def _note(self, receipts: Sequence[Receipt], bodies: list[bytes], now: float) -> None:
         note = self.record.note
@@ -126,9 +126,9 @@ class Publisher:
         return max(sorted(counts), key=lambda partition: counts[partition], default=0)
 
     def longest_gap(self, since: float) -> float | None:
-        """The longest time for which a partition was without an acknowledgement, after `since`.
+        """The longest gap between a partition's acknowledgements that ends at or after `since`.
 
-        It may have begun before. None when nothing was acknowledged both before and after.
+        None if there is no such gap.
         """
         gaps = [
             after - before

@@ -1,8 +1,8 @@
-"""The demo's consumers: each a client of its own, together building every file anew.
+"""The demo's consumers, which together reassemble every file.
 
-A message is noted by partition and offset. It may come twice: a consumer that did not settle it in
-time gives it to another, which `delivery_count` says. What comes again as if for the first time is
-a duplicate, and a fault.
+Messages are recorded by partition and offset. One that is not settled in time is redelivered with
+a higher `delivery_count`, which is allowed. A second delivery with a count of 1 is a duplicate, and
+fails the demo.
 """
 
 import hashlib
@@ -12,25 +12,25 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final
 
-from raftq.cli.demo.input import LINE_HEADER, Manifest, decode_manifest
-from raftq.cli.demo.record import Record, digest
+from raftq.cli.demo.input import LINE_HEADER, FileManifest, decode_manifest
+from raftq.cli.demo.record import SeenMessages, digest
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.errors import StaleReceipt
 
 RECEIVE_MESSAGES: Final = 1_000
-"""A portion is handled within some 10 ms, so that nobody else on this loop waits for long."""
+"""Handling this many takes about 10 ms, so other tasks on the loop do not wait long."""
 
 WAIT_SECONDS: Final = 1.0
 
 
 @dataclass(slots=True)
 class RebuiltFile:
-    """Lines and their offsets, by the number of the line."""
+    """A file's lines and their offsets, by line number."""
 
     lines: list[bytes | None] = field(default_factory=list)
     offsets: "array[int]" = field(default_factory=lambda: array("q"))
-    manifest: Manifest | None = None
+    manifest: FileManifest | None = None
 
     def put(self, number: int, line: bytes, offset: int) -> None:
         missing = number - len(self.lines)
@@ -40,8 +40,8 @@ class RebuiltFile:
         self.lines[number - 1] = line
         self.offsets[number - 1] = offset
 
-    def is_identical(self, original: Manifest) -> bool:
-        """To the original file, by the manifest that the producer kept and the one that arrived."""
+    def is_identical(self, original: FileManifest) -> bool:
+        """Whether the lines and the received manifest match the producer's manifest."""
         if self.manifest != original or len(self.lines) != original.lines:
             return False
         whole = hashlib.sha256()
@@ -52,23 +52,23 @@ class RebuiltFile:
         return whole.hexdigest() == original.sha256
 
     def out_of_order(self) -> int:
-        """Lines that stand in the log before the line they follow in the file."""
+        """The number of lines whose offset is not above that of the previous line."""
         offsets = self.offsets
         return sum(1 for before, after in pairwise(offsets) if -1 < after <= before)
 
 
 class Rebuild:
-    """What all consumers have received."""
+    """The messages that all consumers have received."""
 
     def __init__(self) -> None:
-        self.record = Record()
+        self.record = SeenMessages()
         self.files: dict[bytes, RebuiltFile] = {}
         self.duplicated = 0
         self.redelivered = 0
         self.stale = 0
 
     def take(self, messages: list[Message]) -> None:
-        """Note messages that were received."""
+        """Record received messages."""
         note = self.record.note
         files = self.files
         for message in messages:
@@ -88,7 +88,7 @@ class Rebuild:
             else:
                 file.put(number, body, offset)
 
-    def identical(self, originals: Mapping[bytes, Manifest]) -> int:
+    def identical(self, originals: Mapping[bytes, FileManifest]) -> int:
         """How many files are identical to the originals."""
         return sum(
             1
@@ -101,7 +101,7 @@ class Rebuild:
 
 
 async def consume(client: AsyncClient, queue: str, rebuild: Rebuild) -> None:
-    """Receive, note and acknowledge until cancelled."""
+    """Receive, record and acknowledge messages until cancelled."""
     while True:
         messages = await client.receive(queue, max_messages=RECEIVE_MESSAGES, wait=WAIT_SECONDS)
         if not messages:
@@ -110,5 +110,5 @@ async def consume(client: AsyncClient, queue: str, rebuild: Rebuild) -> None:
         try:
             await client.ack(messages)
         except StaleReceipt as error:
-            # Somebody else gets these again; that they come with a higher count is checked above.
+            # They will be redelivered, and `take` checks that their delivery count is higher.
             rebuild.stale += len(error.failed)

@@ -1,4 +1,4 @@
-"""Which messages somebody has seen: by partition and offset, a digest each, in eight bytes."""
+"""The messages that a client has seen: an 8-byte digest per partition and offset."""
 
 from array import array
 from collections.abc import Iterator
@@ -9,22 +9,22 @@ NOTHING = 0
 
 
 def digest(body: bytes) -> int:
-    """Never NOTHING, which stands for a message that was not seen."""
+    """A body's digest. It is never NOTHING, which marks a message that was not seen."""
     return xxh3_64_intdigest(body) or 1
 
 
-class Record:
+class SeenMessages:
     """Digests by partition and offset."""
 
     def __init__(self) -> None:
         self.count = 0
-        """Different messages."""
+        """The number of distinct messages."""
         self.contradictions = 0
-        """Messages that were noted twice, with different bodies."""
+        """Messages that were seen twice with different bodies."""
         self._digests: dict[int, array[int]] = {}
 
     def note(self, partition: int, offset: int, seen: int) -> bool:
-        """Note one message; whether it was new."""
+        """Record a message. Returns whether it was new."""
         digests = self._digests.setdefault(partition, array("Q"))
         if offset >= len(digests):
             digests.frombytes(bytes(8 * (offset + 1 - len(digests))))
@@ -42,11 +42,11 @@ class Record:
         return digests[offset] if offset < len(digests) else NOTHING
 
     def partitions(self) -> dict[int, int]:
-        """How many offsets each partition reaches to."""
+        """Each partition's highest offset, plus one."""
         return {partition: len(digests) for partition, digests in self._digests.items()}
 
-    def missing_in(self, other: "Record") -> Iterator[tuple[int, int]]:
-        """What is noted here, and not there or with another body: partition and offset."""
+    def missing_in(self, other: "SeenMessages") -> Iterator[tuple[int, int]]:
+        """The partition and offset of each message that `other` lacks, or has with another body."""
         for partition, digests in sorted(self._digests.items()):
             for offset, seen in enumerate(digests):
                 if seen != NOTHING and other.at(partition, offset) != seen:

@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftq.cli.framework import spark_jobs
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.errors import RaftqError
 
 
-class Replayed(NamedTuple):
+class ReplayOutcome(NamedTuple):
     """`verdict` is "verified", or "failed: " and the reason."""
 
     verdict: str
@@ -17,7 +17,7 @@ class Replayed(NamedTuple):
     per_second: int | None = None
 
 
-def run_replay(data: Path, progress: Progress) -> Replayed:
+def run_replay(data: Path, progress: ProgressBar) -> ReplayOutcome:
     progress.phase("starting a new node for the replay")
     try:
         with spark_jobs.spark_errors(), tempfile.TemporaryDirectory(prefix="raftq-demo-") as new:
@@ -27,6 +27,6 @@ def run_replay(data: Path, progress: Progress) -> Replayed:
             with local_cluster(1, Path(new)) as target:
                 report = replay(data, target.url, speed="max", progress=spark_jobs.steps(progress))
     except RaftqError as error:
-        return Replayed(f"failed: {error}")
+        return ReplayOutcome(f"failed: {error}")
     verdict = "verified" if report.verified else f"failed: {report.mismatches[0]}"
-    return Replayed(verdict, report.messages, round(report.messages_per_second))
+    return ReplayOutcome(verdict, report.messages, round(report.messages_per_second))

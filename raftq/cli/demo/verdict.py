@@ -1,15 +1,15 @@
-"""The demo's figures, and whether all is right."""
+"""The demo's results, and the checks that failed."""
 
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from raftq.cli.demo.audit import Audited
-from raftq.cli.demo.replay import Replayed
+from raftq.cli.demo.audit import AuditOutcome
+from raftq.cli.demo.replay import ReplayOutcome
 
 
 @dataclass(slots=True, kw_only=True)
 class Verdict:
-    """What the last line says. None stands for what was not found out."""
+    """The final report. None means that a value could not be determined."""
 
     messages: int
     acknowledged: int
@@ -39,21 +39,21 @@ class Verdict:
     replay_per_second: int | None = None
     data: str | None = None
 
-    def add_audit(self, audited: Audited) -> None:
-        """What the audit adds; of the replicas, both must think well."""
+    def add_audit(self, audited: AuditOutcome) -> None:
+        """Add the audit's result. Replicas count as identical only if the audit agrees with the digests."""
         self.audit = audited.verdict
         self.audit_seconds = audited.seconds
         self.audit_violations = audited.violations
         if audited.replicas_identical is False:
             self.replicas_identical = False
 
-    def add_replay(self, replayed: Replayed) -> None:
+    def add_replay(self, replayed: ReplayOutcome) -> None:
         self.replay, self.replayed, self.replay_per_second = replayed
         if self.replay == "verified" and self.replayed != self.messages:
             self.replay = f"failed: {self.replayed} of {self.messages} messages were replayed"
 
     def faults(self) -> list[str]:
-        """What is not right, in words; empty when all is."""
+        """A description of each failed check."""
         found = []
         for name in ("lost", "duplicated", "out_of_order", "phantom"):
             count = getattr(self, name)
@@ -81,7 +81,7 @@ class Verdict:
         return {**asdict(self), "right": not faults, "faults": faults}
 
     def rows(self) -> list[tuple[str, str]]:
-        """The small table at the end."""
+        """The rows of the summary table."""
         millions = self.bytes / 1_000_000
         return [
             ("input", f"{self.files:,} files, {self.lines:,} lines, {millions:.1f} MB"),

@@ -1,4 +1,4 @@
-"""A client for the time of one command."""
+"""Opens the client of one command, and adds command-line advice to its errors."""
 
 import asyncio
 import os
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
-from raftq.cli.framework.options import Servers
+from raftq.cli.framework.options import ServerOptions
 from raftq.cli.framework.output import is_terminal, print_note
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import read_keys
@@ -18,20 +18,20 @@ from raftq.env import loop
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, TlsError
 
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
-"""`queue=64 hex digits`, with commas between: an argument could be read by everybody on the machine."""
+"""Comma-separated `queue=64 hex digits`. Not an option, because other users can read arguments."""
 
 LOGINS_VARIABLE: Final = "RAFTQ_CLUSTER_LOGINS"
 
 _KEYS_ARGUMENT: Final = re.compile(r"encryption_keys(=\{.*\})?")
-"""What the library calls them."""
+"""The library's argument for the keys, as its errors name it."""
 
 SILENT_SECONDS: Final = 1.5
-"""Then whoever waits at a terminal is told for whom."""
+"""After this long without a connection, a terminal shows which nodes are being tried."""
 
 Result = TypeVar("Result")
 
 
-def client_options(servers: Servers) -> dict[str, Any]:
+def client_options(servers: ServerOptions) -> dict[str, Any]:
     """The arguments of a command's client."""
     keys = read_keys(os.environ.get(KEYS_VARIABLE, ""))
     return {"url": servers.url, "timeout": servers.timeout, "encryption_keys": keys}
@@ -55,43 +55,45 @@ def cluster_logins() -> dict[str, dict[str, str]]:
     return logins
 
 
-def open_client(servers: Servers) -> AsyncClient:
+def open_client(servers: ServerOptions) -> AsyncClient:
     """The client that a command uses; enter it with `async with`."""
     return AsyncClient(**client_options(servers))
 
 
-def with_client(servers: Servers, work: Callable[[AsyncClient], Awaitable[Result]]) -> Result:
-    """Run `work` with a client, on a loop of its own.
+def with_client(servers: ServerOptions, work: Callable[[AsyncClient], Awaitable[Result]]) -> Result:
+    """Run `work` with a connected client on a new event loop.
 
     Raises: RaftqError.
     """
 
     async def main() -> Result:
-        saying = asyncio.get_running_loop().call_later(SILENT_SECONDS, _say_who_is_awaited, servers)
+        slow_note = asyncio.get_running_loop().call_later(
+            SILENT_SECONDS, _note_slow_connect, servers
+        )
         async with open_client(servers) as client:
-            saying.cancel()
+            slow_note.cancel()
             return await work(client)
 
     with advised():
         return loop.run(main())
 
 
-def _say_who_is_awaited(servers: Servers) -> None:
+def _note_slow_connect(servers: ServerOptions) -> None:
     if is_terminal(sys.stderr):
-        # Not the url as it was given: it may hold a secret.
+        # The URL itself is not printed, because it may hold a secret.
         nodes = ", ".join(map(str, parse_url(servers.url).addresses))
         print_note(f"still trying to reach {nodes}, for up to {servers.timeout:g} s")
 
 
 @contextmanager
 def advised() -> Iterator[None]:
-    """The library's errors tell programs what to do; these tell the command's user."""
+    """Replace the advice in the library's errors with advice for the command line."""
     try:
         yield
     except TlsError:
         raise
     except ConnectionFailed as error:
-        if " s3://" in str(error):  # It is not the cluster that cannot be reached.
+        if " s3://" in str(error):  # The object store is unreachable, not the cluster.
             raise
         raise ConnectionFailed(
             f"{error}; start a cluster with `raftq dev`, or point to a running one with --url or RAFTQ_URL",

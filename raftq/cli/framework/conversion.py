@@ -1,8 +1,7 @@
 """Converts plain option values without typer.
 
-Recent versions of typer convert every value with pydantic, whose import takes a quarter of the CPU
-time of `raftq send`. Values that need no judgement are converted here. All others, and so all
-usage errors, are left to typer.
+Recent versions of typer convert every value with pydantic, which takes longer to import than typer
+itself. Simple, valid values are converted here. All others, and so all usage errors, are left to typer.
 """
 
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from typer.core import TyperGroup
 _DIGITS_MAX = 18
 
 
-class Group(TyperGroup):
+class CommandGroup(TyperGroup):
     """A group of commands whose --help needs no conversion."""
 
     def get_help_option(self, ctx: Any) -> Any:

@@ -10,7 +10,7 @@ from typer.core import TyperCommand
 
 from raftq.cli.framework import conversion, ignored
 from raftq.cli.framework.options import (
-    Servers,
+    ServerOptions,
     TimeoutOption,
     TlsCaOption,
     TokenFileOption,
@@ -22,7 +22,7 @@ _BITS_MAX: Final = 64
 Function = TypeVar("Function", bound=Callable[..., None])
 
 
-class Command(TyperCommand):
+class RaftqCommand(TyperCommand):
     """A built command."""
 
     def __init__(self, **settings: Any) -> None:
@@ -49,11 +49,13 @@ class App(typer.Typer):
     """
 
     def __init__(self, **settings: Any) -> None:
-        settings.setdefault("cls", conversion.Group)
+        settings.setdefault("cls", conversion.CommandGroup)
+        settings.setdefault("no_args_is_help", True)
+        settings.setdefault("rich_markup_mode", "markdown")
         super().__init__(**settings)
 
     def command(self, *args: Any, **settings: Any) -> Callable[[Any], Any]:
-        register = super().command(*args, cls=Command, **settings)
+        register = super().command(*args, cls=RaftqCommand, **settings)
         return lambda command: register(_with_shared_options(command))
 
 
@@ -77,7 +79,7 @@ def _with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def run(**values: Any) -> None:
         if "servers" in own:
-            values["servers"] = Servers(values["url"], values["timeout"])
+            values["servers"] = ServerOptions(values["url"], values["timeout"])
         command(**{name: values[name] for name in own})
 
     run.__signature__ = declared.replace(parameters=parameters)  # type: ignore[attr-defined]  # Typer reads it.
@@ -96,7 +98,7 @@ def _is_url(parameter: Parameter) -> bool:
 
 
 def optional(kind: Any, panel: str, text: str, *names: str, **settings: Any) -> Any:
-    """An option that is None when it is not given. Those of one panel stand together in the help."""
+    """An option that defaults to None, listed under the help heading `panel`."""
     option = typer.Option(
         *names, help=text, rich_help_panel=panel or None, callback=_check_length, **settings
     )
@@ -104,14 +106,14 @@ def optional(kind: Any, panel: str, text: str, *names: str, **settings: Any) -> 
 
 
 def _check_length(value: Any) -> Any:
-    """Raises: typer.BadParameter for a number that no request can carry: only here its option is known."""
+    """Raises: typer.BadParameter for an integer too large for a request. Only here can the error name the option."""
     if isinstance(value, int) and value.bit_length() > _BITS_MAX:
         raise typer.BadParameter(f"{value} is too large: it takes more than {_BITS_MAX} bits")
     return value
 
 
 def takes(options: dict[str, Any]) -> Callable[[Function], Function]:
-    """The command gets these in the place of its own `**options`."""
+    """A decorator that declares `options` in place of a command's `**options`."""
 
     def declare(command: Function) -> Function:
         declared = signature(command)

@@ -20,7 +20,7 @@ STDIN_NAMES: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0
 _REPEATED: Final = "raftq.repeated"
 
 
-class Rule(NamedTuple):
+class NoEffect(NamedTuple):
     """`options` have no effect with any of `having`, unless one of `unless` is given too.
 
     Each is a list of flags, separated by spaces. An argument is named like its parameter, in capitals.
@@ -33,44 +33,44 @@ class Rule(NamedTuple):
 
 
 _CLUSTER: Final = "--url --timeout"
-_NO_WAIT: Final = (Rule("--wait", having="--dry-run"),)
+_NO_WAIT: Final = (NoEffect("--wait", having="--dry-run"),)
 
-RULES: Final[dict[str, tuple[Rule, ...]]] = {
+RULES: Final[dict[str, tuple[NoEffect, ...]]] = {
     "send": (
-        Rule("--raw", having="BODIES"),
-        Rule("--raw", having="--file", unless="--lines --from-json"),
+        NoEffect("--raw", having="BODIES"),
+        NoEffect("--raw", having="--file", unless="--lines --from-json"),
     ),
-    "top": (Rule("--interval", having="--once"),),
-    "queue at": (Rule(_CLUSTER, having="--data"), Rule("--limit", having="--json")),
-    "queue history": (Rule(_CLUSTER, having="--data"),),
-    "queue move": (Rule("--to-group --force", having="--cancel"),),
-    "cluster rebalance": (*_NO_WAIT, Rule("--wait --force", having="--cancel")),
+    "top": (NoEffect("--interval", having="--once"),),
+    "queue at": (NoEffect(_CLUSTER, having="--data"), NoEffect("--limit", having="--json")),
+    "queue history": (NoEffect(_CLUSTER, having="--data"),),
+    "queue move": (NoEffect("--to-group --force", having="--cancel"),),
+    "cluster rebalance": (*_NO_WAIT, NoEffect("--wait --force", having="--cancel")),
     "cluster drain": _NO_WAIT,
-    "cluster relocate": (Rule("--yes", having="--dry-run"),),
+    "cluster relocate": (NoEffect("--yes", having="--dry-run"),),
     "cluster remove": _NO_WAIT,
     "cluster configure": _NO_WAIT,
-    "federation drain": (Rule("--redrive", having="--cancel"),),
-    "federation move": (Rule("--from --redrive", having="--cancel"),),
+    "federation drain": (NoEffect("--redrive", having="--cancel"),),
+    "federation move": (NoEffect("--from --redrive", having="--cancel"),),
     "mirror": (
-        Rule("--master", unless="--audit"),
-        Rule("--metrics --allow-gaps", having="--audit --remove"),
+        NoEffect("--master", unless="--audit"),
+        NoEffect("--metrics --allow-gaps", having="--audit --remove"),
     ),
-    "log inspect": (Rule("--from --limit", unless="--entries"),),
-    "audit": (Rule("--complete", unless="--ledger"),),
-    "export": (Rule("--url", having="SOURCE"),),
-    "usage": (Rule("--url", having="SOURCE"),),
+    "log inspect": (NoEffect("--from --limit", unless="--entries"),),
+    "audit": (NoEffect("--complete", unless="--ledger"),),
+    "export": (NoEffect("--url", having="SOURCE"),),
+    "usage": (NoEffect("--url", having="SOURCE"),),
     "bench run": (
-        Rule("--speed --master", unless="--replay"),
-        Rule("--seconds", having="--replay"),
-        Rule("--keep", having="--url"),
+        NoEffect("--speed --master", unless="--replay"),
+        NoEffect("--seconds", having="--replay"),
+        NoEffect("--keep", having="--url"),
     ),
     "simulate": (
-        Rule("--seeds --first", having="--seed"),
-        Rule("--seeds", having="--for"),
-        Rule("--nodes --seconds --operations --faults --kind --table", having="--bug"),
+        NoEffect("--seeds --first", having="--seed"),
+        NoEffect("--seeds", having="--for"),
+        NoEffect("--nodes --seconds --operations --faults --kind --table", having="--bug"),
     ),
 }
-"""By command."""
+"""The rules of each command."""
 
 
 def count_options(context: Any, arguments: list[str]) -> None:
@@ -117,9 +117,9 @@ def warnings(context: Any) -> Iterator[None]:
                 warn(text)
     for text in _without_effect(RULES.get(name, ()), set(given)):
         warn(text)
-    is_settled = _reads_stdin(name, context.params) or check_stdin()
+    is_checked = _reads_stdin(name, context.params) or check_stdin()
     yield
-    if not is_settled:
+    if not is_checked:
         check_stdin()  # The other end of the pipe may have been slower than this command's start.
 
 
@@ -139,7 +139,7 @@ def _repetitions(flag: str, option: Any, count: int, value: Any) -> Iterator[str
         yield f"{flag} is given {count} times; only the last is used"
 
 
-def _without_effect(rules: tuple[Rule, ...], given: set[str]) -> Iterator[str]:
+def _without_effect(rules: tuple[NoEffect, ...], given: set[str]) -> Iterator[str]:
     for rule in rules:
         causes = [flag for flag in rule.having.split() if flag in given]
         if (rule.having and not causes) or given.intersection(rule.unless.split()):

@@ -1,4 +1,4 @@
-"""The options that many commands share, each with one name, one text, one meaning."""
+"""Options that several commands share, so that each has one name, help text and meaning."""
 
 import os
 from collections.abc import Callable, Iterable
@@ -163,6 +163,7 @@ JsonOption = Annotated[
         callback=note_json,
     ),
 ]
+YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
 SubscriptionOption = Annotated[
     str, typer.Option("--subscription", "-s", help="Name of the subscription.")
@@ -170,9 +171,9 @@ SubscriptionOption = Annotated[
 
 
 def given_directory(text: str) -> Path:
-    """What an option or argument that names a directory is read with.
+    """Parse a directory name.
 
-    Raises: typer.BadParameter for an empty one, which would be where the command happens to run.
+    Raises: typer.BadParameter if it is empty, which would silently mean the current directory.
     """
     if not text:
         raise typer.BadParameter("the directory's name is empty; is a shell variable unset?")
@@ -180,24 +181,24 @@ def given_directory(text: str) -> Path:
 
 
 DIRECTORY: Final[dict[str, Any]] = {"parser": given_directory, "metavar": "DIRECTORY"}
-"""What every option has that names one."""
+"""Settings for an option that names a directory."""
 
 
-class Servers(NamedTuple):
+class ServerOptions(NamedTuple):
     """The values of --url and --timeout (seconds); see `declared.App`."""
 
     url: str
     timeout: float
 
     def __repr__(self) -> str:
-        return f"Servers({redact(self.url)!r}, {self.timeout})"
+        return f"ServerOptions({redact(self.url)!r}, {self.timeout})"
 
 
-DEFAULT_SERVERS: Final = Servers(DEFAULT_URL, DEFAULT_TIMEOUT)
+DEFAULT_SERVERS: Final = ServerOptions(DEFAULT_URL, DEFAULT_TIMEOUT)
 
 
 def read_start(text: str) -> Any:
-    """Where to begin: earliest, latest, an offset (a whole number), or a time.
+    """Parse a start position: earliest, latest, an offset or a time.
 
     Raises: InvalidArgument.
     """
@@ -207,15 +208,15 @@ def read_start(text: str) -> Any:
     return int(text) if text.isdecimal() else parse_timestamp(text)
 
 
-def read_places(texts: list[str]) -> list[tuple[int, int]]:
-    """Messages as receipts name them: PARTITION/OFFSET.
+def read_positions(texts: list[str]) -> list[tuple[int, int]]:
+    """Parse message positions of the form PARTITION/OFFSET.
 
     Raises: typer.BadParameter.
     """
-    places = []
+    positions = []
     for text in texts:
         partition, _, offset = text.partition("/")
         if not (partition.isdecimal() and offset.isdecimal()):
             raise typer.BadParameter(f"{text!r} must be PARTITION/OFFSET, like 0/17")
-        places.append((int(partition), int(offset)))
-    return places
+        positions.append((int(partition), int(offset)))
+    return positions

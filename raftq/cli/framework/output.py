@@ -1,4 +1,4 @@
-"""What goes to standard output: text for people, JSON for machines. Errors go to standard error.
+"""Prints results to standard output, as text or JSON, and notes and errors to standard error.
 
 Commands print only through this module and `tables`, so that `--json` never has a stray line.
 This one does not import rich, which takes longer to load than a send takes to run.
@@ -28,7 +28,7 @@ _DIM, _YELLOW, _BOLD_RED = "2", "33", "1;31"
 _CONTROLS: Final = re.compile(
     "[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]"
 )
-"""What ends a line, moves the cursor, changes colours or the direction of writing, or is no character."""
+"""Line breaks, terminal control codes, bidirectional overrides and lone surrogates."""
 
 
 def note_json(context: typer.Context, value: bool) -> bool:
@@ -78,7 +78,7 @@ def _print_line(stream: TextIO | None, text: str, style: str = "") -> None:
 
 
 def print_json(value: Mapping[str, Any]) -> None:
-    """One object on one line, at once: a reader of a pipe sees it now."""
+    """Print one object on one line, and flush it for the reader of a pipe."""
     sys.stdout.write(json.dumps(plain(value)) + "\n")
     sys.stdout.flush()
 
@@ -96,12 +96,12 @@ def print_result(as_json: bool, text: str, /, **fields: Any) -> None:
 
 
 def print_note(text: str) -> None:
-    """Something for people that is not the answer."""
+    """Print a remark to standard error."""
     _print_line(sys.stderr, text, _DIM)
 
 
 def print_warning(text: str, *, as_json: bool) -> None:
-    """A line on standard error about something that the command does not use."""
+    """Print a warning to standard error."""
     text = redact(text)
     if as_json:
         sys.stderr.write(json.dumps({"warning": text}) + "\n")
@@ -110,7 +110,7 @@ def print_warning(text: str, *, as_json: bool) -> None:
 
 
 def print_error(name: str, message: str) -> None:
-    """The one line that a failed command ends with, for people."""
+    """Print an error as one line of text."""
     line = " ".join(f"{name}: {redact(message)}".split())
     _print_line(sys.stderr, line, _BOLD_RED)
 
@@ -123,17 +123,20 @@ def print_failure(
     line: int | None = None,
     is_partial: bool = False,
 ) -> None:
-    """The line of an error, with what is known of the request that it ended.
+    """Print an error, with the outcome of the request that failed.
 
-    `sent` counts the messages that the same command had sent: whoever repeats it sends them again.
-    `line` is the first line of its input that was not stored.
-    `is_partial` says that the command has done another kind of work in part.
+    Args:
+        error: The error that ends the command.
+        as_json: Print an object in place of a line of text.
+        sent: Messages that the command had already sent. Repeating it would send them again.
+        line: The first input line that was not stored.
+        is_partial: The command completed part of some other work.
     """
     name, message = type(error).__name__, redact(str(error))
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         output = f"the output {error.filename}" if error.filename else "the output"
         message = f"{error.strerror} for {output}; free some space, or write it elsewhere"
-    # An OSError is of this machine: of a file that cannot be read, before anything was asked for.
+    # An OSError is local, such as an unreadable file, and precedes the request.
     outcome = error.outcome if isinstance(error, RaftqError) else "not_applied"
     if as_json:
         retriable = isinstance(error, RaftqError) and error.retriable
@@ -152,7 +155,7 @@ def print_failure(
 
 
 def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:
-    """Bytes as JSON can carry them: as text where they are text, else in base64 under `NAME_base64`."""
+    """A JSON field for bytes: `name` with text if they are UTF-8, else `NAME_base64`."""
     if value is None:
         return {name: None}
     try:
@@ -162,9 +165,7 @@ def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:
 
 
 def headers_map(headers: Mapping[str, "HeaderValue"]) -> dict[str, Any]:
-    """Headers as JSON can carry them. Bytes become an object, which no header is: as a string they would
-    pass for text.
-    """
+    """Headers as JSON. A bytes value becomes an object, so that it cannot be mistaken for text."""
     return {
         name: {"base64": base64.b64encode(value).decode("ascii")}
         if isinstance(value, bytes)
@@ -174,13 +175,13 @@ def headers_map(headers: Mapping[str, "HeaderValue"]) -> dict[str, Any]:
 
 
 def iso(seconds: float) -> str:
-    """A moment since 1970."""
+    """Format seconds since 1970 as an ISO 8601 timestamp in UTC."""
     text = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
     return text.replace("+00:00", "Z")
 
 
 def plain(value: object) -> Any:
-    """The value, of what JSON knows: bytes become hexadecimal digits."""
+    """Convert a value to JSON types. Bytes become hexadecimal digits."""
     if isinstance(value, Mapping):
         return {str(name): plain(item) for name, item in value.items()}
     if isinstance(value, bytes | bytearray | memoryview):

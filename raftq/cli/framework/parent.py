@@ -1,9 +1,9 @@
-"""A child process that never outlives its parent, however that one ends.
+"""Makes a child process exit with its parent, however the parent ends.
 
-Two ways, because each has a gap: the parent holds the writing end of the child's standard input, so
-the child reads its end when the parent is gone; and the kernel is asked for a SIGKILL, which also
-reaches a child that is stopped. The kernel counts the parent's *thread*: start such children from a
-thread that stays.
+Two mechanisms cover each other's gaps. The parent holds the write end of the child's standard input,
+so the child reads end-of-file when the parent dies. On Linux the kernel also sends SIGKILL, which
+reaches a stopped child. The kernel tracks the parent *thread*, so start such children from a thread
+that outlives them.
 """
 
 import ctypes
@@ -17,7 +17,7 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def exit_with_parent() -> None:
-    """Called by the child: end this process at once when the parent is gone."""
+    """Kill this process as soon as its parent is gone."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     threading.Thread(target=_watch_standard_input, name="raftq-parent", daemon=True).start()

@@ -25,7 +25,7 @@ def read_password(path: str | Path) -> str:
 
 
 def new_password(path: Path | None) -> str:
-    """From a file, else from a pipe, else from a prompt."""
+    """Read a new password from a file, a pipe or a prompt, in that order."""
     if path is None and sys.stdin.isatty():
         return str(
             typer.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
@@ -34,7 +34,7 @@ def new_password(path: Path | None) -> str:
 
 
 def local_admin_password(data: Path, *, create: bool) -> str | None:
-    """A development cluster's: RAFTQ_ADMIN_PASSWORD, or a random one kept in DATA/admin-password."""
+    """A development cluster's admin password: RAFTQ_ADMIN_PASSWORD, or a random one in DATA/admin-password."""
     if (given := default_admin_password()) is not None:
         return given
     path = data / "admin-password"

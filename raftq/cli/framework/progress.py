@@ -1,4 +1,4 @@
-"""What long work is doing: a bar on a terminal, a line for each phase elsewhere; never on stdout."""
+"""Progress on standard error: a bar on a terminal, and otherwise a line per phase."""
 
 from types import TracebackType
 from typing import Self
@@ -16,8 +16,8 @@ from raftq.cli.framework.output import escape_controls, print_note
 from raftq.cli.framework.tables import error_console
 
 
-class Progress:
-    """One task at a time."""
+class ProgressBar:
+    """Shows one phase at a time."""
 
     def __init__(self) -> None:
         self._console = error_console()
@@ -36,7 +36,7 @@ class Progress:
         self._task = None if self._bars is None else self._bars.add_task("", note="")
 
     def phase(self, text: str, *, total: int | None = None) -> None:
-        """What begins now."""
+        """Start a new phase."""
         if self._bars is None or self._task is None:
             print_note(text)
         else:
@@ -47,14 +47,14 @@ class Progress:
             self._bars.update(self._task, completed=completed, note=note)
 
     def step(self, text: str, completed: int, total: int) -> None:
-        """A step of a known number of steps begins."""
+        """Start a step, of which `completed` out of `total` are done."""
         if self._bars is None or self._task is None:
             print_note(text)
         else:
             self._bars.update(self._task, description=text, completed=completed, total=total)
 
     def note(self, text: str) -> None:
-        """Something that happened."""
+        """Print a line above the bar."""
         if self._bars is None:
             print_note(text)
         else:

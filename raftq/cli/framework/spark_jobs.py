@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.errors import NotInstalled, RaftqError
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def spark_errors() -> Iterator[None]:
         raise RaftqError(f"Spark failed: {' '.join(lines[:6])}", outcome="unknown") from error
 
 
-def steps(progress: Progress) -> Callable[[str, int, int | None], None]:
+def steps(progress: ProgressBar) -> Callable[[str, int, int | None], None]:
     """Show a job's progress, with a new phase whenever its description changes."""
     current = ""
 

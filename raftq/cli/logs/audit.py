@@ -9,7 +9,7 @@ import typer
 
 from raftq.cli.framework.options import FILE, JsonOption, given_directory
 from raftq.cli.framework.output import print_error, print_json, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import BackupOption
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument, NotInstalled
@@ -116,7 +116,7 @@ def audit(
         raise typer.BadParameter("give either data directories (DIR) or --url")
     write_html = _html_writer(html) if html else None
     try:
-        with Progress() as progress:
+        with ProgressBar() as progress:
             report = run(
                 directories or (),
                 url=url,

@@ -7,7 +7,7 @@ import typer
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import DEFAULT_TIMEOUT, DEFAULT_URL, JsonOption, TimeoutOption
 from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 
 
@@ -47,7 +47,7 @@ def export(
     raftq export raftq-data --to history --json
     ```
     """
-    with spark_jobs.spark_errors(), Progress() as progress:
+    with spark_jobs.spark_errors(), ProgressBar() as progress:
         from raftq.spark.pipeline.export import export as run  # noqa: PLC0415
 
         report = run(

@@ -1,10 +1,10 @@
-"""`raftq log`: what the segment files of a replica hold, read offline and without changing anything.
+"""`raftq log`: inspect and verify the log files of replicas, offline.
 
 Rules
 
-1. Nothing is locked and nothing written: a running node's directory may be read, but then its end is
-   moving, and what lies behind the commit mark is no fault.
-2. Damage is reported, never raised: the rest is read and judged all the same.
+1. Nothing is locked or written, so a running node's directory can be read. Its log is then still
+   growing, so an incomplete entry after the commit mark is not corruption.
+2. Corruption is reported, never raised, and the rest of the log is still verified.
 """
 
 from pathlib import Path
@@ -32,11 +32,7 @@ from raftq.storage.reader import (
 )
 from raftq.storage.recovered import recovered_in
 
-app = App(
-    no_args_is_help=True,
-    rich_markup_mode="markdown",
-    help="Inspect and verify log files offline, without changing them.",
-)
+app = App(help="Inspect and verify log files offline, without changing them.")
 
 _KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
 
@@ -57,7 +53,12 @@ def inspect(
         bool, typer.Option("--entries", help="Show each entry, not only a summary.")
     ] = False,
     start: Annotated[int, typer.Option("--from", min=0, help="First index to show.")] = 0,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="0: all.")] = 0,
+    limit: Annotated[
+        int,
+        typer.Option(
+            "--limit", "-n", min=0, help="Maximum number of entries per replica; 0 shows all."
+        ),
+    ] = 0,
     as_json: JsonOption = False,
 ) -> None:
     """Show the contents of replicas. With --json, one line per replica or entry.
@@ -108,7 +109,7 @@ def inspect(
         ],
     )
     for directory in directories:
-        for sentence in let_go(directory.replica):
+        for sentence in _truncation_notes(directory.replica):
             print_text(f"{directory.path}: {sentence}")
     for directory in directories:
         for problem in directory.replica.problems:
@@ -126,8 +127,8 @@ def _not_whole(replica: Replica) -> int:
     return sum(live.not_whole for live in replica.ranges)
 
 
-def let_go(replica: Replica) -> list[str]:
-    """What a replica does not hold any more, in sentences; it is no fault."""
+def _truncation_notes(replica: Replica) -> list[str]:
+    """Describe the history that a replica has truncated or compacted, which is not data loss."""
     found = []
     base = replica.base
     if base.index:
@@ -143,8 +144,8 @@ def let_go(replica: Replica) -> list[str]:
     return found
 
 
-def _gone_map(replica: Replica) -> dict[str, Any]:
-    """What was let go of, as JSON shows it."""
+def _truncation_map(replica: Replica) -> dict[str, Any]:
+    """The JSON fields on truncated and compacted history."""
     return {
         "base_index": replica.base.index,
         "base_chain": replica.base.chain,
@@ -156,7 +157,7 @@ def _gone_map(replica: Replica) -> dict[str, Any]:
 
 
 def replica_map(directory: Directory) -> dict[str, Any]:
-    """A replica as JSON shows it."""
+    """A replica's JSON fields."""
     replica = directory.replica
     return {
         "path": str(directory.path),
@@ -170,7 +171,7 @@ def replica_map(directory: Directory) -> dict[str, Any]:
         "last_chain": replica.last_chain,
         "commit_index": replica.commit_index,
         "commit_chain": replica.commit_chain,
-        **_gone_map(replica),
+        **_truncation_map(replica),
         "segments": list(replica.segments),
         "packed": [packed._asdict() for packed in replica.packed],
         "patches": [
@@ -233,7 +234,7 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
             print_json({**fields, "recovered": recovered} if recovered else fields)
         else:
             is_patch = found.segment >= PATCH
-            place = "a patch" if is_patch else f"segment {found.segment}"
+            location = "a patch" if is_patch else f"segment {found.segment}"
             remark = "" if is_whole(entry) else f"  {fields['bodies_released']} bodies released"
             remark += "" if found.proved else "  NOT PROVED"
             for step in moves:
@@ -250,7 +251,7 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
                 )
             print_text(
                 f"{entry.index:>10}  term {entry.term}  {fields['kind']:<10} {entry.size:>9} B  "
-                f"{entry.chain.hex()[:16]}  {place} at {found.position}{remark}"
+                f"{entry.chain.hex()[:16]}  {location} at {found.position}{remark}"
             )
         shown += 1
         if shown == limit:
@@ -298,7 +299,7 @@ def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> 
                 "bytes": each.size,
                 "commit_index": each.directory.replica.commit_index,
                 "commit_chain": each.directory.replica.commit_chain,
-                **_gone_map(each.directory.replica),
+                **_truncation_map(each.directory.replica),
                 "problems": each.problems,
                 "repaired": list(each.directory.replica.repaired),
             }
@@ -332,7 +333,7 @@ def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> 
                 print_text(f"{each.directory.path}: {problem}")
             for reason in each.directory.replica.repaired:
                 print_text(f"{each.directory.path}: {reason} (repaired)")
-            for sentence in let_go(each.directory.replica):
+            for sentence in _truncation_notes(each.directory.replica):
                 print_text(f"{each.directory.path}: {sentence}")
         for line in (*differences, *coverage.lines()):
             print_text(line)

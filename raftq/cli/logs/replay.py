@@ -1,4 +1,4 @@
-"""`raftq replay`: a recorded log, played against a cluster by Spark executors."""
+"""`raftq replay`: publish a recorded log to a cluster from Spark executors."""
 
 from importlib.util import find_spec
 from pathlib import Path
@@ -9,7 +9,7 @@ import typer
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import FILE, JsonOption, TimeoutOption, choice
 from raftq.cli.framework.output import print_error, print_json, print_note
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.transport.url import parse_url
@@ -66,7 +66,7 @@ def replay(
     """
     if plot is not None:
         _check_plot(plot)
-    with spark_jobs.spark_errors(), Progress() as progress:
+    with spark_jobs.spark_errors(), ProgressBar() as progress:
         from raftq.spark.pipeline import connection  # noqa: PLC0415
         from raftq.spark.pipeline import replay as pipeline  # noqa: PLC0415
 

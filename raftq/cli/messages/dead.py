@@ -1,4 +1,4 @@
-"""`raftq dead`: messages that nobody could handle; why, and what to do with them."""
+"""`raftq dead`: list, inspect, redrive and purge dead letters."""
 
 from collections import Counter
 from dataclasses import asdict
@@ -13,9 +13,9 @@ from raftq.cli.framework.options import (
     DEFAULT_SUBSCRIPTION,
     JsonOption,
     QueueArgument,
-    Servers,
+    ServerOptions,
     SubscriptionOption,
-    read_places,
+    read_positions,
 )
 from raftq.cli.framework.output import (
     bytes_fields,
@@ -29,11 +29,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.client.results import DeadLetter
 from raftq.parsing import normalize_choice
 
-app = App(
-    no_args_is_help=True,
-    rich_markup_mode="markdown",
-    help="Inspect, redrive and purge dead letters.",
-)
+app = App(help="Inspect, redrive and purge dead letters.")
 
 LimitOption = Annotated[
     int, typer.Option("--limit", "-n", min=1, max=1_000, help="Maximum number to show.")
@@ -52,13 +48,13 @@ PartitionOption = Annotated[
 
 
 @app.command("list")
-def list_letters(
+def list_dead_letters(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     limit: LimitOption = 100,
     reason: ReasonOption = None,
     partition: PartitionOption = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List dead letters, without their bodies. Nothing is consumed.
@@ -76,7 +72,7 @@ def list_letters(
     )
     if as_json:
         for letter in letters:
-            print_json(_letter_map(letter, with_body=False))
+            print_json(_dead_letter_map(letter, with_body=False))
         return
     if not letters:
         print_text(f"{name} has no dead letters")
@@ -102,7 +98,7 @@ def peek(
     offset: Annotated[
         int | None, typer.Option(help="Start at this offset. Needs --partition.", min=0)
     ] = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show dead letters in full: body, headers, error, and the history of their deliveries.
@@ -127,7 +123,7 @@ def peek(
         ),
     )
     for letter in letters:
-        shown = _letter_map(letter, with_body=True)
+        shown = _dead_letter_map(letter, with_body=True)
         if as_json:
             print_json(shown)
         else:
@@ -137,7 +133,7 @@ def peek(
 @app.command()
 def redrive(
     name: QueueArgument,
-    places: Annotated[
+    positions: Annotated[
         list[str] | None,
         typer.Argument(metavar="[PARTITION/OFFSET]...", help="Only these.  [default: all]"),
     ] = None,
@@ -147,7 +143,7 @@ def redrive(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Count the matching dead letters and change nothing.")
     ] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Make dead letters ready again, with a fresh count of deliveries.
@@ -165,7 +161,7 @@ def redrive(
             subscription=subscription,
             reason=reason,
             partition=partition,
-            offsets=read_places(places) if places else None,
+            offsets=read_positions(positions) if positions else None,
             dry_run=dry_run,
         ),
     )
@@ -189,7 +185,7 @@ def redrive(
 def purge(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Permanently discard all dead letters of a subscription.
@@ -207,7 +203,7 @@ def purge(
 
 
 def _show(letter: dict[str, Any]) -> None:
-    """One letter, for people."""
+    """Print one dead letter as text."""
     for field, value in letter.items():
         if field == "history":
             print_text("history:")
@@ -229,7 +225,7 @@ def _attempt_text(attempt: dict[str, Any]) -> str:
     )
 
 
-def _letter_map(letter: DeadLetter, *, with_body: bool) -> dict[str, Any]:
+def _dead_letter_map(letter: DeadLetter, *, with_body: bool) -> dict[str, Any]:
     shown: dict[str, Any] = {
         "queue": letter.queue,
         "partition": letter.partition,

@@ -1,4 +1,4 @@
-"""`raftq receive` and `tail`: messages taken, and messages looked at."""
+"""`raftq receive`, which consumes messages, and `raftq tail`, which only reads them."""
 
 import asyncio
 import sys
@@ -13,7 +13,7 @@ from raftq.cli.framework.options import (
     DURATION,
     JsonOption,
     QueueArgument,
-    Servers,
+    ServerOptions,
     SubscriptionOption,
     read_start,
 )
@@ -31,10 +31,10 @@ from raftq.client.message import BaseMessage, Message
 from raftq.client.options import Start
 
 COMMIT_MESSAGES = 1_000
-"""With a cursor so many may be printed once more after a crash."""
+"""The interval of cursor commits, and so the most messages that are printed again after a crash."""
 
 RECEIVE_MESSAGES = 1_000
-"""Taken at once: what is printed is acknowledged soon after."""
+"""The most messages per request, so that printed messages are acknowledged promptly."""
 
 CursorOption = Annotated[
     str | None,
@@ -65,7 +65,7 @@ def receive(
         float | None,
         typer.Option(**DURATION, help="Time until an unacknowledged message is redelivered."),
     ] = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Receive messages, print them, and then acknowledge them.
@@ -86,12 +86,12 @@ def receive(
 
     async def work(client: AsyncClient) -> int:
         if subscription != DEFAULT_SUBSCRIPTION:
-            await _say_if_new(client, queue, subscription)
-        taken = 0
-        while taken < max_messages:
+            await _note_if_new(client, queue, subscription)
+        received = 0
+        while received < max_messages:
             messages = await client.receive(
                 queue,
-                max_messages=min(max_messages - taken, RECEIVE_MESSAGES),
+                max_messages=min(max_messages - received, RECEIVE_MESSAGES),
                 wait=wait,
                 subscription=subscription,
                 visibility_timeout=visibility_timeout,
@@ -110,18 +110,18 @@ def receive(
                     "not acknowledged and will be redelivered: free some space, or redirect "
                     "the output"
                 ) from error
-            taken += len(messages)
+            received += len(messages)
             if acknowledge:
                 await client.ack(messages)
-        return taken
+        return received
 
-    taken = with_client(servers, work)
-    if not taken and not as_json:
+    received = with_client(servers, work)
+    if not received and not as_json:
         print_note(f"nothing is ready in {queue}")
 
 
-async def _say_if_new(client: AsyncClient, queue: str, subscription: str) -> None:
-    """Whoever only mistyped a name has to know what it does from now on."""
+async def _note_if_new(client: AsyncClient, queue: str, subscription: str) -> None:
+    """Point out a new subscription: if its name is a typo, it would retain messages unnoticed."""
     if any(queue in dead["queues"] for dead in (await client.status()).get("dead_groups", ())):
         return  # Describing needs every partition; receiving does not.
     if subscription not in (await client.describe_queue(queue)).subscriptions:
@@ -150,7 +150,7 @@ def tail(
     max_messages: Annotated[
         int, typer.Option("--max", "-n", min=0, help="Stop after this many; 0: no limit.")
     ] = 0,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Print messages as they arrive, without consuming them. Ctrl-C stops it.
@@ -197,7 +197,7 @@ def tail(
                     break
                 await read_new_partitions("earliest")
             await asyncio.gather(*tasks)
-        except _Enough:
+        except _LimitReached:
             pass
         finally:
             for task in tasks:
@@ -213,12 +213,12 @@ async def _warn_if_started(client: AsyncClient, queue: str, cursor: str, *, as_j
         print_warning(text, as_json=as_json)
 
 
-class _Enough(Exception):
-    """As many messages were printed as were asked for."""
+class _LimitReached(Exception):
+    """--max messages were printed."""
 
 
 class _Printer:
-    """Prints what the readers of all partitions find, up to a number of messages together."""
+    """Prints the messages of all partitions' readers, up to a shared limit."""
 
     def __init__(self, max_messages: int, *, has_cursor: bool, as_json: bool) -> None:
         self._left = max_messages or -1
@@ -231,13 +231,13 @@ class _Printer:
             async for message in reader:
                 is_printed = False
                 if not self._left:
-                    raise _Enough  # Another partition had the last one.
+                    raise _LimitReached  # Another partition had the last one.
                 _print_message(message, as_json=self._as_json)
                 sys.stdout.flush()
                 is_printed = True
                 self._left -= 1
                 if not self._left:
-                    raise _Enough
+                    raise _LimitReached
                 if self._has_cursor and not message.offset % COMMIT_MESSAGES:
                     await reader.commit()
         finally:
@@ -253,7 +253,7 @@ def _print_message(message: BaseMessage, *, as_json: bool) -> None:
 
 
 def message_map(message: BaseMessage) -> dict[str, Any]:
-    """A message as JSON shows it."""
+    """A message's JSON fields."""
     return {
         "queue": message.queue,
         "partition": message.partition,

@@ -17,12 +17,12 @@ from raftq.cli.framework.options import (
     FILE,
     JsonOption,
     QueueArgument,
-    Servers,
+    ServerOptions,
 )
 from raftq.cli.framework.output import print_note, print_warning
-from raftq.cli.messages.send_input import Portion, read_lines, read_messages, read_whole
+from raftq.cli.messages.send_input import InputChunk, read_lines, read_messages, read_whole
 from raftq.cli.messages.send_json import MessageParser
-from raftq.cli.messages.send_progress import Progress, Sender
+from raftq.cli.messages.send_progress import InputSender, SendProgress
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_options
 from raftq.client.producing.many import check_extras
@@ -113,7 +113,7 @@ def send(
     skip_empty: SkipEmptyOption = False,
     raw: RawOption = False,
     start_line: StartLineOption = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
     **options: Any,
 ) -> None:
@@ -139,22 +139,22 @@ def send(
         raise typer.BadParameter("--start-line goes with --lines, --from-json or standard input")
     first_line = start_line or 1
     dedup_id, shared = options.pop("dedup_id"), _shared(**options)
-    progress = Progress(
+    progress = SendProgress(
         queue,
         first_line=first_line if is_lines else None,
         as_json=as_json,
         has_ids=dedup_id is not None,
     )
 
-    async def work(client: AsyncClient, portions: AsyncIterator[Portion]) -> None:
+    async def work(client: AsyncClient, chunks: AsyncIterator[InputChunk]) -> None:
         is_numbered = is_lines or len(bodies or ()) > 1
-        sender = Sender(client, progress, shared, dedup_id=dedup_id, is_numbered=is_numbered)
+        sender = InputSender(client, progress, shared, dedup_id=dedup_id, is_numbered=is_numbered)
         if as_json or from_json:
             await sender.producer()
         end = 1
-        async for portion in portions:
-            await sender.send(portion)
-            end = portion.end
+        async for chunk in chunks:
+            await sender.send(chunk)
+            end = chunk.end
         if first_line > 1 and first_line >= end:
             text = f"--start-line {first_line} is past the end of the input (lines: {end - 1})"
             print_warning(text, as_json=as_json)
@@ -168,9 +168,9 @@ def send(
             given = read_lines(stream, raw=raw, first_line=first_line, is_message=is_message)
         else:
             given = _whole_messages(bodies, stream, skip_empty=skip_empty)
-        with_client(servers, partial(work, portions=given))
+        with_client(servers, partial(work, chunks=given))
     if options["delay"] or options["at"]:
-        progress.say_how_to_cancel()
+        progress.print_cancel_hint()
 
 
 def _check_input(
@@ -220,14 +220,14 @@ def _open(file: Path | None) -> AbstractContextManager[Any]:
 
 async def _whole_messages(
     arguments: list[str] | None, stream: Any, *, skip_empty: bool
-) -> AsyncIterator[Portion]:
+) -> AsyncIterator[InputChunk]:
     """The arguments, or else the whole stream as one message."""
     if arguments:
         bodies = [each.encode("utf-8", "surrogateescape") for each in arguments]
     else:
         bodies = [await read_whole(stream)]
     numbers = [number for number, body in enumerate(bodies, 1) if body or not skip_empty]
-    yield Portion([bodies[number - 1] for number in numbers], numbers, 1, len(bodies) + 1)
+    yield InputChunk([bodies[number - 1] for number in numbers], numbers, 1, len(bodies) + 1)
 
 
 def _headers(texts: list[str] | None) -> dict[str, str] | None:

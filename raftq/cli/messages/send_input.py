@@ -1,4 +1,4 @@
-"""What `raftq send` reads: whole files, lines as editors save them, and messages as JSON."""
+"""Reads the input of `raftq send`: whole files, lines in common encodings, and JSON messages."""
 
 import asyncio
 import codecs
@@ -17,7 +17,7 @@ from raftq.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
 from raftq.parsing import BYTE_ORDER_MARKS, detect_encoding
 
 READ_BYTES = 256 * 1024
-"""Read at once, so that input of any length takes bounded memory."""
+"""The size of one read, which bounds memory for input of any length."""
 
 JSON_LINE_BYTES: Final = 6 * MAX_BATCH_BYTES
 """JSON escapes a control character in six bytes."""
@@ -26,14 +26,14 @@ _UNMARKED_UTF16: Final = re.compile(rb"\0?(?:[\t\r -~]\0){2,}\n(?:\0|$)")
 _RAW_ADVICE: Final = "save it as UTF-8, or use --raw to send its bytes unchanged"
 
 
-class Portion(NamedTuple):
+class InputChunk(NamedTuple):
     """Consecutive messages of the input.
 
     Attributes:
-        messages: All bodies, or all `Outgoing`.
+        messages: All bodies, or all `JsonMessage`.
         numbers: The line of each message.
         ordinal: The position of the first among all messages of the input, from 1.
-        end: The first line after this portion.
+        end: The first line after this chunk.
     """
 
     messages: list[Any]
@@ -65,7 +65,7 @@ async def read_lines(
     first_line: int = 1,
     is_message: Callable[[bytes], object] | None = None,
     limit: int = MAX_MESSAGE_BYTES,
-) -> AsyncIterator[Portion]:
+) -> AsyncIterator[InputChunk]:
     """Yield lines as they arrive, from `first_line` on, without those that `is_message` rejects.
 
     Raises: InvalidArgument, MessageTooLarge, after yielding every line before the bad one.
@@ -78,28 +78,28 @@ async def read_lines(
             numbers = list(compress(numbers, map(is_message, chunk)))
             lines = list(filter(is_message, chunk))
         skipped = bisect_left(numbers, first_line)
-        yield Portion(lines[skipped:], numbers[skipped:], ordinal + skipped, end)
+        yield InputChunk(lines[skipped:], numbers[skipped:], ordinal + skipped, end)
         ordinal += len(lines)
 
 
 async def read_messages(
     stream: Any, parser: MessageParser, *, first_line: int = 1
-) -> AsyncIterator[Portion]:
+) -> AsyncIterator[InputChunk]:
     """Like `read_lines`, for messages as JSON. Blank lines are skipped."""
 
     def has_text(line: bytes) -> bytes:
         return line.removeprefix(codecs.BOM_UTF8).strip()
 
     lines = read_lines(stream, first_line=first_line, is_message=has_text, limit=JSON_LINE_BYTES)
-    async for portion in lines:
+    async for chunk in lines:
         messages = []
-        for line, number in zip(portion.messages, portion.numbers, strict=True):
+        for line, number in zip(chunk.messages, chunk.numbers, strict=True):
             try:
                 messages.append(parser.parse(line, number))
             except InvalidArgument:
-                yield Portion(messages, portion.numbers[: len(messages)], portion.ordinal, number)
+                yield InputChunk(messages, chunk.numbers[: len(messages)], chunk.ordinal, number)
                 raise
-        yield portion._replace(messages=messages)
+        yield chunk._replace(messages=messages)
 
 
 async def _split(
@@ -185,14 +185,12 @@ async def _chunks(stream: Any) -> AsyncIterator[bytes]:
 
 
 async def _readable(stream: Any) -> None:
-    """Until a pipe or a terminal has something, or its end: the connections live on meanwhile, and
-    one Ctrl-C is enough.
-    """
+    """Wait until a pipe or terminal is readable. A blocking read would stall connections and delay Ctrl-C."""
     try:
         number = stream.fileno()
         mode = os.fstat(number).st_mode
     except OSError:
-        return  # It is no file at all.
+        return  # The stream has no file descriptor.
     if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or stream.isatty()):
         return
     loop = asyncio.get_running_loop()

@@ -29,7 +29,7 @@ _RECEIVED: Final = frozenset({*_POSITION, "reason", "error", "died_at", "history
 _EXAMPLE: Final = '--from-json takes one object per line, like {"body": "text", "key": "k"}'
 
 
-class Outgoing(NamedTuple):
+class JsonMessage(NamedTuple):
     """A message to send. `options` are keyword arguments of `Producer.submit`."""
 
     body: bytes
@@ -57,7 +57,7 @@ class MessageParser:
         self._warn = warn
         self._ignored: set[str] = set()
 
-    def parse(self, line: bytes, number: int) -> Outgoing:
+    def parse(self, line: bytes, number: int) -> JsonMessage:
         """Raises: InvalidArgument, which names the line."""
         # Concatenated files have a byte order mark at the start of each.
         line = line.removeprefix(codecs.BOM_UTF8)
@@ -115,7 +115,7 @@ def _decode(line: bytes) -> _Object:
     return found
 
 
-def _message(line: bytes, fields: dict[str, tuple[str, Any]]) -> Outgoing:
+def _message(line: bytes, fields: dict[str, tuple[str, Any]]) -> JsonMessage:
     def content(name: str, kinds: tuple[type, ...], expected: str) -> bytes | None:
         """Text as UTF-8, and a value of one of `kinds` exactly as it is written."""
         if encoded := fields.get(f"{name}_base64"):
@@ -143,7 +143,7 @@ def _message(line: bytes, fields: dict[str, tuple[str, Any]]) -> Outgoing:
     }
     if "dedup_id" in options:
         options["dedup_id"] = content("dedup_id", (int, float), "a string or a number")
-    return Outgoing(body, key, headers, options)
+    return JsonMessage(body, key, headers, options)
 
 
 def _option(name: str, value: Any) -> Any:

@@ -13,14 +13,14 @@ import typer
 
 from raftq.batch import encode_headers
 from raftq.cli.framework.output import print_failure, print_json, print_note, print_warning
-from raftq.cli.messages.send_input import Portion
-from raftq.cli.messages.send_json import Outgoing
+from raftq.cli.messages.send_input import InputChunk
+from raftq.cli.messages.send_json import JsonMessage
 from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 
-PLACES_SHOWN: Final = 3
+POSITIONS_SHOWN: Final = 3
 """How many scheduled messages the hint for cancelling names; --json names all."""
 
 _ALWAYS_FITS_BYTES: Final = 64
@@ -29,7 +29,7 @@ _TIMES: Final = ("delay", "deliver_at")
 _FLAGS: Final = {"deliver_at": "--at", "dedup_id": "--dedup-id"}
 
 
-class Progress:
+class SendProgress:
     """What was sent so far. `first_line` is None unless the input is read as lines."""
 
     def __init__(self, queue: str, *, first_line: int | None, as_json: bool, has_ids: bool) -> None:
@@ -41,8 +41,8 @@ class Progress:
         self.next_line = first_line
         """All lines before this one are stored."""
         self._has_ids = has_ids
-        self._repeated = 0
-        self._places: list[str] = []
+        self._duplicates = 0
+        self._positions: list[str] = []
         self._stored_later: list[int] = []
 
     def stored(self, receipts: Sequence[Receipt], numbers: Sequence[int]) -> None:
@@ -50,14 +50,14 @@ class Progress:
         self.sending -= len(receipts)
         # Building every receipt costs more than sending, so it happens only when they are needed.
         is_all = self.as_json or self._has_ids
-        shown = receipts if is_all else receipts[: PLACES_SHOWN + 1]
+        shown = receipts if is_all else receipts[: POSITIONS_SHOWN + 1]
         for receipt, number in zip(shown, numbers, strict=False):
-            self._repeated += receipt.duplicate
+            self._duplicates += receipt.duplicate
             if self.as_json:
                 line = {} if self.next_line is None else {"line": number}
                 print_json({"queue": self.queue, **receipt._asdict(), **line})
-            elif len(self._places) <= PLACES_SHOWN:
-                self._places.append(f"{receipt.partition}/{receipt.offset}")
+            elif len(self._positions) <= POSITIONS_SHOWN:
+                self._positions.append(f"{receipt.partition}/{receipt.offset}")
 
     def failed(self, error: RaftqError, number: int, stored_later: list[int]) -> RaftqError:
         """Note the first message that failed. Returns the error to raise."""
@@ -76,20 +76,20 @@ class Progress:
             yield
         except KeyboardInterrupt:
             unknown = f"; the outcome of {self.sending} more is unknown" if self.sending else ""
-            self._say("interrupted: ", unknown)
+            self._print_summary("interrupted: ", unknown)
             raise
         except BrokenPipeError:
             raise
         except (RaftqError, OSError) as error:
             if not self.sent:
                 raise
-            self._say("failed: ")
+            self._print_summary("failed: ")
             shown = error
             if isinstance(error, RaftqError) and self.next_line is not None:
                 shown = _reworded(error, f"{error}; {self._how_to_resume(error)}")
             print_failure(shown, as_json=self.as_json, sent=self.sent, line=self.next_line)
             raise typer.Exit(1) from error
-        self._say()
+        self._print_summary()
 
     def _how_to_resume(self, error: RaftqError) -> str:
         line = self.next_line
@@ -102,20 +102,20 @@ class Progress:
             text += f", after removing the later lines that were sent too ({_ranges(self._stored_later)})"
         return text
 
-    def _say(self, prefix: str = "", more: str = "") -> None:
-        if self._repeated:
-            more = f"; {self._repeated} of them had been sent before{more}"
+    def _print_summary(self, prefix: str = "", more: str = "") -> None:
+        if self._duplicates:
+            more = f"; {self._duplicates} of them had been sent before{more}"
         if not self.as_json:
             plural = "s" * (self.sent != 1)
             print_note(f"{prefix}sent {self.sent} message{plural} to {self.queue}{more}")
 
-    def say_how_to_cancel(self) -> None:
-        if 0 < len(self._places) <= PLACES_SHOWN:
-            command = f"raftq queue cancel {self.queue} {' '.join(self._places)}"
+    def print_cancel_hint(self) -> None:
+        if 0 < len(self._positions) <= POSITIONS_SHOWN:
+            command = f"raftq queue cancel {self.queue} {' '.join(self._positions)}"
             print_note(f"to cancel before delivery: {command}")
 
 
-def _size(message: Outgoing) -> int:
+def _size(message: JsonMessage) -> int:
     """What the message counts against a queue's `max_bytes`."""
     size = len(message.body) + len(message.key or b"")
     try:
@@ -139,8 +139,8 @@ def _ranges(numbers: list[int]) -> str:
     return ", ".join(str(low) if low == high else f"{low}-{high}" for low, high in ranges)
 
 
-class Sender:
-    """Sends portions in order.
+class InputSender:
+    """Sends the chunks of the input in order.
 
     `shared` holds the command's options, as `send_many` takes them; they override those of a line.
     With `dedup_id`, messages get that id, followed by their ordinal if `is_numbered`.
@@ -149,7 +149,7 @@ class Sender:
     def __init__(
         self,
         client: AsyncClient,
-        progress: Progress,
+        progress: SendProgress,
         shared: dict[str, Any],
         *,
         dedup_id: str | None,
@@ -171,18 +171,18 @@ class Sender:
             self._producer = await self._client.producer(self._progress.queue).open()
         return self._producer
 
-    async def send(self, portion: Portion) -> None:
+    async def send(self, chunk: InputChunk) -> None:
         """Raises: RaftqError, after noting in the progress which messages are stored."""
-        for start, stop in self._runs(portion.messages):
-            messages, numbers = portion.messages[start:stop], portion.numbers[start:stop]
-            shared = self._shared | self._ids(portion.ordinal + start, len(messages))
+        for start, stop in self._runs(chunk.messages):
+            messages, numbers = chunk.messages[start:stop], chunk.numbers[start:stop]
+            shared = self._shared | self._ids(chunk.ordinal + start, len(messages))
             self._progress.sending = len(messages)
-            if self._progress.as_json or isinstance(messages[0], Outgoing):
+            if self._progress.as_json or isinstance(messages[0], JsonMessage):
                 await self._send_each(messages, numbers, **shared)
             else:
                 await self._send_all(messages, numbers, shared)
             self._advance(numbers[-1] + 1)
-        self._advance(portion.end)
+        self._advance(chunk.end)
 
     def _advance(self, line: int) -> None:
         if self._progress.next_line is not None:
@@ -234,7 +234,7 @@ class Sender:
 
     async def _send_each(
         self,
-        messages: Sequence[bytes | Outgoing],
+        messages: Sequence[bytes | JsonMessage],
         numbers: Sequence[int],
         dedup_id: list[str] | None = None,
         **shared: Any,
@@ -245,7 +245,7 @@ class Sender:
         for position, (message, number) in enumerate(zip(messages, numbers, strict=True)):
             if dedup_id is not None:
                 shared["dedup_id"] = dedup_id[position]
-            own = Outgoing(message) if isinstance(message, bytes) else message
+            own = JsonMessage(message) if isinstance(message, bytes) else message
             try:
                 pending.append(await producer.submit(own.body, **self._merge(own, number, shared)))
             except RaftqError as error:
@@ -269,7 +269,7 @@ class Sender:
         if failure := failure or refused:
             raise self._progress.failed(*failure, later) from failure[0]
 
-    def _merge(self, own: Outgoing, number: int, shared: dict[str, Any]) -> dict[str, Any]:
+    def _merge(self, own: JsonMessage, number: int, shared: dict[str, Any]) -> dict[str, Any]:
         """The arguments of `submit`."""
         merged = {"key": own.key, "headers": own.headers, **(own.options or {})}
         for option, value in shared.items():

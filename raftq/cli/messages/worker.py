@@ -12,7 +12,7 @@ from raftq.cli.framework.options import (
     DEFAULT_SUBSCRIPTION,
     DURATION,
     JsonOption,
-    Servers,
+    ServerOptions,
     SubscriptionOption,
 )
 from raftq.cli.framework.output import print_json, print_text
@@ -96,7 +96,7 @@ def worker(
     visibility_timeout: VisibilityOption = None,
     prefetch: PrefetchOption = None,
     federation: FederationOption = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
     """Call a Python function for each message of one or more queues.

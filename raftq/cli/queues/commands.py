@@ -1,4 +1,4 @@
-"""`raftq queue`: make, look at, change and remove queues."""
+"""`raftq queue`: create, inspect, update and delete queues."""
 
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -13,7 +13,7 @@ from raftq.cli.framework.options import (
     DEFAULT_SUBSCRIPTION,
     JsonOption,
     QueueArgument,
-    Servers,
+    ServerOptions,
     SubscriptionOption,
 )
 from raftq.cli.framework.output import iso, print_json, print_result, print_text
@@ -26,11 +26,7 @@ from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.parsing import exact_duration, exact_size
 from raftq.wire import operations as ops
 
-app = App(
-    no_args_is_help=True,
-    rich_markup_mode="markdown",
-    help="Create, inspect, update, pause, move, promote and delete queues.",
-)
+app = App(help="Create, inspect, update, pause, move, promote and delete queues.")
 app.command("at")(past.at)
 app.command("history")(past.history)
 app.command()(deliveries.pause)
@@ -45,7 +41,7 @@ app.command()(standby.promote)
 @takes(CREATE_FLAGS)
 def create(
     name: QueueArgument,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
     **options: Any,
 ) -> None:
@@ -73,7 +69,7 @@ def create(
 @takes(UPDATE_FLAGS)
 def update(
     name: QueueArgument,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
     **options: Any,
 ) -> None:
@@ -93,7 +89,7 @@ def update(
 
 @app.command("list")
 def list_queues(
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List queues. With --json, one line per queue.
@@ -120,7 +116,7 @@ def list_queues(
 def describe(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show a queue's configuration, partitions and message counts.
@@ -151,7 +147,7 @@ def describe(
         f"({counts.ready} ready, {counts.in_flight} in flight, {counts.delayed} delayed), "
         f"{counts.settled} settled, {counts.dead} dead, {counts.discarded} discarded"
     )
-    _show_outlook(found.outlook)
+    _show_subscription_status(found.outlook)
     if target := found.config.get("dead_letter_queue"):
         print_text(f"  forwarded dead letters are counted in `raftq queue describe {target}`")
     for other, its in sorted(found.subscriptions.items()):
@@ -204,7 +200,7 @@ def _setting(name: str, value: object) -> str:
 def why(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Explain why a queue is stuck and what to do, or show its rates if it is not.
@@ -233,7 +229,7 @@ def delete(
             help="Delete it even if it holds messages. They go to its dead-letter queue, or are lost.",
         ),
     ] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a queue and its messages.
@@ -268,7 +264,7 @@ def delete(
 def purge(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Permanently discard a subscription's ready and delayed messages.
@@ -284,8 +280,8 @@ def purge(
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
 
-def _show_outlook(outlook: Outlook) -> None:
-    """What is known of it, in one line."""
+def _show_subscription_status(outlook: Outlook) -> None:
+    """Print a subscription's status in one line."""
     known = [f"{outlook.waiting_consumers} consumers wait"]
     if outlook.oldest_ready_age is not None:
         known.append(f"the oldest ready message arrived {outlook.oldest_ready_age:.0f} s ago")
@@ -295,7 +291,7 @@ def _show_outlook(outlook: Outlook) -> None:
 
 
 def summary_map(queue: QueueSummary) -> dict[str, Any]:
-    """A queue as JSON shows it in a list."""
+    """A queue summary's JSON fields."""
     return {
         "name": queue.name,
         "id": queue.id,
@@ -308,7 +304,7 @@ def summary_map(queue: QueueSummary) -> dict[str, Any]:
 
 
 def description_map(found: QueueDescription) -> dict[str, Any]:
-    """A queue as JSON shows it in full."""
+    """A queue description's JSON fields."""
     return {
         "name": found.name,
         "id": found.id,

@@ -10,7 +10,7 @@ from raftq.cli.framework.options import (
     DEFAULT_SUBSCRIPTION,
     JsonOption,
     QueueArgument,
-    Servers,
+    ServerOptions,
     SubscriptionOption,
 )
 from raftq.cli.framework.output import print_json, print_result, print_text
@@ -19,11 +19,11 @@ from raftq.client.results import KeyBacklog
 from raftq.limits import MAX_LISTED_KEYS
 
 _SHOWN_MAX: Final = 60
-"""The characters of a key in the table. JSON has all."""
+"""The most characters of a key in the table. JSON has the whole key."""
 
 
 def pause(
-    name: QueueArgument, servers: Servers = DEFAULT_SERVERS, as_json: JsonOption = False
+    name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
 ) -> None:
     """Stop a queue's deliveries. Sends go on, and delivered messages can still be settled.
 
@@ -37,7 +37,7 @@ def pause(
 
 
 def resume(
-    name: QueueArgument, servers: Servers = DEFAULT_SERVERS, as_json: JsonOption = False
+    name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
 ) -> None:
     """Let a paused queue deliver again.
 
@@ -55,7 +55,7 @@ def keys(
     limit: Annotated[
         int, typer.Option(min=1, max=MAX_LISTED_KEYS, help="The most keys to show.")
     ] = 10,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List the keys with the largest backlogs, in a queue that is fair or has a limit per key.

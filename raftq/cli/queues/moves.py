@@ -6,9 +6,9 @@ from typing import Annotated
 import typer
 
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_json, print_result, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.limits import MIB
@@ -26,7 +26,7 @@ def move(
         bool, typer.Option("--force", help="Move it even if that breaks transactions.")
     ] = False,
     cancel: Annotated[bool, typer.Option("--cancel", help="Cancel its move instead.")] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Move a partition, and those colocated with it, to another group while clients use it.
@@ -49,7 +49,7 @@ def move(
         raise typer.BadParameter("give --to-group, or --cancel")
 
     async def work(client: AsyncClient) -> ops.MoveStatus | None:
-        with Progress() as bar:
+        with ProgressBar() as bar:
             return await client.cluster.move_partition(
                 name, partition, to_group, force=force, wait=wait, on_progress=_Bar(bar).show
             )
@@ -66,7 +66,7 @@ def move(
 
 def moves(
     name: Annotated[str | None, typer.Argument(help="Only the moves of this queue.")] = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List the partition moves in progress, and the last 100. With --json, one line per move.
@@ -129,7 +129,7 @@ def _copied(found: ops.MoveStatus) -> str | None:
 class _Bar:
     """Shows a move's progress in percent."""
 
-    def __init__(self, bar: Progress) -> None:
+    def __init__(self, bar: ProgressBar) -> None:
         self._bar = bar
         self._state = ""
 

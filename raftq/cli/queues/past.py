@@ -1,4 +1,4 @@
-"""`raftq queue at` and `raftq queue history`: what was, replayed from the log of a cluster or from files."""
+"""`raftq queue at` and `raftq queue history`, which replay the log of a cluster or of data directories."""
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
@@ -13,21 +13,21 @@ from raftq.cli.framework.options import (
     DIRECTORY,
     JsonOption,
     QueueArgument,
-    Servers,
+    ServerOptions,
 )
 from raftq.cli.framework.output import print_json, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.env import loop
 from raftq.parsing import parse_timestamp
 from raftq.past.cluster import Cluster
 from raftq.past.difference import Event
 from raftq.past.files import Files
-from raftq.past.lives import history as ask_history
+from raftq.past.lives import history as read_history
 from raftq.past.record import Source, Told, utc
 from raftq.past.states import AWAY, STATES, PartitionThen, Standing, queue_at
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 PartitionOption = Annotated[
     int | None, typer.Option("--partition", "-p", min=0, help="Only this partition of the queue.")
@@ -46,25 +46,27 @@ DataOption = Annotated[
 LIMIT: Final = 20
 
 
-def _ask(
-    servers: Servers, data: list[Path] | None, question: Callable[[Source, Told], Awaitable[Answer]]
-) -> Answer:
-    """Put a question to a cluster or to files; a replay that takes long shows where it is."""
+def _query(
+    servers: ServerOptions,
+    data: list[Path] | None,
+    query: Callable[[Source, Told], Awaitable[Result]],
+) -> Result:
+    """Run a query against a cluster or data directories. A long replay shows its progress."""
 
-    async def main() -> Answer:
+    async def main() -> Result:
         with ExitStack() as stack:
-            progress: list[Progress] = []
+            progress: list[ProgressBar] = []
 
             def told(done: int, total: int) -> None:
                 if not progress:
-                    progress.append(stack.enter_context(Progress()))
+                    progress.append(stack.enter_context(ProgressBar()))
                     progress[0].phase("replaying the log", total=total)
                 progress[0].advance(done, "entries")
 
             if data:
-                return await question(Files(*data), told)
+                return await query(Files(*data), told)
             async with Cluster(servers.url, timeout=servers.timeout) as cluster:
-                return await question(cluster, told)
+                return await query(cluster, told)
 
     with advised():
         return loop.run(main())
@@ -95,7 +97,7 @@ def at(
         ),
     ] = LIMIT,
     data: DataOption = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show the state of a queue's messages at an earlier time or log index.
@@ -110,12 +112,12 @@ def at(
     """
     if (index is None) == (time is None):
         raise typer.BadParameter("give exactly one of --index and --time")
-    moment = None if time is None else parse_timestamp(time)
-    found = _ask(
+    timestamp = None if time is None else parse_timestamp(time)
+    found = _query(
         servers,
         data,
         lambda source, told: queue_at(
-            source, name, index=index, time=moment, partition=partition, group=group, told=told
+            source, name, index=index, time=timestamp, partition=partition, group=group, told=told
         ),
     )
     found = [each.only(subscription) for each in found] if subscription is not None else found
@@ -149,7 +151,7 @@ def _show_counts(found: list[PartitionThen]) -> None:
 
 
 def _show_ranges(found: list[PartitionThen], limit: int) -> None:
-    """What somebody still needed, range by range."""
+    """Print the offset ranges of messages that were not settled."""
     lines = [
         f"partition {each.partition}, {name}, {_offsets(standing)}: {_described(standing)}"
         for each in found
@@ -190,7 +192,7 @@ def history(
     partition: PartitionOption = None,
     subscription: OneSubscriptionOption = None,
     data: DataOption = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show what happened to a message: its publish, deliveries, requeues and settlement.
@@ -203,10 +205,10 @@ def history(
     raftq queue history orders --offset 17 --data raftq-data/n1
     ```
     """
-    events = _ask(
+    events = _query(
         servers,
         data,
-        lambda source, told: ask_history(source, name, offset, partition=partition, told=told),
+        lambda source, told: read_history(source, name, offset, partition=partition, told=told),
     )
     if subscription is not None:
         events = [each for each in events if each.subscription in {None, subscription}]
@@ -218,11 +220,11 @@ def history(
         entry = "" if event.index is None else str(event.index)
         if entry and event.group:
             entry = f"{event.group}:{entry}"
-        parts = (utc(event.log_time), f"{entry:>8}", event.subscription or "-", *_told(event))
+        parts = (utc(event.log_time), f"{entry:>8}", event.subscription or "-", *_phrases(event))
         print_text(f"{'  '.join(parts[:3])}  {', '.join(parts[3:])}")
 
 
-_SENTENCES: Final = {
+_DESCRIPTIONS: Final = {
     "extended": "visibility timeout extended",
     "expired": "requeued: its visibility timeout expired",
     "given_back": "requeued: its consumer left",
@@ -236,12 +238,12 @@ _SENTENCES: Final = {
     "imported": "arrived from another cluster",
     "found": "retained log begins here; earlier events may be missing",
 }
-"""The others are told by their names."""
+"""Event descriptions. Other events are shown by name."""
 
 
-def _told(event: Event) -> Iterator[str]:
-    """An event in parts of a sentence."""
-    yield _SENTENCES.get(event.what, event.what)
+def _phrases(event: Event) -> Iterator[str]:
+    """The phrases that describe an event."""
+    yield _DESCRIPTIONS.get(event.what, event.what)
     if event.source is not None:
         yield f"from group {event.source} to group {event.group}"
     if event.state is not None:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_failure, print_json, print_note, print_result
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration import standbys
 from raftq.client.client import AsyncClient
@@ -36,13 +36,13 @@ def promote(
     force: Annotated[
         bool, typer.Option("--force", help="Open queues empty if they have no complete copy.")
     ] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Put standby queues and their dead-letter queues into service. It is safe to repeat.
 
     It needs neither the primary nor the mirror, and no mirror can change the queues afterwards.
-    Promote queues that belong together in one command: they are then copies of one moment.
+    Promote queues that belong together in one command: they are then copies of one point in time.
 
     ```
     raftq queue promote orders --url raftq://west:7400
@@ -68,7 +68,7 @@ def promote(
 
 def _print_promoted(rows: "list[StandbyStatus]", *, as_json: bool) -> None:
     times = [iso(row["cut_at"] / SECOND) if row["generation"] else None for row in rows]
-    if note := _moments_note(rows):
+    if note := _older_copies_note(rows):
         print_note(note)
     if as_json:
         for row, time in zip(rows, times, strict=True):
@@ -85,7 +85,7 @@ def _print_promoted(rows: "list[StandbyStatus]", *, as_json: bool) -> None:
     )
 
 
-def _moments_note(rows: "list[StandbyStatus]") -> str | None:
+def _older_copies_note(rows: "list[StandbyStatus]") -> str | None:
     """Names the copies that are older than another of the same primary."""
     copies = [row for row in rows if row["generation"]]
     newest: dict[str, int] = {}
@@ -118,7 +118,7 @@ async def follow(job: "StandbyMirror", patterns: str, *, once: bool, as_json: bo
         noted = set(notes)
 
     async def report() -> None:
-        with Progress() as bar:
+        with ProgressBar() as bar:
             if not as_json:
                 bar.phase(f"following {patterns}")
             while True:

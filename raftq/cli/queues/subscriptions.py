@@ -1,4 +1,4 @@
-"""Verbs of `raftq queue` about what reads from a queue: subscriptions, cursors, and what is still to come."""
+"""The `raftq queue` commands for subscriptions, cursors and scheduled messages."""
 
 from typing import Annotated
 
@@ -10,8 +10,8 @@ from raftq.cli.framework.options import (
     DURATION,
     JsonOption,
     QueueArgument,
-    Servers,
-    read_places,
+    ServerOptions,
+    read_positions,
     read_start,
 )
 from raftq.cli.framework.output import print_json, print_result, print_text, print_warning
@@ -33,7 +33,7 @@ def subscribe(
         float | None,
         typer.Option(help="Delete the subscription after this long without a receive.", **DURATION),
     ] = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Create a subscription, which gets every message. An existing one is left unchanged.
@@ -61,7 +61,7 @@ def subscribe(
 def unsubscribe(
     name: QueueArgument,
     subscription: SubscriptionArgument,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.
@@ -77,13 +77,13 @@ def unsubscribe(
 
 def cancel(
     name: QueueArgument,
-    places: Annotated[
+    positions: Annotated[
         list[str],
         typer.Argument(
             metavar="PARTITION/OFFSET...", help="Positions of the messages, from their receipts."
         ),
     ],
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Cancel scheduled messages. Messages that are already ready are not affected.
@@ -93,7 +93,7 @@ def cancel(
     raftq queue cancel reminders 0/17
     ```
     """
-    chosen = read_places(places)
+    chosen = read_positions(positions)
     cancelled = with_client(servers, lambda client: client.cancel(name, chosen))
     text = f"cancelled {cancelled} of {len(chosen)} messages of {name}"
     print_result(as_json, text, name=name, cancelled=cancelled)
@@ -102,7 +102,7 @@ def cancel(
 def cursors(
     name: QueueArgument,
     drop: Annotated[str | None, typer.Option(help="Delete this cursor.", metavar="CURSOR")] = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show the committed offsets of reader cursors.
@@ -121,8 +121,8 @@ def cursors(
     found = with_client(servers, lambda client: client.cursors(name))
     rows = [
         (cursor, partition, offset)
-        for cursor, places in sorted(found.items())
-        for partition, offset in sorted(places.items())
+        for cursor, positions in sorted(found.items())
+        for partition, offset in sorted(positions.items())
     ]
     if as_json:
         for cursor, partition, offset in rows:

@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, Servers, choice
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import escape_controls, iso, print_json
 from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
@@ -58,7 +58,7 @@ def top(
         float | None, typer.Option(help="Time between updates; 2s on a terminal.", **DURATION)
     ] = None,
     once: Annotated[bool, typer.Option("--once", help="Print all queues once and exit.")] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Watch nodes and queues: depth, age of the oldest message, rates and consumers.

@@ -7,9 +7,15 @@ import typer
 
 from raftq.cli.framework.connect import LOGINS_VARIABLE, client_options, cluster_logins
 from raftq.cli.framework.declared import App, takes
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers, choice
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    JsonOption,
+    QueueArgument,
+    ServerOptions,
+    choice,
+)
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import steps
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.queue_options import CREATE_FLAGS, given
@@ -20,8 +26,6 @@ from raftq.federation.client import AsyncFederatedClient
 Result = TypeVar("Result")
 
 app = App(
-    no_args_is_help=True,
-    rich_markup_mode="markdown",
     help="""Use several clusters behind one name.
 
     --url names the home cluster, which keeps the registry. Its credentials are used on every cluster,
@@ -36,7 +40,9 @@ _Redrive = Annotated[
 ]
 
 
-def _run(servers: Servers, work: Callable[[AsyncFederatedClient], Awaitable[Result]]) -> Result:
+def _run(
+    servers: ServerOptions, work: Callable[[AsyncFederatedClient], Awaitable[Result]]
+) -> Result:
     async def main() -> Result:
         options = client_options(servers)
         async with AsyncFederatedClient(cluster_options=cluster_logins(), **options) as client:
@@ -49,7 +55,7 @@ def _run(servers: Servers, work: Callable[[AsyncFederatedClient], Awaitable[Resu
 def add(
     name: _Name,
     cluster_url: Annotated[str, typer.Argument(metavar="CLUSTER_URL", help="Some of its nodes.")],
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Register a cluster and pin its id, or change its URL. Credentials are never stored.
@@ -72,7 +78,7 @@ def remove(
     force: Annotated[
         bool, typer.Option("--force", help="Give up its messages, as for a cluster lost for good.")
     ] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Unregister a cluster that holds no messages. Its empty queues move to other clusters.
@@ -87,7 +93,7 @@ def remove(
 
 @app.command()
 def status(
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show each cluster's health and utilization, and where the queues are.
@@ -131,7 +137,7 @@ def drain(
     name: _Name,
     cancel: Annotated[bool, typer.Option("--cancel", help="Accept new queues again.")] = False,
     redrive: _Redrive = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Close a cluster to new queues and move its queues to the least utilized clusters.
@@ -140,7 +146,7 @@ def drain(
     raftq federation drain east
     ```
     """
-    with Progress() as progress:
+    with ProgressBar() as progress:
         how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
         moved = _run(servers, lambda client: client.drain_cluster(name, cancel=cancel, **how))
     text = f"cluster {name} accepts queues" if cancel else f"drained cluster {name}"
@@ -156,7 +162,7 @@ def move(
     ] = None,
     cancel: Annotated[bool, typer.Option("--cancel", help="Abandon an interrupted move.")] = False,
     redrive: _Redrive = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Move a live queue to another cluster without loss.
@@ -176,7 +182,7 @@ def move(
         _run(servers, lambda client: client.cancel_move(queue))
         print_result(as_json, f"{queue} is not being moved", queue=queue, cancelled=True)
         return
-    with Progress() as progress:
+    with ProgressBar() as progress:
         how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
         copied = _run(servers, lambda client: client.move_queue(queue, to, source=source, **how))
     way = "and all its state" if copied.is_exact else "by publishing them again"
@@ -199,7 +205,7 @@ def create(
             help="Whether the keys of a lost cluster wait for it or use another.",
         ),
     ] = "order",
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
     **options: Any,
 ) -> None:
@@ -219,7 +225,7 @@ def create(
 def delete(
     name: QueueArgument,
     force: Annotated[bool, typer.Option("--force", help="Even if it holds messages.")] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a federated queue on all its clusters.

@@ -11,9 +11,9 @@ import typer
 
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.connect import cluster_logins
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, Servers
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.standby import follow
 from raftq.embedded.address import parse_address
@@ -66,7 +66,7 @@ class _Side(NamedTuple):
         return client
 
 
-async def _resolve(cluster: str | None, servers: Servers) -> _Side:
+async def _resolve(cluster: str | None, servers: ServerOptions) -> _Side:
     if cluster is None or ":" in cluster:
         return _Side({"url": cluster or servers.url, "timeout": servers.timeout})
     registry = Registry(servers.url, {"timeout": servers.timeout}, cluster_logins())
@@ -89,7 +89,7 @@ def mirror(
     remove: Annotated[bool, typer.Option("--remove", help="End a stopped mirror.")] = False,
     allow_gaps: spark_jobs.AllowGapsOption = False,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
     show: Annotated[bool, typer.Option("--list", help="List the source's holds.")] = False,
     hold: _Hold = None,
@@ -230,7 +230,7 @@ async def _run(job: Mirror, queue: str, *, once: bool, as_json: bool) -> None:
 
     async def report() -> None:
         shown: dict[str, Any] = {}
-        with Progress() as progress:
+        with ProgressBar() as progress:
             if not as_json:
                 progress.phase(f"mirroring {queue}")
             while True:
@@ -280,7 +280,7 @@ async def _serving(listen: str, collector: "Collector") -> AsyncIterator[None]:
 def _audit(
     sides: list[_Side], queue: str, target_queue: str | None, master: str, *, as_json: bool
 ) -> None:
-    with spark_jobs.spark_errors(), Progress() as progress:
+    with spark_jobs.spark_errors(), ProgressBar() as progress:
         from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
         from raftq.spark.pipeline.mirror_audit import audit_mirror  # noqa: PLC0415
 

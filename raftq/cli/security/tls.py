@@ -12,7 +12,7 @@ from raftq.cli.framework.output import print_json, print_text
 from raftq.client.transport.url import CA_VARIABLE
 from raftq.env.tls import DEFAULT_DAYS
 
-app = App(no_args_is_help=True, help="Create and renew TLS certificates.")
+app = App(help="Create and renew TLS certificates.")
 
 DirectoryArgument = Annotated[Path, typer.Argument(**DIRECTORY, help="Directory of the files.")]
 DaysOption = Annotated[

@@ -6,9 +6,9 @@ from typing import Annotated
 import typer
 
 from raftq.cli.framework import spark_jobs
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, Servers
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_json, print_text
-from raftq.cli.framework.progress import Progress
+from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_duration, parse_timestamp
@@ -31,7 +31,7 @@ def usage(
     user: Annotated[str | None, typer.Option(help="Only this user.")] = None,
     queue: Annotated[str | None, typer.Option(help="Only this queue.")] = None,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Report the messages and bytes that each user sent and received, and throttled requests.
@@ -45,7 +45,7 @@ def usage(
     raftq usage raftq-data --queue orders --json
     ```
     """
-    with spark_jobs.spark_errors(), Progress() as progress:
+    with spark_jobs.spark_errors(), ProgressBar() as progress:
         from raftq.spark import usage as job  # noqa: PLC0415
 
         progress.phase("adding up usage on Spark", total=None)

@@ -8,7 +8,14 @@ import typer
 
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
-from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, SIZE, JsonOption, Servers
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DURATION,
+    FILE,
+    SIZE,
+    JsonOption,
+    ServerOptions,
+)
 from raftq.cli.framework.output import iso, print_note, print_result
 from raftq.cli.framework.passwords import new_password
 from raftq.cli.framework.tables import print_table
@@ -16,16 +23,15 @@ from raftq.client.administration.users import Quota
 from raftq.security.permissions import CLUSTER_PERMISSIONS, User
 
 app = App(
-    no_args_is_help=True,
     help="""Manage users, permissions, tokens and access keys.
 
     Start the nodes with RAFTQ_ADMIN_PASSWORD to create the user `admin`. Every command logs in with
     RAFTQ_USER and RAFTQ_PASSWORD, with RAFTQ_TOKEN, or with USER:PASSWORD@ in the URL.
     """,
 )
-tokens = App(no_args_is_help=True, help="Revocable credentials for services.")
-access_keys = App(no_args_is_help=True, help="Credentials for the SQS gateway.")
-quotas = App(no_args_is_help=True, help="Limit what users and queues may use.")
+tokens = App(help="Revocable credentials for services.")
+access_keys = App(help="Credentials for the SQS gateway.")
+quotas = App(help="Limit what users and queues may use.")
 app.add_typer(tokens, name="token")
 app.add_typer(access_keys, name="access-key")
 
@@ -77,7 +83,7 @@ def create(
     staged: Annotated[
         bool, typer.Option("--staged", help="Leave an open cluster open, to prepare its users.")
     ] = False,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Create a user without permissions.
@@ -102,7 +108,7 @@ def create(
 @app.command("delete")
 def delete(
     name: Name,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a user with their tokens and access keys, and disconnect them.
@@ -117,7 +123,7 @@ def delete(
 
 @app.command("list")
 def list_users(
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List the users and their permissions.
@@ -136,7 +142,7 @@ def list_users(
 
 @app.command("whoami")
 def whoami(
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Show who you are logged in as, and your permissions.
@@ -154,7 +160,7 @@ def whoami(
 def passwd(
     name: Name,
     password_file: PasswordFile = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Change a password. Clients that logged in with the old one are disconnected.
@@ -173,7 +179,7 @@ def grant(
     name: Name,
     permissions: Permissions,
     queues: Queues = "*",
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Give permissions on queues (send, receive, manage) or on the cluster (audit, admin).
@@ -194,7 +200,7 @@ def revoke(
     name: Name,
     permissions: Permissions,
     queues: Queues = "*",
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Take permissions away, also from open connections.
@@ -216,7 +222,7 @@ def create_token(
     expires_in: Annotated[
         float | None, typer.Option(**DURATION, help="Like 12h or 90d. Default: never.")
     ] = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Print a new token for RAFTQ_TOKEN, by default for yourself. It is shown only once.
@@ -233,7 +239,7 @@ def create_token(
 @tokens.command("list")
 def list_tokens(
     name: AnyName = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List the valid tokens, without their secrets.
@@ -253,7 +259,7 @@ def list_tokens(
 @tokens.command("revoke")
 def revoke_token(
     token: Id,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Revoke a token and close the connections that use it.
@@ -270,7 +276,7 @@ def revoke_token(
 @access_keys.command("create")
 def create_access_key(
     name: Name,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Print a new access key for SQS clients. The secret is shown only once.
@@ -287,7 +293,7 @@ def create_access_key(
 @access_keys.command("list")
 def list_access_keys(
     name: AnyName = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List the access keys, without their secrets.
@@ -303,7 +309,7 @@ def list_access_keys(
 @access_keys.command("delete")
 def delete_access_key(
     key_id: Id,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Delete an access key.
@@ -342,7 +348,7 @@ def set_quota(
     sessions: Annotated[
         int | None, typer.Option(min=1, help="The user's sessions in each group.")
     ] = None,
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Replace the quota of a user or a queue. A limit that is left out is lifted.
@@ -361,7 +367,7 @@ def set_quota(
 
 @quotas.command("list")
 def list_quotas(
-    servers: Servers = DEFAULT_SERVERS,
+    servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """List the quotas.

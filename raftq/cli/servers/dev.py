@@ -19,12 +19,12 @@ from raftq.gateway.settings import DEFAULT_PORT, Settings, read_key_file
 from raftq.launcher.processes import Processes
 
 _SHUTDOWN_SECONDS = 25.0
-_LOOK_SECONDS = 0.5
-_PATIENCE_SECONDS = 4.0
-"""A cluster is ready in less, usually."""
+_POLL_SECONDS = 0.5
+_REPORT_SECONDS = 4.0
+"""The time between reports on nodes that are not ready. Most starts take less."""
 
 _MAJORITY_SECONDS = 8.0
-"""Then a majority will do: what it keeps the others from is said before."""
+"""After this long a ready majority is enough. The other nodes have been reported by then."""
 
 
 def dev(
@@ -99,10 +99,10 @@ async def _run_until(
 ) -> int:
     starting = asyncio.ensure_future(processes.start(patience=_MAJORITY_SECONDS))
     stopping = asyncio.ensure_future(stop.wait())
-    saying = asyncio.ensure_future(_say_what_is_missing(processes))
+    reporting = asyncio.ensure_future(_report_unready(processes))
     await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
-    saying.cancel()
-    await asyncio.gather(saying, return_exceptions=True)
+    reporting.cancel()
+    await asyncio.gather(reporting, return_exceptions=True)
     if not starting.done():
         starting.cancel()
         await asyncio.gather(starting, return_exceptions=True)
@@ -120,7 +120,7 @@ async def _run_until(
                 await asyncio.gather(opening, return_exceptions=True)
                 return 0
             endpoint = opening.result()
-        _say_where(processes, endpoint, as_json=as_json)
+        _print_endpoints(processes, endpoint, as_json=as_json)
         gone = await _watch(processes, stopping)
         if not as_json and stop.is_set():
             print_note("stopping")
@@ -150,7 +150,7 @@ async def _watch(processes: Processes, stopping: asyncio.Future[Any]) -> list[st
     """Report nodes that exit, until `stopping` is done or none is left. Returns their names."""
     gone: list[str] = []
     while not stopping.done():
-        await asyncio.wait({stopping}, timeout=_LOOK_SECONDS)
+        await asyncio.wait({stopping}, timeout=_POLL_SECONDS)
         for name in processes.names:
             if name not in gone and not processes.is_running(name):
                 gone.append(name)
@@ -161,17 +161,17 @@ async def _watch(processes: Processes, stopping: asyncio.Future[Any]) -> list[st
     return gone
 
 
-async def _say_what_is_missing(processes: Processes) -> None:
-    """While the cluster does not get ready: which node is why, and what to do; each reason once."""
-    said: dict[str, list[str]] = {}
+async def _report_unready(processes: Processes) -> None:
+    """Report each node that is not ready, with advice, whenever its reasons change."""
+    reported: dict[str, list[str]] = {}
     while True:
-        await asyncio.sleep(_PATIENCE_SECONDS)
+        await asyncio.sleep(_REPORT_SECONDS)
         for name in processes.names:
             if not processes.is_running(name):
                 continue
             reasons = await processes.not_ready(name)
-            if reasons and said.get(name) != reasons:
-                said[name] = reasons
+            if reasons and reported.get(name) != reasons:
+                reported[name] = reasons
                 print_note(f"{name} is not ready: {'; '.join(reasons)}. {_advice(processes, name)}")
 
 
@@ -186,7 +186,7 @@ def _advice(processes: Processes, name: str) -> str:
     )
 
 
-def _say_where(processes: Processes, gateway: str | None, *, as_json: bool) -> None:
+def _print_endpoints(processes: Processes, gateway: str | None, *, as_json: bool) -> None:
     if as_json:
         rows = [
             {

@@ -12,7 +12,7 @@ from raftq.cli.framework.options import (
     DEFAULT_URL,
     FILE,
     JsonOption,
-    Servers,
+    ServerOptions,
     TimeoutOption,
     UrlOption,
 )
@@ -92,7 +92,7 @@ def gateway(
     require_extra()
     from raftq.gateway.server import run  # noqa: PLC0415
 
-    options = client_options(Servers(url, timeout))
+    options = client_options(ServerOptions(url, timeout))
     keys = read_key_file(encryption_key_file) if encryption_key_file else {}
     address = parse_address(listen)
     settings = Settings(

@@ -4,10 +4,11 @@ import asyncio
 import errno
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
+from raftq.cli.framework.declared import takes
 from raftq.cli.framework.options import DURATION, FILE, choice
 from raftq.cli.framework.output import note_json, print_error, print_json
 from raftq.cli.framework.parent import exit_with_parent
@@ -21,208 +22,113 @@ from raftq.errors import InvalidArgument
 from raftq.observability import logs
 
 
-def _option(variable: str, text: str, **more: Any) -> Any:
-    """An option that may also stand in the environment."""
-    return typer.Option(envvar=f"RAFTQ_{variable}", help=text, show_default=False, **more)
+def _option(kind: Any, text: str, *flags: str, **settings: Any) -> Callable[[str], Any]:
+    """Declares an option that is None by default, once its environment variable is known."""
+    return lambda variable: Annotated[
+        kind | None,
+        typer.Option(*flags, envvar=variable, help=text, show_default=False, **settings),
+    ]
 
 
-NameOption = Annotated[str | None, _option("NAME", "Name of this node. Cannot be changed later.")]
-DataOption = Annotated[str | None, _option("DATA", "Data directory. Each node needs its own.")]
-ListenOption = Annotated[
-    str | None, _option("LISTEN", "HOST:PORT for clients.  [default: 127.0.0.1:7400]")
-]
-PeerListenOption = Annotated[
-    str | None,
-    _option(
-        "PEER_LISTEN",
-        "HOST:PORT to bind for the other nodes.  [default: this node's entry in --cluster]",
+_SETTINGS: Final = {
+    "name": _option(str, "Name of this node. Cannot be changed later."),
+    "data": _option(str, "Data directory. Each node needs its own."),
+    "listen": _option(str, "HOST:PORT for clients.  [default: 127.0.0.1:7400]"),
+    "peer_listen": _option(
+        str, "HOST:PORT to bind for the other nodes.  [default: this node's entry in --cluster]"
     ),
-]
-AdvertiseOption = Annotated[
-    str | None,
-    _option(
-        "ADVERTISE",
+    "advertise": _option(
+        str,
         "HOST:PORT that clients are told to dial, behind NAT or a forwarded port.  [default: "
         "--listen, with this node's peer host in place of a wildcard]",
     ),
-]
-PeerAdvertiseOption = Annotated[
-    str | None,
-    _option(
-        "PEER_ADVERTISE", "HOST:PORT that the other nodes dial, if it differs from --peer-listen."
+    "peer_advertise": _option(
+        str, "HOST:PORT that the other nodes dial, if it differs from --peer-listen."
     ),
-]
-AdminListenOption = Annotated[
-    str | None, _option("ADMIN_LISTEN", "HOST:PORT for /health and /metrics. Off by default.")
-]
-ClusterOption = Annotated[
-    str | None,
-    _option(
-        "CLUSTER",
-        "The founding nodes, NAME=HOST:PEERPORT,...; the same list on every node. A data directory "
+    "admin_listen": _option(str, "HOST:PORT for /health and /metrics. Off by default."),
+    "cluster": _option(
+        str,
+        "The initial members, NAME=HOST:PEERPORT,...; the same list on every node. A data directory "
         "that belongs to a cluster needs none, and warns if it differs from the stored members.",
     ),
-]
-JoinOption = Annotated[
-    str | None,
-    _option(
-        "JOIN",
+    "join": _option(
+        str,
         "Join the running cluster at this client URL, as an admin if it has users.",
         metavar="URL",
     ),
-]
-SeedsOption = Annotated[
-    str | None,
-    _option(
-        "SEEDS",
+    "seeds": _option(
+        str,
         "The host names of all nodes, [NAME=]HOST[:PEERPORT],...; replaces --cluster and --join. "
-        "The node founds their cluster, joins it, or replaces its own lost data directory.",
+        "The node forms their cluster, joins it, or replaces its own lost data directory.",
         metavar="HOSTS",
     ),
-]
-RackOption = Annotated[
-    str | None, _option("RACK", "Its rack or zone; replicas are spread over them.")
-]
-ReplicationFactorOption = Annotated[
-    int | None,
-    _option("REPLICATION_FACTOR", "Replicas per group of a new cluster: 1, 3 or 5.  [default: 3]"),
-]
-GroupsOption = Annotated[
-    int | None,
-    _option("GROUPS", "Raft groups of a new cluster.  [default: as many as nodes]", min=0),
-]
-MaxFeatureLevelOption = Annotated[
-    int | None,
-    _option(
-        "MAX_FEATURE_LEVEL",
-        "Hold the cluster at this feature level, so that an upgrade can still be rolled back.",
+    "rack": _option(str, "The rack or zone of this node. Replicas are spread over racks."),
+    "replication_factor": _option(
+        int, "Replicas per group of a new cluster: 1, 3 or 5.  [default: 3]"
     ),
-]
-ElectionTimeoutOption = Annotated[
-    float | None,
-    _option(
-        "ELECTION_TIMEOUT",
-        "The least time without a leader before an election.  [default: 300ms]",
-        **DURATION,
+    "groups": _option(int, "Raft groups of a new cluster.  [default: as many as nodes]", min=0),
+    "max_feature_level": _option(
+        int, "Hold the cluster at this feature level, so that an upgrade can still be rolled back."
     ),
-]
-HeartbeatIntervalOption = Annotated[
-    float | None,
-    _option(
-        "HEARTBEAT_INTERVAL",
-        "Time between heartbeats.  [default: a sixth of --election-timeout]",
-        **DURATION,
+    "election_timeout": _option(
+        float, "The minimum time without a leader before an election.  [default: 300ms]", **DURATION
     ),
-]
-MetricsMaxQueuesOption = Annotated[
-    int | None,
-    _option("METRICS_MAX_QUEUES", "Queues with metrics of their own.  [default: 1000]", min=0),
-]
-LogLevelOption = Annotated[
-    str | None, _option("LOG_LEVEL", "Lowest level to log.  [default: INFO]", **choice(LOG_LEVELS))
-]
-LogJsonOption = Annotated[
-    bool | None, typer.Option("--log-json", envvar="RAFTQ_LOG_JSON", help="Log JSON lines.")
-]
-TlsCertOption = Annotated[
-    str | None, _option("TLS_CERT", "PEM certificate; turns on TLS for all ports.", metavar="FILE")
-]
-TlsKeyOption = Annotated[str | None, _option("TLS_KEY", "Its private key.", metavar="FILE")]
-TlsCaOption = Annotated[
-    str | None,
-    _option("TLS_CA", "The CA that signed the nodes' certificates.", metavar="FILE"),
-]
-PeerTlsCertOption = Annotated[
-    str | None,
-    _option(
-        "PEER_TLS_CERT",
+    "heartbeat_interval": _option(
+        float, "Time between heartbeats.  [default: a sixth of --election-timeout]", **DURATION
+    ),
+    "metrics_max_queues": _option(int, "Queues with metrics of their own.  [default: 1000]", min=0),
+    "tls_cert": _option(str, "PEM certificate; turns on TLS for all ports.", metavar="FILE"),
+    "tls_key": _option(str, "Its private key.", metavar="FILE"),
+    "tls_ca": _option(str, "The CA that signed the nodes' certificates.", metavar="FILE"),
+    "peer_tls_cert": _option(
+        str,
         "PEM certificate for the peer port, with the usages serverAuth and clientAuth.  "
         "[default: --tls-cert]",
         metavar="FILE",
     ),
-]
-PeerTlsKeyOption = Annotated[
-    str | None, _option("PEER_TLS_KEY", "Its private key.", metavar="FILE")
-]
-PeerTlsCaOption = Annotated[
-    str | None,
-    _option(
-        "PEER_TLS_CA",
+    "peer_tls_key": _option(str, "Its private key.", metavar="FILE"),
+    "peer_tls_ca": _option(
+        str,
         "The CA that signed the other nodes' peer certificates.  [default: --tls-ca]",
         metavar="FILE",
     ),
-]
-TlsModeOption = Annotated[
-    str | None,
-    _option(
-        "TLS_MODE",
+    "tls_mode": _option(
+        str,
         "To move a running cluster to TLS, restart each node with allow, then prefer, then require. "
         "Only require refuses plain text.  [default: require]",
         **choice(tls.MODES),
     ),
-]
-AdminPasswordFileOption = Annotated[
-    str | None,
-    _option(
-        "ADMIN_PASSWORD_FILE",
+    "admin_password_file": _option(
+        str,
         "Secure an open cluster by creating the user admin with the password in this file. "
         "RAFTQ_ADMIN_PASSWORD does the same. Give it to every node.",
         metavar="FILE",
     ),
-]
-ResetAdminPasswordOption = Annotated[
-    bool | None,
-    typer.Option(
-        "--reset-admin-password",
-        envvar="RAFTQ_RESET_ADMIN_PASSWORD",
-        help="Give admin that password although the cluster is secured, if the old one is lost.",
-    ),
-]
-ConfigOption = Annotated[
-    Path | None, _option("CONFIG", "A TOML file with these options as keys.", **FILE)
-]
-
-
-def node(
-    name: NameOption = None,
-    data: DataOption = None,
-    listen: ListenOption = None,
-    peer_listen: PeerListenOption = None,
-    advertise: AdvertiseOption = None,
-    peer_advertise: PeerAdvertiseOption = None,
-    admin_listen: AdminListenOption = None,
-    cluster: ClusterOption = None,
-    join: JoinOption = None,
-    seeds: SeedsOption = None,
-    rack: RackOption = None,
-    replication_factor: ReplicationFactorOption = None,
-    groups: GroupsOption = None,
-    max_feature_level: MaxFeatureLevelOption = None,
-    election_timeout: ElectionTimeoutOption = None,
-    heartbeat_interval: HeartbeatIntervalOption = None,
-    metrics_max_queues: MetricsMaxQueuesOption = None,
-    tls_cert: TlsCertOption = None,
-    tls_key: TlsKeyOption = None,
-    tls_ca: TlsCaOption = None,
-    peer_tls_cert: PeerTlsCertOption = None,
-    peer_tls_key: PeerTlsKeyOption = None,
-    peer_tls_ca: PeerTlsCaOption = None,
-    tls_mode: TlsModeOption = None,
-    admin_password_file: AdminPasswordFileOption = None,
-    reset_admin_password: ResetAdminPasswordOption = None,
-    config: ConfigOption = None,
-    log_level: LogLevelOption = None,
-    log_json: LogJsonOption = None,
-    as_json: Annotated[
+    "reset_admin_password": _option(
         bool,
+        "Give admin that password although the cluster is secured, if the old one is lost.",
+        "--reset-admin-password",
+    ),
+    "config": _option(Path, "A TOML file with these options as keys.", **FILE),
+    "log_level": _option(str, "Lowest level to log.  [default: INFO]", **choice(LOG_LEVELS)),
+    "log_json": _option(bool, "Log JSON lines.", "--log-json"),
+}
+OPTIONS: Final[dict[str, Any]] = {
+    **{name: declare(f"RAFTQ_{name.upper()}") for name, declare in _SETTINGS.items()},
+    "as_json": Annotated[
+        bool | None,
         typer.Option(
             "--json",
             help="Print one JSON object when listening and another on exit.",
             callback=note_json,
         ),
-    ] = False,
-    with_parent: Annotated[bool, typer.Option("--exit-with-parent", hidden=True)] = False,
-) -> None:
+    ],
+    "with_parent": Annotated[bool | None, typer.Option("--exit-with-parent", hidden=True)],
+}
+
+
+@takes(OPTIONS)
+def node(**options: Any) -> None:
     r"""Run one node. On SIGTERM or Ctrl-C it transfers its leaderships and exits.
 
     A cluster of three, one command on each machine, with the same --cluster:
@@ -239,7 +145,7 @@ def node(
         --join raftq://10.0.0.1:7400
     ```
 
-    In containers, one command for every start, which founds, joins or rejoins:
+    In containers, one command for every start, which forms, joins or rejoins the cluster:
 
     ```
     raftq node --name n1 --data /var/lib/raftq --listen 0.0.0.0:7400 --seeds n1,n2,n3
@@ -253,19 +159,19 @@ def node(
 
     For trying things out on one machine, see `raftq dev`.
     """
-    given = {key: value for key, value in locals().items() if key in NodeSettings.__struct_fields__}
+    config, as_json, with_parent = map(options.pop, ("config", "as_json", "with_parent"))
     if with_parent:
         exit_with_parent()
-    settings = load_settings(config, given)
+    settings = load_settings(config, options)
     survive_hangup()
     made = make_node(settings)
     logs.configure(level=settings.log_level, json=settings.log_json)
-    # A parent learns on standard output when the ports are open.
-    raise typer.Exit(loop.run(_serve(made, as_json=as_json or with_parent), server=True))
+    # A parent process reads standard output to learn when the ports are open.
+    raise typer.Exit(loop.run(_serve(made, as_json=bool(as_json or with_parent)), server=True))
 
 
 def make_node(settings: NodeSettings) -> Node:
-    """The node of these settings, not started.
+    """Build the node, without starting it.
 
     Raises: InvalidArgument.
     """
@@ -303,7 +209,7 @@ def make_node(settings: NodeSettings) -> Node:
 
 
 def _problem(error: OSError, node: Node) -> str:
-    """What kept a node from starting, and what to do: its directory, or else one of its addresses."""
+    """Explain why a node could not use its data directory or an address, and what to do."""
     if error.filename is not None or error.errno == errno.ENOSPC:
         return (
             f"it cannot write its data directory {node.data} ({error.strerror}); make it "
@@ -313,7 +219,7 @@ def _problem(error: OSError, node: Node) -> str:
 
 
 async def _serve(node: Node, *, as_json: bool) -> int:
-    """Run until a signal or a failure; the exit status."""
+    """Run until a signal or a failure. Returns the exit status."""
     signalled: asyncio.Future[None] = asyncio.Future()
 
     def stop() -> None:

@@ -1,6 +1,6 @@
-"""What `raftq node` is started with: options, then RAFTQ_... variables, then a file, then defaults.
+"""The settings of `raftq node`, by precedence: options, RAFTQ_... variables, a file, defaults.
 
-Rule: an unknown or wrongly typed key of the file is refused; a misspelt one must never be ignored.
+An unknown or wrongly typed key in the file is refused, so that a misspelling is never ignored.
 """
 
 import tomllib
@@ -20,7 +20,7 @@ LOG_LEVELS: Final = ("DEBUG", "INFO", "WARNING", "ERROR")
 
 
 class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, frozen=True):
-    """One node. The file has these keys; `cluster` may be a table or the text of the option."""
+    """The keys of the configuration file. `cluster` is a table, or a string as for --cluster."""
 
     name: str
     data: str
@@ -53,7 +53,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
     labels: dict[str, str] = {}
 
     def expected_members(self) -> dict[str, str]:
-        """What --cluster lists. A malformed list must not keep an existing node from restarting."""
+        """The members in --cluster. A malformed list must not keep an existing node from restarting."""
         if not self.cluster:
             return {}
         if isinstance(self.cluster, dict):
@@ -64,8 +64,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
             return {"malformed": self.cluster}
 
     def members(self) -> dict[str, str]:
-        """The nodes and their peer addresses: those that the data directory knows, if it belongs to a
-        cluster, else the founding ones that were given.
+        """The members' peer addresses: as stored in the data directory, or else the given initial members.
 
         Raises: InvalidArgument.
         """
@@ -176,7 +175,7 @@ def _read_file(path: Path) -> dict[str, Any]:
 
 
 def load_settings(path: Path | None, given: dict[str, Any]) -> NodeSettings:
-    """The settings of a file, if there is one, overridden by what was given.
+    """Read the file, if there is one, and override its settings with `given`.
 
     Raises: InvalidArgument.
     """
