@@ -18,8 +18,9 @@ from raftq.queue.commands import layout
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import guest_id
 from raftq.server.context import machine_of
-from raftq.server.handlers.relay.sending import Caller, Key, Relay, deleted, results
+from raftq.server.handlers.relay.sending import Caller, Key, Relay, deleted
 from raftq.server.routing.request import Request
+from raftq.tasks import finish_all
 from raftq.wire import operations as ops
 from raftq.wire import transactions
 from raftq.wire.frames import FrameKind
@@ -83,7 +84,7 @@ class RelayedCommit:
         if len(set(targets.values())) > 1 and await self._abort(caller, targets[lowest], lowest):
             acked = {(acks.queue, item.partition) for acks in commit.acks for item in acks.items}
             others = [key for key in self._keys[1:] if key in acked]
-            await results(self._abort(caller, targets[key], key) for key in others)
+            await finish_all(self._abort(caller, targets[key], key) for key in others)
             raise separated(commit)
 
         async def send(guest: SessionId) -> memoryview:

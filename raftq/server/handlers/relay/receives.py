@@ -33,11 +33,11 @@ from raftq.server.handlers.relay.sending import (
     Caller,
     Relay,
     attached,
-    results,
     without_leader_hint,
 )
 from raftq.server.routing.request import Request
 from raftq.server.routing.subrequest import Subrequest
+from raftq.tasks import finish_all
 from raftq.wire import operations as ops
 from raftq.wire import requests
 from raftq.wire.errors import Moved
@@ -223,7 +223,7 @@ class RelayedReceives:
                 await _body(self._send(group, None, watch))
                 survey["ready"] += survey["missing"]
 
-        await results(starmap(ask, ({group.group: []} | places).items()))
+        await finish_all(starmap(ask, ({group.group: []} | places).items()))
         return surveys, next(iter(problems), None)
 
     def _candidates(

@@ -7,7 +7,8 @@ from raftq.host import Group
 from raftq.ids import GroupId, Partition
 from raftq.queue.consuming.session_commands import CLOSED
 from raftq.server.context import machine_of
-from raftq.server.handlers.relay.sending import Key, Relay, results
+from raftq.server.handlers.relay.sending import Key, Relay
+from raftq.tasks import finish_all
 from raftq.wire import operations as ops
 
 
@@ -57,6 +58,8 @@ async def _attempt(relay: Relay, group: Group, fields: ops.Release, left: dict[K
         for key in keys:
             del left[key]
 
-    await results(release(target, keys) for target, keys in targets.items() if target is not None)
+    await finish_all(
+        release(target, keys) for target, keys in targets.items() if target is not None
+    )
     if fenced is not None:
         raise fenced

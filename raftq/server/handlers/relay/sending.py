@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.backoff import Backoff
 from raftq.errors import Busy, QueueNotFound, RaftqError, SessionExpired
@@ -255,15 +255,6 @@ class Relay:
     def is_deleted(self, queue: QueueId) -> bool:
         found = self.router.metadata().queue_by_id(queue)
         return found is None or found.state == "deleting"
-
-
-async def results(work: Iterable[Awaitable[Result]]) -> list[Result]:
-    """Run all to their ends, so that one failure stops no other. Raises: the first failure."""
-    found = await asyncio.gather(*work, return_exceptions=True)
-    for each in found:
-        if isinstance(each, BaseException):
-            raise each
-    return cast("list[Result]", found)
 
 
 def attached(group: Group, session: SessionId, attachment: int) -> Session:

@@ -7,8 +7,9 @@ from raftq.host import Group
 from raftq.ids import Partition, SessionId
 from raftq.queue.replies import PartlySettled, Settled
 from raftq.server.context import machine_of
-from raftq.server.handlers.relay.sending import Relay, deleted, results
+from raftq.server.handlers.relay.sending import Relay, deleted
 from raftq.server.routing.request import Request
+from raftq.tasks import finish_all
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind
 from raftq.wire.requests import Item, Settle
@@ -48,7 +49,7 @@ async def settle_away(
             gone[part.items[0].partition] = error
             return ()
 
-    stale = await results(map(send, parts))
+    stale = await finish_all(map(send, parts))
     if gone:  # A federated client sends only these items to the queue's new cluster.
         failed = tuple(at for at, item in enumerate(settle.items) if item.partition in gone)
         raise QueueNotFound(str(gone[min(gone)]), failed=failed)
