@@ -1,6 +1,6 @@
-"""What `raftq bench` does not measure, a program each: `python -m bench.path`, and so on; `--help` says what it does.
+"""Benchmark scripts for developers, built on `raftq.bench`. Run one as `python -m bench.NAME --help`.
 
-Whoever interrupts one, or reads only the first lines of it, gets no traceback.
+Ctrl-C and a closed output pipe end a script without a traceback.
 """
 
 import os
@@ -10,7 +10,7 @@ from types import TracebackType
 
 def _end(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     if issubclass(kind, BrokenPipeError):
-        # What is still buffered has no reader either.
+        # Discard buffered output, which would fail again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     elif not issubclass(kind, KeyboardInterrupt):
         sys.__excepthook__(kind, error, trace)

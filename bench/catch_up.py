@@ -1,19 +1,15 @@
-"""What it costs the others that a node catches up: publishing with all three in step, and with n3 coming back.
+"""The cost of a node's catch-up to publishers.
 
     python -m bench.catch_up [--pairs N] [--seconds S] [--load SHARE] [--empty] [--nice] [--json FILE]
 
-Three node processes on loopback, one group, one client process that publishes lists of 100 B
-messages. A pair is four windows of the same load: with all nodes in step, with n3 down, with n3 started again
-and catching up (it is far behind: it missed at least the window before), and with all in step again. With
-`--empty` its directory is removed first and it is replaced, so that it begins with nothing, as a learner. The third
-window is compared with the mean of the first and fourth, so that a machine which grows slower or faster
-meanwhile counts for none. The second tells what the others reach alone, when they have more of the
-processors and the disk: a node in step takes its share of those as one that catches up does.
+One client publishes batches of 100 B messages to one group on three local nodes. A pair is four windows of
+the same load: all nodes in sync, n3 down, n3 catching up, and all in sync again. The third window is compared
+with the mean of the first and fourth, which cancels drift. The second shows what two nodes reach alone: a
+node that is in sync also takes a share of the cores and the disk.
 
-`--load 0` publishes as fast as it goes, from 6 lists in flight; else that share of what was reached so just
-before the pair, one list after the other when it is due, however long those before it take. `--nice` (as root) lets
-the node that catches up have only the processor time that nobody else wants: what is left then is
-what the others themselves do for it.
+`--empty` deletes n3's directory and replaces the node, so that it starts as an empty learner.
+`--load 0` saturates the cluster with 6 batches in flight. Another value sends open-loop, at that share of the
+saturated rate. `--nice` (as root) gives n3 only idle CPU time, which isolates the other nodes' work for it.
 """
 
 import argparse
@@ -28,37 +24,43 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftq.bench.brokers.job_queue import BATCHES_IN_FLIGHT
+from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import costs_of
+from raftq.bench.clusters import cluster
+from raftq.bench.results import append_rows, percentile
+from raftq.bench.tasks import background
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.launcher.processes import Processes
 
 QUEUE = "catch-up"
-LIST_MESSAGES = 2_000
+BATCH_MESSAGES = 2_000
 MESSAGE_BYTES = 100
-LISTS_IN_FLIGHT = 6
 LATE = "n3"
 CATCH_UP_SECONDS_MAX = 400.0
 
 
-class Window(NamedTuple):
-    """What one window of publishing reached."""
+class WindowResult(NamedTuple):
+    """The results of one window of publishing."""
 
     messages_per_second: float
     p50_ms: float
     p99_ms: float
     cpu_seconds_per_million: float
-    """Of the two nodes that are up all the time: what publishing costs them, and n3 as well."""
+    """Of n1 and n2, including their work for n3."""
 
 
 def cpu_seconds(nodes: Processes) -> float:
-    """What n1 and n2 have spent so far."""
+    """The CPU time of n1 and n2 so far."""
     return costs_of([nodes.process_id(name) for name in ("n1", "n2")]).cpu_seconds
 
 
-async def publish(nodes: Processes, client: AsyncClient, *, seconds: float, rate: float) -> Window:
-    """Lists for the given time; `rate` in messages a second, 0: as fast as it goes."""
-    bodies = [random.randbytes(MESSAGE_BYTES)] * LIST_MESSAGES
+async def publish(
+    nodes: Processes, client: AsyncClient, *, seconds: float, rate: float
+) -> WindowResult:
+    """Publish batches at `rate` messages a second, or with 0 as fast as possible."""
+    bodies = [random.randbytes(MESSAGE_BYTES)] * BATCH_MESSAGES
     took: list[float] = []
     acknowledged = 0
     cpu = cpu_seconds(nodes)
@@ -71,7 +73,7 @@ async def publish(nodes: Processes, client: AsyncClient, *, seconds: float, rate
         now = time.perf_counter()
         took.append(now - due)
         if now <= end:
-            acknowledged += LIST_MESSAGES
+            acknowledged += BATCH_MESSAGES
 
     async def saturate() -> None:
         while (due := time.perf_counter()) < end:
@@ -80,25 +82,24 @@ async def publish(nodes: Processes, client: AsyncClient, *, seconds: float, rate
     if rate:
         sending = set()
         number = 0
-        while (due := begin + number * LIST_MESSAGES / rate) < end:
+        while (due := begin + number * BATCH_MESSAGES / rate) < end:
             await asyncio.sleep(max(due - time.perf_counter(), 0))
             sending.add(task := asyncio.create_task(send(due)))
             task.add_done_callback(sending.discard)
             number += 1
         await asyncio.gather(*sending)
     else:
-        await asyncio.gather(*(saturate() for _ in range(LISTS_IN_FLIGHT)))
-    took.sort()
-    return Window(
+        await asyncio.gather(*(saturate() for _ in range(BATCHES_IN_FLIGHT)))
+    return WindowResult(
         acknowledged / seconds,
-        took[len(took) // 2] * 1e3,
-        took[len(took) * 99 // 100] * 1e3,
-        (cpu_seconds(nodes) - cpu) / (len(took) * LIST_MESSAGES) * 1e6,
+        percentile(took, 0.5) * 1e3,
+        percentile(took, 0.99) * 1e3,
+        (cpu_seconds(nodes) - cpu) / (len(took) * BATCH_MESSAGES) * 1e6,
     )
 
 
-async def commits(nodes: Processes, name: str) -> int:
-    """How far the node has applied the group's log; 0 while it does not answer, or lacks some of it."""
+async def applied_index(nodes: Processes, name: str) -> int:
+    """The node's applied index; 0 while it does not respond, or its replica is unhealthy."""
     try:
         async with asyncio.timeout(2), AsyncClient(nodes.url_of(name)) as one:
             status = await one.status()
@@ -109,7 +110,7 @@ async def commits(nodes: Processes, name: str) -> int:
 
 
 async def replace(client: AsyncClient) -> None:
-    """Ask until the empty directory has been taken in."""
+    """Retry until the cluster accepts the empty node."""
     while True:
         try:
             await client.replace_node(LATE)
@@ -119,7 +120,7 @@ async def replace(client: AsyncClient) -> None:
 
 
 def leave(nodes: Processes, options: argparse.Namespace) -> None:
-    """Between two windows: to remove its files takes seconds of this process and its disk."""
+    """Runs between two windows, because deleting the files takes seconds of CPU and disk time."""
     nodes.kill(LATE)
     if options.empty:
         shutil.rmtree(nodes.directory(LATE))
@@ -135,18 +136,20 @@ async def come_back(nodes: Processes, client: AsyncClient, options: argparse.Nam
 
 
 async def caught_up(nodes: Processes, begun: float) -> float | None:
-    """How long after `begun` n3 had all that was there when it was asked; None: not in time."""
+    """Seconds from `begun` until n3 reached the others' current index; None after the deadline."""
     while time.perf_counter() - begun < CATCH_UP_SECONDS_MAX:
-        others = max(await commits(nodes, "n1"), await commits(nodes, "n2"))
+        others = max(await applied_index(nodes, "n1"), await applied_index(nodes, "n2"))
         while time.perf_counter() - begun < CATCH_UP_SECONDS_MAX:
-            if await commits(nodes, LATE) >= others:
+            if await applied_index(nodes, LATE) >= others:
                 return time.perf_counter() - begun
             await asyncio.sleep(0.1)
     return None
 
 
-def compared(during: Window, before: Window, after: Window, alone: Window) -> dict[str, Any]:
-    """The shares of what was reached in step, and what they come from."""
+def compared(
+    during: WindowResult, before: WindowResult, after: WindowResult, alone: WindowResult
+) -> dict[str, Any]:
+    """The catch-up's figures relative to those in sync, and the absolute figures."""
     row: dict[str, Any] = {}
     for what, field, digits in (
         ("throughput", "messages_per_second", 0),
@@ -163,32 +166,27 @@ def compared(during: Window, before: Window, after: Window, alone: Window) -> di
 
 
 async def pair(options: argparse.Namespace) -> dict[str, Any]:
-    """On a cluster of its own: to free what another pair has left would slow its first windows."""
-    with tempfile.TemporaryDirectory(prefix="raftq-catch-up-", dir=options.data) as directory:
-        async with (
-            Processes(3, data=directory, groups=1, log_level="WARNING") as nodes,
-            nodes.client() as client,
-        ):
-            await client.create_queue(QUEUE, partitions=1)
-            most = await publish(nodes, client, seconds=options.seconds, rate=0)  # Warms up, too.
-            rate = options.load * most.messages_per_second
-            before = await publish(nodes, client, seconds=options.seconds, rate=rate)
-            leave(nodes, options)
-            alone = await publish(nodes, client, seconds=options.seconds, rate=rate)
-            begun = time.perf_counter()
-            coming = asyncio.create_task(come_back(nodes, client, options))
-            during = await publish(nodes, client, seconds=options.seconds, rate=rate)
-            lag = max(await commits(nodes, "n1"), await commits(nodes, "n2"))
-            lag -= await commits(nodes, LATE)
-            await coming
-            load = asyncio.create_task(endless(nodes, client, rate))
+    """Uses a new cluster, because deleting another pair's data would slow the first windows."""
+    async with cluster(Raftq(groups=1, log_level="WARNING")) as broker, broker.client() as client:
+        nodes = broker.nodes
+        await client.create_queue(QUEUE, partitions=1)
+        most = await publish(nodes, client, seconds=options.seconds, rate=0)  # Warms up, too.
+        rate = options.load * most.messages_per_second
+        before = await publish(nodes, client, seconds=options.seconds, rate=rate)
+        leave(nodes, options)
+        alone = await publish(nodes, client, seconds=options.seconds, rate=rate)
+        begun = time.perf_counter()
+        coming = asyncio.create_task(come_back(nodes, client, options))
+        during = await publish(nodes, client, seconds=options.seconds, rate=rate)
+        lag = max(await applied_index(nodes, "n1"), await applied_index(nodes, "n2"))
+        lag -= await applied_index(nodes, LATE)
+        await coming
+        async with background(endless(nodes, client, rate)):
             under_load = await caught_up(nodes, begun)
-            load.cancel()
-            await asyncio.gather(load, return_exceptions=True)
-            whole = await caught_up(nodes, begun)
-            if options.nice:
-                os.setpriority(os.PRIO_PROCESS, nodes.process_id(LATE), 0)
-            after = await publish(nodes, client, seconds=options.seconds, rate=rate)
+        whole = await caught_up(nodes, begun)
+        if options.nice:
+            os.setpriority(os.PRIO_PROCESS, nodes.process_id(LATE), 0)
+        after = await publish(nodes, client, seconds=options.seconds, rate=rate)
     return {
         **compared(during, before, after, alone),
         "lag_entries": lag,
@@ -214,18 +212,19 @@ async def endless(nodes: Processes, client: AsyncClient, rate: float) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--pairs", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=5.0, help="of one window")
-    parser.add_argument("--load", type=float, default=0.0, help="share of the most; 0: saturated")
-    parser.add_argument("--empty", action="store_true", help="n3 comes back with nothing")
-    parser.add_argument("--nice", action="store_true", help="n3 gets what time is left")
+    parser.add_argument("--seconds", type=float, default=5.0, help="length of a window")
+    parser.add_argument("--load", type=float, default=0.0, help="share of the saturated rate")
+    parser.add_argument("--empty", action="store_true", help="n3 returns without its data")
+    parser.add_argument("--nice", action="store_true", help="n3 gets only idle CPU time")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--data", type=Path, help="where to make the temporary directory")
-    parser.add_argument("--json", type=Path, help="append one line a pair to this file")
+    parser.add_argument("--data", type=Path, help="parent of the temporary directory")
+    parser.add_argument("--json", type=Path, help="append one line per pair to this file")
     options = parser.parse_args()
+    tempfile.tempdir = options.data and str(options.data)
     rows = asyncio.run(measure(options))
     for what in ("throughput", "p99", "cpu"):
         middle = statistics.median(row[what] for row in rows)
-        print(f"{what} while n3 catches up: {middle:.2f} of that with all three in step")
+        print(f"{what} while n3 catches up: {middle:.2f} of that with all three in sync")
     during = [
         row["messages_per_second_during"] / row["messages_per_second_without"] for row in rows
     ]
@@ -233,13 +232,10 @@ def main() -> None:
         statistics.mean(row["messages_per_second_in_step"]) / row["messages_per_second_without"]
         for row in rows
     ]
-    for when, shares in (("while n3 catches up", during), ("with all three in step", in_step)):
+    for when, shares in (("while n3 catches up", during), ("with all three in sync", in_step)):
         print(f"throughput {when}: {statistics.median(shares):.2f} of that with n3 down")
     if options.json is not None:
-        with options.json.open("a", encoding="ascii") as file:
-            file.writelines(
-                json.dumps({**vars(options), **row}, default=str) + "\n" for row in rows
-            )
+        append_rows(options.json, (vars(options) | row for row in rows))
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ multiplier is tried on each broker, and the last line compares the brokers' best
 """
 
 import argparse
-import asyncio
 import itertools
 import json
 import multiprocessing
@@ -20,8 +19,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,11 +27,12 @@ from celery import Celery
 from kombu import Exchange, Queue
 
 import raftq.contrib.kombu  # noqa: F401
+from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import Children, costs_of
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
-from raftq.launcher.processes import Processes
+from raftq.bench.clusters import blocking_cluster
+from raftq.bench.results import Row
 
-Row = dict[str, Any]
 Started = tuple[str, Sequence[int]]
 """A broker's URL, and the ids of its processes if they are known."""
 
@@ -138,28 +137,6 @@ def best_of(broker: Started, options: argparse.Namespace) -> Row:
     return max(rows, key=lambda row: row["tasks_per_second"])
 
 
-@contextmanager
-def raftq_cluster() -> Iterator[Started]:
-    with tempfile.TemporaryDirectory(prefix="celery-bench-") as directory:
-        cluster = Processes(3, data=directory)
-        try:
-            asyncio.run(cluster.start())
-            yield cluster.url, [cluster.process_id(name) for name in cluster.names]
-        finally:
-            cluster.kill_all()
-
-
-@contextmanager
-def rabbitmq_cluster() -> Iterator[Started]:
-    with tempfile.TemporaryDirectory(prefix="celery-bench-") as directory:
-        cluster = NewRabbitMQ()
-        try:
-            asyncio.run(cluster.start(Path(directory)))
-            yield cluster.url, cluster.process_ids()
-        finally:
-            asyncio.run(cluster.stop())
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description="Celery tasks per second; one JSON line per run.")
     parser.add_argument("urls", nargs="*", metavar="URL", help="raftq://... or amqp://...")
@@ -167,13 +144,13 @@ def main() -> None:
     parser.add_argument("--publishers", type=int, default=8)
     parser.add_argument("--concurrency", type=int, default=2)
     parser.add_argument(
-        "--pool", type=lambda text: text.split(","), default="prefork,solo", help="a list"
+        "--pool", type=lambda text: text.split(","), default="prefork,solo", help="comma-separated"
     )
     parser.add_argument(
         "--prefetch-multiplier",
         type=lambda text: [int(each) for each in text.split(",")],
         default="4,250",
-        help="a list",
+        help="comma-separated",
     )
     options = parser.parse_args()
     for url in options.urls:
@@ -181,11 +158,14 @@ def main() -> None:
     if options.urls:
         return
     if NewRabbitMQ.missing():
-        raise SystemExit(f"RabbitMQ is not installed; run {' '.join(NewRabbitMQ.fetching())}")
+        raise SystemExit(
+            f"RabbitMQ is not installed; run {' '.join(NewRabbitMQ.install_command())}"
+        )
     best = {}
-    for name, cluster in (("raftq", raftq_cluster), ("rabbitmq", rabbitmq_cluster)):
-        with cluster() as broker:
-            best[name] = best_of(broker, options)["tasks_per_second"]
+    drivers: dict[str, Raftq | NewRabbitMQ] = {"raftq": Raftq(), "rabbitmq": NewRabbitMQ()}
+    for name, driver in drivers.items():
+        with blocking_cluster(driver):
+            best[name] = best_of((driver.url, driver.process_ids()), options)["tasks_per_second"]
     print(json.dumps({"best": best, "ratio": round(best["raftq"] / best["rabbitmq"], 2)}))
 
 

@@ -1,4 +1,4 @@
-"""A federated client beside a direct one: `python -m bench.federation`.
+"""A federated client compared with a direct one: `python -m bench.federation`.
 
 Prints the ratio of batched throughputs, the share of keys on one of two clusters, and the time until
 sends resume after that cluster is killed.
@@ -6,14 +6,13 @@ sends resume after that cluster is killed.
 
 import asyncio
 import json
-import tempfile
 import time
-from pathlib import Path
 from statistics import median
 
 from raftq import AsyncClient, AsyncFederatedClient
+from raftq.bench.brokers.ours import Raftq
+from raftq.bench.clusters import cluster
 from raftq.env import loop
-from raftq.launcher.processes import Processes
 
 BODIES = [bytes(100)] * 5_000
 ROUNDS = 9
@@ -26,10 +25,10 @@ async def seconds_to_send(client: AsyncClient | AsyncFederatedClient, queue: str
     return time.monotonic() - begun
 
 
-async def measure(data: Path) -> dict[str, float]:
+async def measure() -> dict[str, float]:
     async with (
-        Processes(1, data=data / "a") as a,
-        Processes(1, data=data / "b") as b,
+        cluster(Raftq(nodes=1)) as a,
+        cluster(Raftq(nodes=1)) as b,
         a.client() as direct,
         AsyncFederatedClient(a.url) as client,
     ):
@@ -47,12 +46,11 @@ async def measure(data: Path) -> dict[str, float]:
         keys = [b"%d" % number for number in range(len(BODIES))]
         receipts = await client.send_many("split", BODIES, keys=keys)
         results["share_of_keys"] = sum(each.cluster == "b" for each in receipts) / len(keys)
-        b.kill_all()
+        b.nodes.kill_all()
         begun = time.monotonic()
         await client.send_many("split", BODIES[:100])
         return results | {"failover_seconds": time.monotonic() - begun}
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as directory:
-        print(json.dumps(loop.run(measure(Path(directory)))))
+    print(json.dumps(loop.run(measure())))

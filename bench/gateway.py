@@ -1,4 +1,4 @@
-"""The SQS gateway beside moto's server: `python -m bench.gateway --moto PATH/moto_server`.
+"""The SQS gateway compared with moto's server: `python -m bench.gateway --moto PATH/moto_server`.
 
 Install moto in an environment of its own (`pip install moto flask flask-cors`). Requests are plain
 HTTP on loopback, because boto3 needs more CPU per call than the gateway does. raftq has three
@@ -11,27 +11,27 @@ import json
 import os
 import re
 import socket
-import statistics
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftq import AsyncClient
+from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.ours import Raftq
+from raftq.bench.brokers.processes import memory_of
+from raftq.bench.clusters import cluster
+from raftq.bench.results import percentile
 from raftq.env import loop
 from raftq.env.descriptors import raise_open_file_limit
-from raftq.launcher.processes import Processes
 
-HOST = "127.0.0.1"
 BODY = "x" * 100
 POLLS = 1000
 
 
-class Connection:
+class SqsConnection:
     """A minimal SQS client that keeps its connection if the server allows it."""
 
     def __init__(self, port: int) -> None:
@@ -78,7 +78,7 @@ async def server(*command: str) -> AsyncIterator[tuple[int, int]]:
     )
     try:
         while process.returncode is None:
-            with suppress(ConnectionError), closing(Connection(port)) as sqs:
+            with suppress(ConnectionError), closing(SqsConnection(port)) as sqs:
                 await sqs.call("CreateQueue", QueueName="bench")
                 break
             await asyncio.sleep(0.1)
@@ -97,7 +97,7 @@ async def throughput(port: int, seconds: float, clients: int) -> int:
     deleted: set[str] = set()
 
     async def work() -> None:
-        with closing(Connection(port)) as sqs:
+        with closing(SqsConnection(port)) as sqs:
             url = (await sqs.call("GetQueueUrl", QueueName="bench"))["QueueUrl"]
             while time.monotonic() < started + seconds:
                 await sqs.call("SendMessageBatch", QueueUrl=url, Entries=entries)
@@ -120,12 +120,12 @@ async def median_ms(send: Callable[[], Awaitable[object]], seconds: float) -> fl
     while (started := time.monotonic()) < end:
         await send()
         times.append(time.monotonic() - started)
-    return round(statistics.median(times) * 1000, 2)
+    return round(percentile(times, 0.5) * 1000, 2)
 
 
 async def long_poll_megabytes(client: AsyncClient, port: int, pid: int) -> int:
     async def poll() -> None:
-        with closing(Connection(port)) as sqs:
+        with closing(SqsConnection(port)) as sqs:
             await sqs.call("ReceiveMessage", QueueUrl="idle", WaitTimeSeconds=20)
 
     await client.create_queue("idle")
@@ -134,17 +134,17 @@ async def long_poll_megabytes(client: AsyncClient, port: int, pid: int) -> int:
         while waiting < POLLS:
             await asyncio.sleep(0.1)
             waiting = (await client.describe_queue("idle")).outlook.waiting_consumers
-        pages = (await asyncio.to_thread(Path(f"/proc/{pid}/statm").read_text)).split()[1]
+        resident, _ = memory_of(pid)
         for each in polls:
             each.cancel()
-    return int(pages) * os.sysconf("SC_PAGE_SIZE") // 10**6
+    return resident // 10**6
 
 
-async def measure(data: str, moto: str | None, seconds: float, clients: int) -> dict[str, float]:
+async def measure(moto: str | None, seconds: float, clients: int) -> dict[str, float]:
     results: dict[str, float] = {"clients": clients}
     command = (sys.executable, "-m", "raftq", "gateway", "--url")
     async with (
-        Processes(3, data=data) as nodes,
+        cluster(Raftq()) as nodes,
         nodes.client() as client,
         server(*command, nodes.url, f"--listen={HOST}:") as (port, pid),
     ):
@@ -152,7 +152,7 @@ async def measure(data: str, moto: str | None, seconds: float, clients: int) -> 
         results["native_send_p50_ms"] = await median_ms(
             lambda: client.send("bench", BODY.encode()), seconds / 2
         )
-        with closing(Connection(port)) as sqs:
+        with closing(SqsConnection(port)) as sqs:
             results["sqs_send_p50_ms"] = await median_ms(
                 lambda: sqs.call("SendMessage", QueueUrl="bench", MessageBody=BODY), seconds / 2
             )
@@ -170,8 +170,7 @@ def main() -> None:
     parser.add_argument("--clients", type=int, default=32, help="concurrent connections")
     options = parser.parse_args()
     raise_open_file_limit()
-    with TemporaryDirectory() as data:
-        print(json.dumps(loop.run(measure(data, **vars(options)))))
+    print(json.dumps(loop.run(measure(**vars(options)))))
 
 
 if __name__ == "__main__":

@@ -1,32 +1,31 @@
-"""What queues cost that nobody uses: processor time and memory of three nodes, by number of queues.
+"""The CPU time and memory that idle queues cost.
 
     python -m bench.idle [--queues N] [--seconds S]
 
-Three node processes on loopback and no client. First the cluster has no queue, then so many; each time it is
-left alone for a while before it is watched.
+Three local nodes are measured without a client: first with no queues, then with --queues.
 """
 
 import argparse
 import asyncio
-import tempfile
 
+from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import Costs, costs_of
-from raftq.launcher.processes import Processes
+from raftq.bench.clusters import cluster
 
 SETTLE_SECONDS = 5.0
 AT_A_TIME = 20
 
 
-def costs(nodes: Processes) -> list[Costs]:
+def costs(broker: Raftq) -> list[Costs]:
     """Of each node, so far."""
-    return [costs_of([nodes.process_id(name)]) for name in nodes.names]
+    return [costs_of([process]) for process in broker.process_ids()]
 
 
-async def watch(nodes: Processes, queues: int, seconds: float) -> None:
+async def watch(broker: Raftq, queues: int, seconds: float) -> None:
     await asyncio.sleep(SETTLE_SECONDS)
-    before = costs(nodes)
+    before = costs(broker)
     await asyncio.sleep(seconds)
-    after = costs(nodes)
+    after = costs(broker)
     share = max(now.cpu_seconds - then.cpu_seconds for then, now in zip(before, after, strict=True))
     resident = max(now.resident_bytes for now in after)
     print(
@@ -37,20 +36,19 @@ async def watch(nodes: Processes, queues: int, seconds: float) -> None:
 
 
 async def measure(options: argparse.Namespace) -> None:
-    with tempfile.TemporaryDirectory(prefix="raftq-idle-") as directory:
-        async with Processes(3, data=directory, log_level="WARNING") as nodes:
-            await watch(nodes, 0, options.seconds)
-            async with nodes.client() as client:
-                for start in range(0, options.queues, AT_A_TIME):
-                    names = range(start, min(start + AT_A_TIME, options.queues))
-                    await asyncio.gather(*(client.create_queue(f"q{name}") for name in names))
-            await watch(nodes, options.queues, options.seconds)
+    async with cluster(Raftq(log_level="WARNING")) as broker:
+        await watch(broker, 0, options.seconds)
+        async with broker.client() as client:
+            for start in range(0, options.queues, AT_A_TIME):
+                names = range(start, min(start + AT_A_TIME, options.queues))
+                await asyncio.gather(*(client.create_queue(f"q{name}") for name in names))
+        await watch(broker, options.queues, options.seconds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--queues", type=int, default=1_000)
-    parser.add_argument("--seconds", type=float, default=20.0, help="of watching")
+    parser.add_argument("--seconds", type=float, default=20.0, help="length of each measurement")
     asyncio.run(measure(parser.parse_args()))
 
 

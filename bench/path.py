@@ -1,10 +1,10 @@
-"""Where the time of one message goes: what each node does between the call of `send` and its return, and when.
+"""A timeline of one send: what each node does between the call and its return.
 
     python -m bench.path [--messages N]
 
-Three node processes on loopback, whose steps are timed, and a client that sends one message at a time. All processes
-of a machine read the same monotonic clock, so every step can be told from the call on. Printed are medians over the
-messages that took about as long as most and met the same steps in the same order.
+A client sends one message at a time to three local nodes whose steps are timed. All processes read the same
+monotonic clock. The output gives medians over the messages that had a typical latency and the most common
+sequence of steps.
 """
 
 import argparse
@@ -33,29 +33,29 @@ from raftq.storage.group_log import GroupLog
 STEPS: Final = (
     (ClientConnection, "buffer_updated", "reads the request"),
     (Group, "iterate", "runs a Ready loop iteration"),
-    (GroupLog, "write", "  writes to its log, and asks for the sync"),
+    (GroupLog, "write", "  writes to its log, and requests a sync"),
     (Group, "_apply", "  applies what is committed"),
     (Link, "flush", "writes to a node"),
     (PeerConnection, "buffer_updated", "reads from a node"),
-    (Group, "_on_persisted", "hears of the sync"),
-    (ClientConnection, "answer", "answers"),
+    (Group, "_on_persisted", "handles the completed sync"),
+    (ClientConnection, "answer", "responds"),
 )
-FOUND_IN: Final = "BENCH_PATH_STEPS"
-"""The directory where each node leaves its steps when it ends: (begin, end, place in `STEPS`), in ns."""
+STEPS_VARIABLE: Final = "BENCH_PATH_STEPS"
+"""Names the directory where each node writes its steps at exit: (begin ns, end ns, index in `STEPS`)."""
 
 WARM: Final = 1_000
 NEAR: Final = 0.1
-"""How far a message's time may be from the median."""
+"""The largest relative distance of a typical latency from the median."""
 
 WIDTH: Final = 60
 
-Step = tuple[int, int, int]
-Way = tuple[tuple[str, int], ...]
+TimedStep = tuple[int, int, int]
+StepOrder = tuple[tuple[str, int], ...]
 
 
 def time_steps() -> None:
-    """In a node: note each step, and leave the notes at the end."""
-    steps: list[Step] = []
+    """In a node: record each step, and write the records at exit."""
+    steps: list[TimedStep] = []
 
     def timed(number: int, function: Any) -> Any:
         @functools.wraps(function)
@@ -70,12 +70,12 @@ def time_steps() -> None:
 
     for number, (owner, name, _) in enumerate(STEPS):
         setattr(owner, name, timed(number, getattr(owner, name)))
-    file = Path(os.environ[FOUND_IN], f"{os.getpid()}.json")
+    file = Path(os.environ[STEPS_VARIABLE], f"{os.getpid()}.json")
     atexit.register(lambda: file.write_text(json.dumps(steps)))
 
 
 class TimedProcesses(Processes):
-    """Nodes that are this module's."""
+    """Starts the nodes through this module, which times their steps."""
 
     def command(self, name: str) -> list[str]:
         python, _, _, *arguments = super().command(name)
@@ -101,19 +101,19 @@ async def send(directory: Path, messages: int) -> tuple[list[tuple[int, int]], d
 def typical(
     sent: list[tuple[int, int]], steps: list[tuple[int, int, str, int]]
 ) -> tuple[int, list[tuple[float, float, str, int]]]:
-    """How many messages took the usual way, and their median (begin, end, role, step), in us from the call."""
+    """The number of typical messages, and their median (begin, end, role, step), in us from the call."""
     middle = statistics.median(end - begin for begin, end in sent)
-    ways: defaultdict[Way, list[list[tuple[float, float]]]] = defaultdict(list)
+    orders: defaultdict[StepOrder, list[list[tuple[float, float]]]] = defaultdict(list)
     steps.sort()
     begins = [begin for begin, *_ in steps]
     for called, returned in sent:
         found = steps[bisect_left(begins, called) : bisect_left(begins, returned)]
         if abs(returned - called - middle) < NEAR * middle:
             found.sort(key=lambda step: (step[2], step[0]))
-            ways[tuple((role, step) for _, _, role, step in found)].append(
+            orders[tuple((role, step) for _, _, role, step in found)].append(
                 [((begin - called) / 1e3, (end - called) / 1e3) for begin, end, _, _ in found]
             )
-    way, messages = max(ways.items(), key=lambda item: len(item[1]))
+    order, messages = max(orders.items(), key=lambda item: len(item[1]))
     rows = [
         (
             statistics.median(message[place][0] for message in messages),
@@ -121,7 +121,7 @@ def typical(
             role,
             step,
         )
-        for place, (role, step) in enumerate(way)
+        for place, (role, step) in enumerate(order)
     ]
     return len(messages), sorted(rows)
 
@@ -137,7 +137,7 @@ def main() -> None:
     if options.messages < 1:
         parser.error("--messages is at least 1")
     with tempfile.TemporaryDirectory(prefix="raftq-path-") as directory:
-        os.environ[FOUND_IN] = directory
+        os.environ[STEPS_VARIABLE] = directory
         sent, roles = run(send(Path(directory), options.messages))
         steps = [
             (begin, end, roles[file.stem], step)
@@ -148,7 +148,7 @@ def main() -> None:
     count, rows = typical(sent, steps)
     middle = statistics.median(end - begin for begin, end in sent) / 1e3
     print(
-        f"{middle:.0f} us from call to return. This is how {count} of {len(sent)} messages went:\n"
+        f"{middle:.0f} us from call to return. The timeline of {count} of {len(sent)} messages:\n"
     )
     for begin, end, role, step in rows:
         scale = WIDTH / middle

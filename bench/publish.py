@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
 from raftq.bench.features import BASELINE
 from raftq.bench.plots import draw
-from raftq.bench.summary import Row, Summary, summarise
+from raftq.bench.results import Row
+from raftq.bench.summary import CaseSummary, summarise
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGES: Final = ("README.md", "docs/benchmarks.md", "docs/feature-costs.md")
@@ -36,10 +37,9 @@ _BROKERS: Final = {
 _RATE: Final = "messages_per_second"
 _CPU: Final = "node_cpu_seconds_per_million"
 _PERCENTILES: Final = {"p50_ms": 50, "p99_ms": 99}
-_TOTALS: Final = ("elections", "lost", "duplicates")
 
 
-class Line(NamedTuple):
+class Figure(NamedTuple):
     """One figure of a workload."""
 
     case: str
@@ -54,25 +54,25 @@ class Line(NamedTuple):
 
 
 _COMPARISON: Final = (
-    Line("publish-100"),
-    Line("native-100", "published_per_second", "published"),
-    *map(Line, ("publish-1k", "publish-16k", "drain")),
-    Line("native-100", "read_per_second", "drained"),
-    Line("mixed", "published_per_second", "published"),
-    Line("mixed", "read_per_second", "consumed"),
-    *map(Line, ("callers-64", "publishers-64", "blocking-1", "blocking-10", "blocking-1000")),
-    Line("publishers-1", "p50_ms", "p50 in ms"),
-    Line("latency", _RATE, "rate at half load"),
-    Line("latency", "p50_ms", "p50 in ms"),
-    Line("latency", "p99_ms", "p99 in ms"),
-    Line("failover", "longest_gap_ms", "longest pause in ms"),
-    Line("failover", "lost", "lost messages"),
-    Line("publish-100", _CPU, "node CPU in µs per message"),
-    Line("publishers-64", _CPU, "node CPU in µs per message"),
+    Figure("publish-100"),
+    Figure("native-100", "published_per_second", "published"),
+    *map(Figure, ("publish-1k", "publish-16k", "drain")),
+    Figure("native-100", "read_per_second", "drained"),
+    Figure("mixed", "published_per_second", "published"),
+    Figure("mixed", "read_per_second", "consumed"),
+    *map(Figure, ("callers-64", "publishers-64", "blocking-1", "blocking-10", "blocking-1000")),
+    Figure("publishers-1", "p50_ms", "p50 in ms"),
+    Figure("latency", _RATE, "rate at half load"),
+    Figure("latency", "p50_ms", "p50 in ms"),
+    Figure("latency", "p99_ms", "p99 in ms"),
+    Figure("failover", "longest_gap_ms", "longest pause in ms"),
+    Figure("failover", "lost", "lost messages"),
+    Figure("publish-100", _CPU, "node CPU in µs per message"),
+    Figure("publishers-64", _CPU, "node CPU in µs per message"),
 )
 _JOBS: Final = (
     *(
-        Line(case, field, words)
+        Figure(case, field, words)
         for case in JOBS
         for field, words in (
             ("p50_ms", "p50 in ms"),
@@ -82,11 +82,11 @@ _JOBS: Final = (
             ("idle_cpu_share", "cores used by idle nodes"),
         )
     ),
-    Line("jobs-100x6", "p99_ms", "p99 relative to `jobs-5`", "jobs-5"),
+    Figure("jobs-100x6", "p99_ms", "p99 relative to `jobs-5`", "jobs-5"),
 )
 _STRESS: Final = (
     *(
-        Line(case, field, words)
+        Figure(case, field, words)
         for case in FAILED_JOBS
         for field, words in (
             ("messages", "messages"),
@@ -97,7 +97,7 @@ _STRESS: Final = (
         )
     ),
     *(
-        Line(case, field, words)
+        Figure(case, field, words)
         for case in FLOODS
         for field, words in (
             ("p99_ms", "p99 of the quiet queue in ms"),
@@ -105,22 +105,22 @@ _STRESS: Final = (
             ("flood_per_second", "flood in messages/s"),
         )
     ),
-    Line("priorities", _CPU, "node CPU of draining, relative to `fifo`", BASELINE),
+    Figure("priorities", _CPU, "node CPU of draining, relative to `fifo`", BASELINE),
 )
 _HEADLINE: Final = {
-    "batched publish, 100 B": Line("publish-100"),
-    "batched receive and ack": Line("drain"),
-    "the same with the vendor's load generator": Line("native-100", "read_per_second"),
-    "64 callers sharing a client": Line("callers-64"),
-    "64 unbatched connections": Line("publishers-64"),
-    "single job to a waiting worker, p50 in ms": Line("jobs-5", "p50_ms"),
-    "pause after the leader is killed, ms": Line("failover", "longest_gap_ms"),
+    "batched publish, 100 B": Figure("publish-100"),
+    "batched receive and ack": Figure("drain"),
+    "the same with the vendor's load generator": Figure("native-100", "read_per_second"),
+    "64 callers sharing a client": Figure("callers-64"),
+    "64 unbatched connections": Figure("publishers-64"),
+    "single job to a waiting worker, p50 in ms": Figure("jobs-5", "p50_ms"),
+    "pause after the leader is killed, ms": Figure("failover", "longest_gap_ms"),
 }
 _PICTURES: Final = {"throughput": None, "failover": None, "latency": (*JOBS, "latency")}
 """The workloads in each; None: all that compare several brokers."""
 
 
-class Run:
+class SavedRun:
     """The rows of one run."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
@@ -130,23 +130,23 @@ class Run:
         }
         self.brokers = [name for name in _BROKERS if any(row["broker"] == name for row in rows)]
 
-    def summary(self, broker: str) -> Summary:
+    def summary(self, broker: str) -> CaseSummary:
         return next(each for each in self._found.values() if each.broker == broker)
 
     def heading(self, broker: str) -> str:
         version = self.summary(broker).title.partition(" ")[2]
         return _BROKERS[broker].format(".".join(version.split(".")[:2]))
 
-    def value(self, line: Line, broker: str) -> float | None:
+    def value(self, line: Figure, broker: str) -> float | None:
         found = self._found.get((line.case, broker))
         if found is None or not found.values(line.field):
             return None
         if line.baseline:
-            base = self.value(Line(line.baseline, line.field), broker)
+            base = self.value(Figure(line.baseline, line.field), broker)
             return _ratio(self.value(line._replace(baseline=None), broker), base)
         if line.field in _PERCENTILES:
             return found.percentile_ms(_PERCENTILES[line.field])
-        return sum(found.values(line.field)) if line.field in _TOTALS else found.median(line.field)
+        return found.value(line.field)
 
 
 def _ratio(value: float | None, base: float | None) -> float | None:
@@ -169,7 +169,7 @@ def _table(heading: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     )
 
 
-def _all_brokers(run: Run, lines: dict[str, Line]) -> str:
+def _all_brokers(run: SavedRun, lines: dict[str, Figure]) -> str:
     """The best figure of a line is bold."""
     syncs = [
         "no" if "not synced" in run.summary(name).durability else "yes" for name in run.brokers
@@ -185,7 +185,7 @@ def _all_brokers(run: Run, lines: dict[str, Line]) -> str:
     return _table(["messages/s unless stated", *map(run.heading, run.brokers)], table)
 
 
-def _beside_rabbitmq(run: Run, lines: Sequence[Line]) -> str:
+def _beside_rabbitmq(run: SavedRun, lines: Sequence[Figure]) -> str:
     table = []
     for line in lines:
         ours, theirs = run.value(line, "raftq"), run.value(line, _RABBITMQ)
@@ -194,23 +194,23 @@ def _beside_rabbitmq(run: Run, lines: Sequence[Line]) -> str:
     return _table(["workload", "raftq", run.heading(_RABBITMQ), "ratio"], table)
 
 
-def _relative(run: Run) -> str:
+def _relative(run: SavedRun) -> str:
     peers = run.brokers[1:]
     table = [
         [line.label, *(figure(_ratio(run.value(line, name), ours)) for name in peers)]
-        for line in map(Line, ("publish-100", "drain", "publishers-64", "publishers-1"))
+        for line in map(Figure, ("publish-100", "drain", "publishers-64", "publishers-1"))
         if (ours := run.value(line, "raftq"))
     ]
     return _table(["rate, raftq = 1", *map(run.heading, peers)], table)
 
 
-def _features(run: Run) -> str:
+def _features(run: SavedRun) -> str:
     def cell(case: str, field: str) -> str:
         if not field.endswith("_seconds"):
-            return figure(run.value(Line(case, field), "raftq"))
+            return figure(run.value(Figure(case, field), "raftq"))
         if case == BASELINE:
-            return f"{figure(run.value(Line(case, field), 'raftq'))} s"
-        return f"{figure(run.value(Line(case, field, baseline=BASELINE), 'raftq'))}x"
+            return f"{figure(run.value(Figure(case, field), 'raftq'))} s"
+        return f"{figure(run.value(Figure(case, field, baseline=BASELINE), 'raftq'))}x"
 
     columns = {
         "messages": "messages",
@@ -221,12 +221,12 @@ def _features(run: Run) -> str:
         "restart_seconds": "restart",
         "elections": "elections",
     }
-    cases = [case for case in BACKLOGS if run.value(Line(case), "raftq")]
+    cases = [case for case in BACKLOGS if run.value(Figure(case), "raftq")]
     table = [[f"`{case}`", *(cell(case, field) for field in columns)] for case in cases]
     return _table(["case", *columns.values()], table)
 
 
-def _about(run: Run) -> str:
+def _about(run: SavedRun) -> str:
     """Where the run was made, and what a reader must know about it."""
     first = next(row for row in run.rows if "machine" in row)
     rounds = len({row["round"] for row in run.rows})
@@ -242,19 +242,19 @@ def _about(run: Run) -> str:
     for field, limit, words in limits:
         found = []
         for broker in run.brokers:
-            over = [f"`{c}`" for c in cases if (run.value(Line(c, field), broker) or 0) >= limit]
+            over = [f"`{c}`" for c in cases if (run.value(Figure(c, field), broker) or 0) >= limit]
             found += [f"{run.heading(broker)} in {', '.join(over)}"] * bool(over)
         notes += [f"{words}: {'; '.join(found)}."] * bool(found)
     return "".join(f"- {note}\n" for note in notes)
 
 
-def read_run(name: str) -> Run:
+def read_run(name: str) -> SavedRun:
     """One file of bench/results."""
     lines = (ROOT / "bench" / "results" / f"{name}.jsonl").read_text("utf-8").splitlines()
-    return Run([json.loads(line) for line in lines])
+    return SavedRun([json.loads(line) for line in lines])
 
 
-def rewritten(text: str, run: Run, redis: Run) -> str:
+def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
     """A page with its marked tables replaced."""
     tables: dict[str, Callable[[], str]] = {
         "headline": lambda: _all_brokers(run, _HEADLINE),

@@ -1,11 +1,11 @@
-"""What each hot function costs now, beside its budget and the last results that were kept.
+"""The cost of each hot function, compared with its budget and the last saved results.
 
     python -m bench.regressions [--keep] [--json FILE]
 
-It runs the steps of bench/micro until none gets faster, and some times more while one seems slower than last
-time, and takes the fastest time of each, in nanoseconds for one unit: a message, a batch, a call. In its
-`extra_info` a step says how many `units` a call does, and its `budget_ns`: what a unit may cost on the machine
-that the project's figures come from. Budgets are for people: nothing fails by time.
+The steps of bench/micro are repeated until none gets faster, and longer while one seems to have regressed.
+The fastest time counts, in nanoseconds per unit: a message, a batch or a call. A step's `extra_info` gives
+the `units` per call, and `budget_ns`, the cost allowed on the machine of the published figures. No test
+enforces the budgets.
 
     pytest -o addopts= --benchmark-only bench/micro/bench_batch.py      one file alone, in more detail
 """
@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[1]
 KEPT = ROOT / "bench" / "results" / "micro.jsonl"
 PASSES_MAX = 8
 LOOP = "fixed loop"
-"""The step that no change to raftq touches: how fast the machine is at the moment."""
+"""The calibration step, which measures the machine's current speed."""
 SLOWER = 0.25
 
 
@@ -38,8 +38,8 @@ class Results(NamedTuple):
     ns: dict[str, float]
 
 
-class Row(NamedTuple):
-    """A step; `change` is since the last results, apart from that of the machine."""
+class StepResult(NamedTuple):
+    """One step. `change` is relative to the last results, after calibration."""
 
     step: str
     ns: float
@@ -96,7 +96,7 @@ def summarise(reports: Sequence[dict[str, Any]]) -> tuple[Results, dict[str, int
 
 
 def is_settled(reports: Sequence[dict[str, Any]]) -> bool:
-    """Whether the last two passes found nothing much faster: no step has met only busy moments."""
+    """Whether no step got much faster in the last two passes."""
     if len(reports) < 4:
         return False
     before, now = summarise(reports[:-2])[0].ns, summarise(reports)[0].ns
@@ -104,27 +104,27 @@ def is_settled(reports: Sequence[dict[str, Any]]) -> bool:
 
 
 def last_of(machine: str, lines: Iterable[str]) -> Results | None:
-    """The newest kept results of such a machine: others say nothing about this one."""
+    """The newest saved results from the same kind of machine."""
     kept = [Results(**json.loads(line)) for line in lines]
     return next((each for each in reversed(kept) if each.machine == machine), None)
 
 
-def compare(now: Results, budgets: dict[str, int], last: Results | None) -> list[Row]:
+def compare(now: Results, budgets: dict[str, int], last: Results | None) -> list[StepResult]:
     rows = []
     for step, budget in budgets.items():
         took, before = now.ns[step], last.ns.get(step) if last else None
         change = None
         if last and before:
             change = took / now.ns[LOOP] / (before / last.ns[LOOP]) - 1
-        rows.append(Row(step, took, budget, before, change))
+        rows.append(StepResult(step, took, budget, before, change))
     return rows
 
 
-def measure(kept: Sequence[str]) -> tuple[Results, Results | None, list[Row]]:
-    """The results of now, the last ones, and both side by side."""
+def measure(kept: Sequence[str]) -> tuple[Results, Results | None, list[StepResult]]:
+    """The current results, the last saved ones, and their comparison."""
     reports: list[dict[str, Any]] = []
     while True:
-        # Others may need the machine in a rhythm of their own.
+        # Alternate the order, so that periodic load does not always hit the same steps.
         reports.append(run_steps(backwards=len(reports) % 2 == 1))
         now, budgets = summarise(reports)
         last = last_of(now.machine, kept)
@@ -134,7 +134,7 @@ def measure(kept: Sequence[str]) -> tuple[Results, Results | None, list[Row]]:
             return now, last, rows
 
 
-def table(rows: Sequence[Row]) -> str:
+def table(rows: Sequence[StepResult]) -> str:
     width = max(len(row.step) for row in rows)
     lines = [f"{'step':{width}} {'ns now':>12} {'budget':>12} {'ns last':>12} {'change':>7}"]
     for row in rows:
@@ -146,7 +146,7 @@ def table(rows: Sequence[Row]) -> str:
 
 
 def about(now: Results, last: Results | None) -> str:
-    """What the figures can be compared with."""
+    """Describe the calibration and the results used for comparison."""
     loop = f"A turn of a fixed loop takes {now.ns[LOOP]:.0f} ns"
     if last is None:
         return f"{loop}. No results of such a machine ({now.machine}) were kept."
@@ -159,14 +159,14 @@ def about(now: Results, last: Results | None) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--keep", action="store_true", help=f"append to {KEPT.relative_to(ROOT)}")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows there as well")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the rows to FILE")
     options = parser.parse_args()
     now, last, rows = measure(KEPT.read_text().splitlines() if KEPT.exists() else [])
     print(table(rows))
     print(about(now, last))
     load, processors = os.getloadavg()[0], os.cpu_count() or 1
     if load > processors:
-        print(f"Others use the machine (load {load:.1f} of {processors}): marks may be theirs.")
+        print(f"The machine is busy (load {load:.1f} of {processors}), which may cause the marks.")
     if options.json:
         options.json.write_text("".join(json.dumps(row._asdict()) + "\n" for row in rows))
     if options.keep:

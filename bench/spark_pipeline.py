@@ -19,17 +19,19 @@ import shlex
 import tempfile
 import time
 import timeit
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from raftq.bench.brokers.kafka import Kafka
-from raftq.bench.recorded import local_cluster
+from raftq.bench.brokers.ours import Raftq
+from raftq.bench.brokers.processes import memory_of
+from raftq.bench.clusters import blocking_cluster
 from raftq.bench.warm_up import warm_up
-from raftq.client.blocking.bridge import loop_thread
 from raftq.client.partitions import Columns, PartitionClient
+from raftq.env import loop
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.replay import replay
@@ -38,14 +40,14 @@ from raftq.spark.source import register
 from raftq.tasks import together
 
 PARTITIONS = 2
-LIST = 5_000
-BODIES = [os.urandom(100) for _ in range(LIST)]
+BATCH = 5_000
+BODIES = [os.urandom(100) for _ in range(BATCH)]
 
 
-async def publish(name: str, lists: int, single: bool, client: PartitionClient) -> float:
+async def publish(name: str, batches: int, single: bool, client: PartitionClient) -> float:
     """Fill a new queue; returns the seconds that took."""
     await client.create_queue(name, partitions=PARTITIONS, retain="log")
-    queue, work = await client.queue_info(name), iter(range(lists))
+    queue, work = await client.queue_info(name), iter(range(batches))
 
     async def sender(number: int) -> None:
         writer = await client.writer(queue, number % PARTITIONS, None)
@@ -75,46 +77,32 @@ def peak_megabytes(word: str, parent: int) -> int:
     """Of the largest descendant of `parent` whose command line contains `word`."""
     peaks = [0]
     for children in Path(f"/proc/{parent}/task").glob("*/children"):
-        with suppress(OSError, IndexError):  # It has ended.
+        with suppress(OSError, KeyError):  # It has ended.
             for child in map(int, children.read_text().split()):
                 peaks.append(peak_megabytes(word, child))
                 if word in Path(f"/proc/{child}/cmdline").read_text():
-                    status = Path(f"/proc/{child}/status").read_text()
-                    peaks.append(int(status.split("VmHWM:")[1].split()[0]) // 1000)
+                    peaks.append(memory_of(child)[1] // 10**6)
     return max(peaks)
 
 
-@contextmanager
-def kafka_brokers(directory: Path) -> Iterator[str]:
-    kafka = Kafka()
-    kafka.settings["num.partitions"] = str(PARTITIONS)
-    with loop_thread() as thread:
-        try:
-            thread.run(kafka.start(directory))
-            thread.run(warm_up(kafka))
-            yield kafka.servers
-        finally:
-            thread.run(kafka.stop())
-
-
-def measure(spark: Any, lists: int, *, single: bool, with_kafka: bool) -> dict[str, Any]:
-    messages = lists * LIST
-    with tempfile.TemporaryDirectory() as data, local_cluster(3, Path(data, "nodes")) as nodes:
-        direct = Connection(nodes.url).call(partial(publish, "source", lists, single))
+def measure(spark: Any, batches: int, *, single: bool, with_kafka: bool) -> dict[str, Any]:
+    messages = batches * BATCH
+    with tempfile.TemporaryDirectory() as data, blocking_cluster(Raftq()) as broker:
+        direct = Connection(broker.url).call(partial(publish, "source", batches, single))
 
         def ours() -> Any:
-            return spark.read.format("raftq").options(servers=nodes.url, queue="source")
+            return spark.read.format("raftq").options(servers=broker.url, queue="source")
 
         row: dict[str, Any] = {"messages": messages, "single": single}
         row["read_seconds"] = timed(lambda: scan(ours(), "body", messages), 3)
         narrow = ours().schema("body binary")
         row["read_body_seconds"] = timed(lambda: scan(narrow, "body", messages), 2)
         history = Path(data, "history")
-        export(nodes.url, Path(data, "warm-up"), spark=spark)
-        row["export_seconds"] = timed(lambda: export(nodes.url, history, spark=spark))
-        for kind, source in (("files", nodes.data), ("export", history)):
+        export(broker.url, Path(data, "warm-up"), spark=spark)
+        row["export_seconds"] = timed(lambda: export(broker.url, history, spark=spark))
+        for kind, source in (("files", broker.nodes.data), ("export", history)):
             report = replay(
-                source, nodes.url, speed="max", queues=["source"], prefix=kind, spark=spark
+                source, broker.url, speed="max", queues=["source"], prefix=kind, spark=spark
             )
             assert (report.verified, report.messages) == (True, messages)
             row[f"replay_{kind}_seconds"] = report.seconds
@@ -123,8 +111,10 @@ def measure(spark: Any, lists: int, *, single: bool, with_kafka: bool) -> dict[s
         row["worker_megabytes"] = peak_megabytes("pyspark.daemon", os.getpid())
         row["jvm_megabytes"] = peak_megabytes("SparkSubmit", os.getpid())
         if with_kafka:
-            with kafka_brokers(Path(data)) as servers:
-                options = {"kafka.bootstrap.servers": servers, "kafka.batch.size": "262144"}
+            Kafka.settings["num.partitions"] = str(PARTITIONS)
+            with blocking_cluster(Kafka()) as kafka:
+                loop.run(warm_up(kafka))
+                options = {"kafka.bootstrap.servers": kafka.servers, "kafka.batch.size": "262144"}
                 rows = ours().load().selectExpr("body as value", "int(partition) as partition")
                 rows.write.save(format="kafka", topic="source", **options)
                 theirs = spark.read.format("kafka").options(subscribe="source", **options)
@@ -144,14 +134,16 @@ def main() -> None:
     arguments = parser.parse_args()
     jars = arguments.kafka_jars
     if jars and Kafka.missing():
-        parser.error(f"Kafka is not installed; run: {shlex.join(Kafka.fetching())}")
+        parser.error(f"Kafka is not installed; run: {shlex.join(Kafka.install_command())}")
     settings = {"spark.driver.extraClassPath": f"{jars.resolve()}/*"} if jars else {}
     for single in (False, True):
-        lists = max(arguments.messages // LIST // (10 if single else 1), 1)
+        batches = max(arguments.messages // BATCH // (10 if single else 1), 1)
         with session(app_name="raftq benchmark", master="local[2]", settings=settings) as spark:
             register(spark)
-            small = measure(spark, lists, single=single, with_kafka=False)
-            large = measure(spark, 10 * lists, single=single, with_kafka=bool(jars) and not single)
+            small = measure(spark, batches, single=single, with_kafka=False)
+            large = measure(
+                spark, 10 * batches, single=single, with_kafka=bool(jars) and not single
+            )
         names = [name for name in small if name.endswith(("seconds", "megabytes")) and small[name]]
         growth = {name: round(large[name] / small[name], 2) for name in names}
         print(json.dumps({"single": single, "growth": growth}), flush=True)

@@ -31,8 +31,8 @@ KEYS: list[bytes | None] = [b"key-%d" % number for number in range(MANY)]
 AT_ONCE = 100
 
 
-class Answering:
-    """Stands for a connection: answers every publish at once."""
+class AckingConnection:
+    """A fake connection that acknowledges every publish at once."""
 
     is_open = True
 
@@ -54,7 +54,7 @@ def producer(partitions: int) -> Producer:
     """A producer whose batches are answered as soon as they are sent."""
     client = AsyncClient("raftq://nowhere")
     router = client._router  # noqa: SLF001 - the network is left out here.
-    connection = Answering()
+    connection = AckingConnection()
     router.open_to = lambda _: connection  # type: ignore[method-assign,assignment,return-value]
     info = QueueInfo("q", QUEUE, (GroupId(1),) * partitions, {}, partitions)
     router._queues["q"] = info  # noqa: SLF001 - as above.

@@ -1,8 +1,8 @@
 """What compression costs for each batch of 64 KiB, and what it gains.
 
 Messages are JSON events of 1 KiB with ids, times and some sentences of the project's own documents. Real
-messages may do better or worse: measure yours. `python bench/micro/bench_compression.py` prints what
-is left of the bytes.
+messages may do better or worse: measure yours. `python bench/micro/bench_compression.py` prints the
+compression ratios.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A fixed loop that no change to raftq touches: how fast the machine is at the moment."""
+"""A calibration loop without raftq's code, which measures the machine's current speed."""
 
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
@@ -7,7 +7,7 @@ TURNS = 100
 
 
 def turn_around() -> int:
-    """Some of what an interpreter does all day: calls, look-ups, small objects, bytes."""
+    """Typical interpreter work: calls, look-ups, small objects, bytes."""
     table: dict[int, bytes] = {}
     for number in range(TURNS):
         table[number % 100] = number.to_bytes(8, "little") + table.get(number % 7, b"")[:8]

@@ -12,7 +12,7 @@ from raftq.placement import Candidate, Ring, choose_nodes, partition_for
 KEYS = 1_000
 REPEATED = [f"customer-{number}".encode() for number in range(KEYS)]
 NEW = cycle([f"visitor-{number}".encode() for number in range(20 * KEYS)])
-"""They come again when the partitioner has forgotten them."""
+"""Each repeats only after the partitioner's cache has dropped it."""
 RING = Ring([GroupId(number) for number in range(1, 4)])
 LOAD = {GroupId(number): 100 for number in range(1, 4)}
 NODES = [Candidate(f"n{number}", f"r{number % 3}", number) for number in range(9)]

@@ -1,4 +1,4 @@
-"""What the queue machine costs: admission and application of one command.
+"""What the queue state machine costs: admission and application of one command.
 
 `python bench/micro/bench_queue.py` prints the bytes that a range in flight takes, in memory and in a
 snapshot.
@@ -26,8 +26,8 @@ STEPS = 30
 """Steps in a round: long enough to be measured, short enough for the producer's window."""
 
 
-class Group:
-    """A machine with one partition, a session and a producer."""
+class QueueGroup:
+    """A state machine with one partition, a session and a producer."""
 
     def __init__(self, *, backlog: int = 0) -> None:
         self.machine = QueueMachine()
@@ -72,7 +72,7 @@ class Group:
         return commands.encode_deliver([commands.Taker(*by, QUEUE, "default", messages)])
 
     def receive(self, messages: int) -> list[commands.Item]:
-        """What an ack names of what was received."""
+        """The ranges with which to acknowledge a delivery."""
         reply = self.apply(self.deliver_header(messages)).reply
         assert isinstance(reply, Delivered)
         delivery = reply.results[0].deliveries[0]
@@ -82,13 +82,13 @@ class Group:
         ]
 
     def ack_header(self, items: list[commands.Item]) -> bytes:
-        """To be applied before anything with a higher number: that says the reply is not wanted any more."""
+        """Apply it before any higher request number, which would discard its reply."""
         self.number += 1
         return commands.encode_ack(self.session, 0, self.number, self.number, items)
 
 
 def admit_rounds(
-    group: Group, count: int
+    group: QueueGroup, count: int
 ) -> Callable[[], tuple[tuple[list[bytes]], dict[str, object]]]:
     def setup() -> tuple[tuple[list[bytes]], dict[str, object]]:
         group.admission = group.machine.admission()
@@ -100,7 +100,7 @@ def admit_rounds(
 
 @pytest.mark.parametrize("count", [1, MESSAGES], ids=["one message", "many messages"])
 def test_admit_a_publish(benchmark: BenchmarkFixture, count: int) -> None:
-    group = Group()
+    group = QueueGroup()
 
     def run(bodies: list[bytes]) -> None:
         for body in bodies:
@@ -112,7 +112,7 @@ def test_admit_a_publish(benchmark: BenchmarkFixture, count: int) -> None:
 
 @pytest.mark.parametrize("count", [1, MESSAGES], ids=["one message", "many messages"])
 def test_apply_a_publish(benchmark: BenchmarkFixture, count: int) -> None:
-    group = Group()
+    group = QueueGroup()
 
     def setup() -> tuple[tuple[list[tuple[bytes, bytes]]], dict[str, object]]:
         bodies = [group.batch(count) for _ in range(STEPS)]
@@ -128,7 +128,7 @@ def test_apply_a_publish(benchmark: BenchmarkFixture, count: int) -> None:
 
 
 def test_deliver_one_range(benchmark: BenchmarkFixture) -> None:
-    group = Group(backlog=300)
+    group = QueueGroup(backlog=300)
 
     def setup() -> tuple[tuple[list[bytes]], dict[str, object]]:
         return ([group.deliver_header(10) for _ in range(STEPS)],), {}
@@ -142,7 +142,7 @@ def test_deliver_one_range(benchmark: BenchmarkFixture) -> None:
 
 
 def test_ack_one_range(benchmark: BenchmarkFixture) -> None:
-    group = Group(backlog=300)
+    group = QueueGroup(backlog=300)
 
     def setup() -> tuple[tuple[list[bytes]], dict[str, object]]:
         received = [group.receive(10) for _ in range(STEPS)]
@@ -158,7 +158,7 @@ def test_ack_one_range(benchmark: BenchmarkFixture) -> None:
 
 def test_ack_a_thousand_ranges_out_of_order(benchmark: BenchmarkFixture) -> None:
     """The ranges are of one delivery of two thousand messages."""
-    group = Group(backlog=400)
+    group = QueueGroup(backlog=400)
     ranges = 1_000
 
     def setup() -> tuple[tuple[bytes], dict[str, object]]:
@@ -177,7 +177,7 @@ def test_ack_a_thousand_ranges_out_of_order(benchmark: BenchmarkFixture) -> None
 
 
 def test_digest_of_a_thousand_partitions_of_which_ten_changed(benchmark: BenchmarkFixture) -> None:
-    group = Group()
+    group = QueueGroup()
     config = QueueConfig(partitions=1_000)
     for number in range(1, 1_000):
         group.apply(commands.encode_configure(QUEUE, Partition(number), 2, config))
@@ -194,7 +194,7 @@ def test_digest_of_a_thousand_partitions_of_which_ten_changed(benchmark: Benchma
 
 def measure_memory(deliveries: int = 10_000) -> tuple[int, int]:
     """Bytes that a range in flight takes in memory, and in a snapshot."""
-    group = Group(backlog=deliveries * 10 // MESSAGES + 1)
+    group = QueueGroup(backlog=deliveries * 10 // MESSAGES + 1)
     headers = [group.deliver_header(10) for _ in range(deliveries)]
     snapshot = sum(map(len, group.machine.snapshot()))
     tracemalloc.start()

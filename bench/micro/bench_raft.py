@@ -18,7 +18,7 @@ LEADER, FIRST, SECOND = ReplicaId(1), ReplicaId(2), ReplicaId(3)
 MEMBERSHIP = Membership((LEADER, FIRST, SECOND))
 WALL = Micros(1_700_000_000_000_000)
 TIMES = 20
-"""How often a call does its step: long enough to be measured, short enough to be left alone."""
+"""Repetitions per call: enough to be timed, and few enough not to be preempted."""
 
 
 class EmptyLog:
@@ -171,7 +171,7 @@ def heartbeats() -> Callable[[], None]:
 
 
 def hear_heartbeats() -> Callable[[], None]:
-    """A heartbeat, heard by a follower."""
+    """A follower receives a heartbeat."""
     source = leader()
     core = make(FIRST)
     for message in _first_append(source):

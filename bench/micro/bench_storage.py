@@ -14,6 +14,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq import batch
+from raftq.bench.results import percentile
 from raftq.env import Buffer
 from raftq.env.clock import RealClock
 from raftq.env.disk import RealDisk
@@ -30,7 +31,7 @@ QUEUE, PARTITION = QueueId(1), Partition(0)
 
 
 class NullFile:
-    """A file that takes everything and keeps nothing: what is left is our own cost."""
+    """Discards all writes, so that only raftq's own cost is measured."""
 
     path = "null"
 
@@ -54,7 +55,7 @@ class NullFile:
 
 
 class Writes:
-    """An endless row of writes, each with one entry of `commands` batches of about `size` bytes."""
+    """An endless sequence of writes, each with one entry of `commands` batches of about `size` bytes."""
 
     def __init__(self, size: int, commands: int = 1) -> None:
         messages = max(1, size // 104)
@@ -161,13 +162,8 @@ class Frozen:
 # --- Figures on a real disk ----------------------------------------------------------------------
 
 
-def percentile(values: list[float], share: float) -> float:
-    return sorted(values)[int(share * (len(values) - 1))]
-
-
 async def saturate(disk: RealDisk, *, size: int, total: int) -> GroupLog:
     """Units one after the other, up to 4 MiB unsynced: bytes a second and CPU of a write."""
-    loop = asyncio.get_running_loop()
     log = create(disk, f"saturated-{size}")
     room = asyncio.Event()
     log.on_persisted = lambda _: room.set()
@@ -195,7 +191,6 @@ async def saturate(disk: RealDisk, *, size: int, total: int) -> GroupLog:
         f"{percentile(costs, 0.99) * 1e6:.0f} us, max {max(costs) * 1e3:.1f} ms; "
         f"CPU {cpu / len(costs) * 1e6:.0f} us a unit; making an entry {making / len(costs) * 1e6:.0f} us"
     )
-    del loop
     return log
 
 

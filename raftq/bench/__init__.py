@@ -1,18 +1,20 @@
-"""The benchmark harness behind `raftq bench` and `raftq bench compare`.
+"""The benchmark harness behind `raftq bench` and the scripts in a checkout's bench/ folder.
 
-workloads, results         the workloads of `raftq bench`, and their result rows
-brokers/                   a driver for each broker in a comparison
-cases, latency, failover   the workloads of a comparison, the same for every broker
-jobs, backlogs, neighbours more of those: waiting workers, large and failed backlogs, a flooded neighbour
-moves                      a large partition that moves to another group under load
-backups                    a backup under a steady sender, and its restore
-fairness                   fair queues, and a delivery rate through a failover
-child                      runs a client in another process
-features, recorded         those workloads on raftq alone; a recorded log as a workload
-warm_up                    waits for a JVM broker's JIT compiler
-metering, disk             CPU and memory of the nodes; the disk's own throughput
-rounds                     runs the brokers in turn, each on fresh data
-histogram, summary, plots  statistics and charts over several rounds
-extra                      loads the optional packages of the `bench` extra
-processes                  an alias of `raftq.launcher.processes`
+A case is a named workload. It runs on a cluster from `clusters`, through a driver, and gives one row.
+
+    clusters                    starts and stops a broker's nodes
+    brokers/                    a driver for each broker
+    cases                       the cases that any broker can run
+    workloads, latency, jobs,   their workloads
+    backlogs, neighbours, failover
+    rounds                      runs them on several brokers in turn (`raftq bench compare`)
+    shared, features            runs them on raftq alone: on one cluster, or each on a new one
+    moves, backups, standby,    cases for features that only raftq has
+    fairness, recorded
+    results, metering, disk     a row: client figures, node costs, and the disk's own throughput
+    summary, histogram, plots   statistics and charts over several rounds
+    warm_up                     waits for a JVM broker's JIT compiler
+    child, tasks                run clients in another process, or concurrently
+    extra                       imports the optional packages of the `bench` extra
+    processes                   an alias of `raftq.launcher.processes`
 """

@@ -4,7 +4,6 @@ The commands run as users run them, each in a process of its own, so their times
 """
 
 import asyncio
-import math
 import os
 import subprocess
 import sys
@@ -12,22 +11,16 @@ import tempfile
 import time
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftq.bench.brokers.job_queue import WAIT_SECONDS
 from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import costs_of
+from raftq.bench.brokers.processes import ExtraMemory, costs_of, memory_of
 from raftq.bench.child import Parent, child
-from raftq.bench.metering import Row
-from raftq.bench.moves import ExtraMemory, fill, memory_of
+from raftq.bench.clusters import cluster
+from raftq.bench.results import Row, errors_row, percentile
+from raftq.bench.tasks import create_filled
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.limits import MIB
-
-TARGET_MEGABYTES_PER_SECOND: Final = 100
-TARGET_MEGABYTES: Final = 200
-TARGET_P99_RATIO: Final = 2
 
 _SAVED: Final = "saved"
 _RESTORED: Final = "restored"
@@ -36,7 +29,7 @@ _SENDS_PER_SECOND: Final = 500
 _LIVE_BYTES: Final = 100
 _SETTLING_SECONDS: Final = 2.0
 _BASELINE_SECONDS: Final = 4.0
-_LOOK_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 
 
 class _Sends(NamedTuple):
@@ -47,10 +40,10 @@ class _Sends(NamedTuple):
 
     def p99_ms(self, begin: float, end: float) -> float:
         """Of the sends that began in that time. Raises: RaftqError if there are none."""
-        seconds = sorted(each for began, each in self.timings if begin <= began < end)
+        seconds = [each for began, each in self.timings if begin <= began < end]
         if not seconds:
             raise RaftqError(f"no send succeeded in {end - begin:.1f} s")
-        return round(seconds[math.ceil(len(seconds) * 0.99) - 1] * 1_000, 2)
+        return round(percentile(seconds, 0.99) * 1_000, 2)
 
 
 async def _send_steadily(url: str, parent: Parent) -> _Sends:
@@ -77,7 +70,7 @@ async def _send_steadily(url: str, parent: Parent) -> _Sends:
     return sends
 
 
-class _Run(NamedTuple):
+class _CommandCosts(NamedTuple):
     """One command, and what it cost the nodes."""
 
     begin: float
@@ -99,7 +92,7 @@ class _Run(NamedTuple):
         }
 
 
-async def _command(nodes: list[int], *arguments: str) -> _Run:
+async def _command(nodes: list[int], *arguments: str) -> _CommandCosts:
     """Run `raftq backup`. Raises: RaftqError if it fails."""
     variables = {
         name: value
@@ -124,7 +117,7 @@ async def _command(nodes: list[int], *arguments: str) -> _Run:
                 with suppress(KeyError):  # It has just ended.
                     peak = max(peak, memory_of(process.pid)[1])
                 memory.sample()
-                await asyncio.sleep(_LOOK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
         finally:
             process.kill()
         end = time.monotonic()
@@ -134,7 +127,7 @@ async def _command(nodes: list[int], *arguments: str) -> _Run:
                 f"`raftq backup {arguments[0]}` failed: {output.read()[-500:].strip()}"
             )
     node_seconds = costs_of(nodes).cpu_seconds - before.cpu_seconds
-    return _Run(begin, end, _children_seconds() - spent, peak, node_seconds, memory.bytes)
+    return _CommandCosts(begin, end, _children_seconds() - spent, peak, node_seconds, memory.bytes)
 
 
 def _children_seconds() -> float:
@@ -146,13 +139,11 @@ def _children_seconds() -> float:
 async def _measure(
     broker: Raftq, store: str, messages: int, message_bytes: int, partitions: int
 ) -> Row:
-    url, size = broker.nodes.url, messages * message_bytes
-    async with AsyncClient(url, timeout=WAIT_SECONDS) as client:
+    url, size = broker.url, messages * message_bytes
+    async with broker.setup_client() as client:
         # The sender has a partition in every group, and so shares each leader with the backup.
         await client.create_queue(_LIVE, partitions=len((await client.status())["groups"]) - 1)
-        largest = max(message_bytes, MIB)
-        await client.create_queue(_SAVED, partitions=partitions, max_message_bytes=largest)
-        await fill(client, _SAVED, messages, message_bytes)
+        await create_filled(client, _SAVED, messages, message_bytes, partitions=partitions)
     await broker.until_balanced()
     await asyncio.to_thread(os.sync)
     command = partial(_command, broker.process_ids())
@@ -162,14 +153,13 @@ async def _measure(
         sends = await sender.result()
     again = await command("create", store, "--url", url)
     restore = await command("restore", store, "--to", url, "--queue", _SAVED, "--as", _RESTORED)
-    async with AsyncClient(url, timeout=WAIT_SECONDS) as client:
+    async with broker.setup_client() as client:
         restored = (await client.describe_queue(_RESTORED)).depth
     if restored != messages:
         raise RaftqError(f"{restored:,} of {messages:,} messages were restored")
     quiet = sends.p99_ms(backup.begin - _BASELINE_SECONDS, backup.begin)
     busy = sends.p99_ms(backup.begin, backup.end)
     return {
-        "case": "backup",
         "bytes": size,
         "message_bytes": message_bytes,
         "partitions": partitions,
@@ -179,18 +169,13 @@ async def _measure(
         "p99_ms": quiet,
         "p99_during_backup_ms": busy,
         "p99_ratio": round(busy / quiet, 2),
-        "client_errors": len(sends.errors),
-        "first_error": sends.errors[0] if sends.errors else None,
+        **errors_row(sends.errors),
     }
 
 
 async def measure(size: int, message_bytes: int, partitions: int) -> Row:
     """Fill a queue on three fresh nodes with `size` bytes of messages, back it up, and restore it."""
-    broker, messages = Raftq(), max(size // message_bytes, 1)
-    with tempfile.TemporaryDirectory(prefix="raftq-bench-") as directory:
-        try:
-            await broker.start(Path(directory, "data"))
-            store = str(Path(directory, "backups"))
+    messages = max(size // message_bytes, 1)
+    with tempfile.TemporaryDirectory(prefix="raftq-backups-") as store:
+        async with cluster(Raftq()) as broker:
             return await _measure(broker, store, messages, message_bytes, partitions)
-        finally:
-            await broker.stop()

@@ -43,13 +43,10 @@ class Parent:
         gc.freeze()  # A full collection over hundreds of clients would show up as latency.
         self._pipe.send(None)
 
-    async def run_until_stopped(self, tasks: list[asyncio.Task[None]]) -> None:
+    async def wait_until_stopped(self, tasks: list[asyncio.Task[None]]) -> None:
         """Raises: the error of a task that ends first."""
         waited: list[asyncio.Future[None]] = [self.stopped, *tasks]
         done, _ = await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
         for each in done:
             each.result()
 

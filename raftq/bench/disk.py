@@ -1,7 +1,7 @@
-"""What the disk takes: the limit of every broker that syncs each message on three nodes.
+"""The disk's throughput, which limits every broker that syncs each message on three nodes.
 
-Three files grow at once, as the logs of three nodes do, and are synced every 2 MiB. A file that is written over can
-be twice as fast, but a log is never that.
+Three files grow at once, as the logs of three nodes do, and are synced every 2 MiB. Overwriting a
+file can be twice as fast, but logs append.
 """
 
 import os
@@ -20,10 +20,7 @@ _SYNC_BYTES: Final = 2 * MIB
 
 
 def synced_per_second(seconds: float) -> float:
-    """Bytes a second of all three files together, below the directory of temporary files. Blocks.
-
-    Raises: OSError.
-    """
+    """Bytes per second of all three files, in the temporary directory. Blocks. Raises: OSError."""
     with (
         tempfile.TemporaryDirectory(prefix="raftq-disk-") as directory,
         ThreadPoolExecutor(NODES) as pool,
@@ -35,7 +32,7 @@ def synced_per_second(seconds: float) -> float:
 
 
 def _grow(path: Path, end: float) -> int:
-    """Bytes that are durable when the time is over."""
+    """Append and sync until `end`; returns the bytes written."""
     step = os.urandom(_STEP_BYTES)
     written = 0
     with path.open("wb", buffering=0) as file:

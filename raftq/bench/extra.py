@@ -1,4 +1,4 @@
-"""The packages of the extra `bench`: imported when they are needed, by their names."""
+"""Imports the optional packages of the extra `bench` on first use."""
 
 from importlib import import_module
 from typing import Any
@@ -7,10 +7,7 @@ from raftq.errors import NotInstalled
 
 
 def library(module: str) -> Any:
-    """A module that only measuring needs.
-
-    Raises: NotInstalled, with the command that installs it.
-    """
+    """Raises: NotInstalled, with the command that installs it."""
     try:
         return import_module(module)
     except ImportError as error:

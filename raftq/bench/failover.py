@@ -1,14 +1,12 @@
-"""The node that leads the queue is killed: how long nothing is acknowledged, and whether anything is lost.
+"""Kills the queue's leader, and measures the pause in acknowledgements and any loss.
 
-Rules
-
-1. Each publisher has one message on its way, with a number of its own. When it is not acknowledged, nobody
-   knows what became of it: it is not repeated, and not counted as lost.
-2. A publisher that is not answered connects anew, to whichever node leads then, as often as it takes.
-3. Afterwards the queue is read to its end: whatever was acknowledged has to be there.
+1. Each publisher has one numbered message in flight. An unacknowledged message has an unknown
+   outcome: it is not retried, and not counted as lost.
+2. A publisher that gets no response reconnects to the current leader, as often as it takes.
+3. Afterwards the queue is drained. Every acknowledged message must be in it.
 4. `longest_gap_ms` is the longest pause from the kill until every publisher is served again. `other_gap_ms` is the
    longest before or after that: if it is similar, a stalled disk or processor has distorted the result.
-5. `Peer.kill_leader` must not block the loop while the process exits, which takes about 50 ms. Responses that are
+5. `Driver.kill_leader` must not block the loop while the process exits, which takes about 50 ms. Responses that are
    read only afterwards would split the pause in two.
 """
 
@@ -20,124 +18,117 @@ from itertools import pairwise
 from typing import Final
 
 from raftq.bench.brokers import load
-from raftq.bench.brokers.peer import Consumer, NotMeasured, Peer, Publisher, Work
-from raftq.bench.metering import Found
-from raftq.bench.workloads import Measured, cpu_seconds
+from raftq.bench.brokers.driver import ConsumerLink, Driver, NotMeasured, PublisherLink, Work
+from raftq.bench.metering import CaseResult
+from raftq.bench.results import Stopwatch
+from raftq.bench.tasks import background
 from raftq.errors import RaftqError
 
-_PATIENCE_SECONDS: Final = 0.5
-"""A publisher that has waited so long for its acknowledgement connects anew."""
+_ACK_TIMEOUT_SECONDS: Final = 0.5
+"""A publisher that waits this long for an acknowledgement reconnects."""
 _PAUSE_SECONDS: Final = 0.005
 """Between attempts to connect."""
-_AGAIN_SECONDS: Final = 60.0
-"""By then the queue has to be served again."""
+_RECOVERY_SECONDS: Final = 60.0
+"""The longest wait for the queue to be served again."""
 _QUIET_SECONDS: Final = 10.0
-"""A queue that gives nothing for so long is at its end."""
+"""A queue that delivers nothing for this long is empty."""
 _NUMBER: Final = struct.Struct(">IQ")
 
 
-async def failover(peer: Peer, work: Work, seconds: float) -> Found:
-    """Kill the leader under load, and count what was acknowledged and is not there."""
-    await peer.prepare()
-    publishers = [_Publisher(peer, number, work) for number in range(work.connections)]
-    tasks = [asyncio.create_task(each.run()) for each in publishers]
-    cpu, begin = cpu_seconds(), time.perf_counter()
-    try:
-        await _until_served(publishers, begin, "before the kill")
+async def failover(broker: Driver, work: Work, seconds: float) -> CaseResult:
+    """Kill the leader under load, and count the acknowledged messages that are missing."""
+    await broker.prepare()
+    publishers = [_RetryingPublisher(broker, number, work) for number in range(work.connections)]
+    watch = Stopwatch()
+    async with background(*(each.run() for each in publishers)):
+        await _until_served(publishers, watch.begin, "before the kill")
         await asyncio.sleep(seconds / 2)
         killing = time.perf_counter()
-        await peer.kill_leader()
+        await broker.kill_leader()
         killed = time.perf_counter()
         await _until_served(publishers, killed, "after the kill")
         served = time.perf_counter()
         await asyncio.sleep(seconds / 2)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    spent, cpu = time.perf_counter() - begin, cpu_seconds() - cpu
-    heard = sorted(moment for each in publishers for moment in each.heard)
+    timed = watch.measured(0, 0)
+    times = sorted(at for each in publishers for at in each.ack_times)
     acknowledged = {body for each in publishers for body in each.acknowledged}
-    count = len(acknowledged)
-    lost = await _missing(peer, acknowledged)
-    return Found(
-        Measured(count, count * work.message_bytes, spent, cpu),
-        facts=gaps(heard, killing, served) | {"lost": lost},
-    )
+    measured = timed._replace(messages=len(acknowledged), bytes=sum(map(len, acknowledged)))
+    lost = await _missing(broker, acknowledged)
+    return CaseResult(measured).adding(**gaps(times, killing, served), lost=lost)
 
 
-def gaps(heard: list[float], begin: float, end: float) -> dict[str, float]:
+def gaps(times: list[float], begin: float, end: float) -> dict[str, float]:
     """The longest pause between the ascending times that overlaps [begin, end], and the longest other one."""
     longest = {"longest_gap_ms": 0.0, "other_gap_ms": 0.0}
-    for earlier, later in pairwise(heard):
+    for earlier, later in pairwise(times):
         name = "longest_gap_ms" if later > begin and earlier < end else "other_gap_ms"
         longest[name] = max(longest[name], round((later - earlier) * 1_000, 1))
     return longest
 
 
-async def _until_served(publishers: "list[_Publisher]", since: float, when: str) -> None:
+async def _until_served(publishers: "list[_RetryingPublisher]", since: float, when: str) -> None:
     """Wait until each publisher has an acknowledgement for a message that it sent since then."""
-    while min(each.last_asked for each in publishers) < since:
-        if time.perf_counter() > since + _AGAIN_SECONDS:
-            raise NotMeasured(f"it did not serve the queue within {_AGAIN_SECONDS:g} s {when}")
+    while min(each.last_sent_at for each in publishers) < since:
+        if time.perf_counter() > since + _RECOVERY_SECONDS:
+            raise NotMeasured(f"it did not serve the queue within {_RECOVERY_SECONDS:g} s {when}")
         await asyncio.sleep(_PAUSE_SECONDS)
 
 
-class _Publisher:
-    """Publishes one message after the other, whatever happens."""
+class _RetryingPublisher:
+    """Publishes one message at a time, and reconnects after any failure."""
 
-    def __init__(self, peer: Peer, number: int, work: Work) -> None:
-        self._peer = peer
+    def __init__(self, broker: Driver, number: int, work: Work) -> None:
+        self.broker = broker
         self._number = number
         self._message_bytes = work.message_bytes
         self._count = 0
-        self.last_asked = 0.0
-        """When the last message was sent that has been acknowledged."""
-        self.heard: list[float] = []
+        self.last_sent_at = 0.0
+        """The send time of the last acknowledged message."""
+        self.ack_times: list[float] = []
         self.acknowledged: list[bytes] = []
 
     async def run(self) -> None:
         """Until it is cancelled."""
         while True:
             try:
-                async with asyncio.timeout(_PATIENCE_SECONDS):
-                    publisher = await self._peer.connect(self._message_bytes)
+                async with asyncio.timeout(_ACK_TIMEOUT_SECONDS):
+                    publisher = await self.broker.connect(self._message_bytes)
             except (OSError, RaftqError):
                 await asyncio.sleep(_PAUSE_SECONDS)
                 continue
             try:
                 await self._publish(publisher)
             except (OSError, RaftqError):
-                pass  # What became of the last message is not known. The next one goes another way.
+                pass  # The outcome of the last message is unknown.
             finally:
                 await publisher.close()
 
-    async def _publish(self, publisher: Publisher) -> None:
+    async def _publish(self, publisher: PublisherLink) -> None:
         """Raises: ConnectionFailed, TimeoutError."""
-        answered = asyncio.Event()
-        publisher.acknowledged = lambda _count: answered.set()
-        publisher.ended.add_done_callback(lambda _ended: answered.set())
+        responded = asyncio.Event()
+        publisher.acknowledged = lambda _count: responded.set()
+        publisher.ended.add_done_callback(lambda _ended: responded.set())
         while True:
             self._count += 1
             body = _NUMBER.pack(self._number, self._count).ljust(self._message_bytes, b"x")
-            answered.clear()
-            asked = time.perf_counter()
+            responded.clear()
+            sent_at = time.perf_counter()
             publisher.send([body])
-            async with asyncio.timeout(_PATIENCE_SECONDS):
-                await answered.wait()
+            async with asyncio.timeout(_ACK_TIMEOUT_SECONDS):
+                await responded.wait()
             if publisher.ended.done():
                 publisher.ended.result()
-            self.last_asked = asked
-            self.heard.append(time.perf_counter())
+            self.last_sent_at = sent_at
+            self.ack_times.append(time.perf_counter())
             self.acknowledged.append(body)
 
 
-async def _missing(peer: Peer, acknowledged: set[bytes]) -> int:
+async def _missing(broker: Driver, acknowledged: set[bytes]) -> int:
     """How many of these messages are not in the queue."""
     missing = set(acknowledged)
     last = time.perf_counter()
 
-    def heard(consumer: Consumer, bodies: list[bytes]) -> None:
+    def received(consumer: ConsumerLink, bodies: list[bytes]) -> None:
         nonlocal last
         last = time.perf_counter()
         missing.difference_update(bodies)
@@ -145,8 +136,8 @@ async def _missing(peer: Peer, acknowledged: set[bytes]) -> int:
 
     while missing and time.perf_counter() < last + _QUIET_SECONDS:
         try:
-            async with load.consumers(peer, 1) as (consumer,):
-                consumer.received = partial(heard, consumer)
+            async with load.consumers(broker, 1) as (consumer,):
+                consumer.received = partial(received, consumer)
                 await consumer.start()
                 while missing and not consumer.ended.done():
                     await asyncio.sleep(_PAUSE_SECONDS)

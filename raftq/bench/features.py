@@ -1,15 +1,12 @@
-"""Runs a workload of the comparison on raftq alone, on a fresh local cluster."""
+"""Runs a case of the comparison on raftq alone, on a new local cluster."""
 
-import tempfile
-from pathlib import Path
 from typing import Final
 
-from raftq.bench.brokers.load import tune
+from raftq.bench.brokers.driver import NotMeasured
 from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.peer import NotMeasured
 from raftq.bench.cases import BACKLOGS, CASES, FAILED_JOBS, FLOODS, JOBS
-from raftq.bench.metering import Row, costs_row
-from raftq.bench.results import row_of
+from raftq.bench.clusters import cluster
+from raftq.bench.results import Row
 from raftq.errors import RaftqError
 
 BASELINE: Final = "fifo"
@@ -22,18 +19,11 @@ WORKLOADS: Final = (
 )
 
 
-async def measure(name: str, *, messages: int | None, seconds: float) -> Row:
-    """Run one workload. `messages` replaces the size of its backlog."""
-    case, broker = CASES[name], Raftq()
-    with tempfile.TemporaryDirectory(prefix="raftq-bench-") as directory:
-        try:
-            await case.start(broker, Path(directory))
-            work = case.sized(messages)
-            if work.in_flight is None:
-                work = await tune(broker, work, seconds)
-            found = await case.run(broker, work, seconds)
-        except NotMeasured as reason:
-            raise RaftqError(f"{name} failed: {reason}") from reason
-        finally:
-            await broker.stop()
-    return {"case": name} | row_of(found.measured) | costs_row(found)
+async def measure(messages: int | None, seconds: float, name: str) -> Row:
+    """Run one case. `messages` replaces the size of its backlog."""
+    case = CASES[name].sized(messages)
+    try:
+        async with cluster(Raftq(), secured=case.nodes == "secured") as broker:
+            return (await case.measure(broker, seconds)).row()
+    except NotMeasured as reason:
+        raise RaftqError(f"{name} failed: {reason}") from reason

@@ -1,4 +1,4 @@
-"""Latencies as HDR histograms: those of several rounds can be added up, which percentiles cannot."""
+"""Latencies as HDR histograms, which, unlike percentiles, can be merged across rounds."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -8,7 +8,7 @@ from raftq.bench.extra import library
 
 _MICROS_MAX: Final = 3_600_000_000
 _DIGITS: Final = 3
-"""Two latencies that differ by less than a thousandth are one."""
+"""Significant digits."""
 
 
 def _empty() -> Any:
@@ -16,7 +16,7 @@ def _empty() -> Any:
 
 
 def encode(latencies: Sequence[float]) -> str:
-    """As text, in the format that all libraries of HdrHistogram read; in microseconds, of seconds."""
+    """Encode latencies in seconds as a histogram of microseconds, in HdrHistogram's text format."""
     histogram = _empty()
     for micros, count in Counter(round(latency * 1e6) for latency in latencies).items():
         histogram.record_value(min(max(micros, 1), _MICROS_MAX), count)
@@ -24,21 +24,14 @@ def encode(latencies: Sequence[float]) -> str:
     return text.decode("ascii")
 
 
-class Latencies:
-    """What several histograms hold together."""
+def merged(texts: Iterable[str]) -> Any:
+    """The sum of encoded histograms."""
+    histogram = _empty()
+    for text in texts:
+        histogram.decode_and_add(text)
+    return histogram
 
-    def __init__(self, texts: Iterable[str]) -> None:
-        self._histogram = _empty()
-        for text in texts:
-            self._histogram.decode_and_add(text)
 
-    @property
-    def count(self) -> int:
-        """How many messages it is about."""
-        count: int = self._histogram.get_total_count()
-        return count
-
-    def percentile_ms(self, percentile: float) -> float:
-        """The latency, in milliseconds, that so many of a hundred messages do not exceed."""
-        micros: int = self._histogram.get_value_at_percentile(percentile)
-        return micros / 1_000
+def percentile_ms(histogram: Any, percentile: float) -> float:
+    """`percentile` is 0 to 100."""
+    return float(histogram.get_value_at_percentile(percentile) / 1_000)

@@ -13,20 +13,20 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.bench.brokers.driver import Driver, Work
 from raftq.bench.brokers.job_queue import (
     JOB_BYTES,
+    DeliveryCheck,
     Features,
     JobQueue,
-    Sender,
-    Tally,
+    JobSender,
     job_body,
     job_numbers,
 )
-from raftq.bench.brokers.peer import Peer, Work
-from raftq.bench.brokers.processes import costs_of
 from raftq.bench.child import Child, Parent, child
-from raftq.bench.metering import Found, metered
-from raftq.bench.workloads import Measured, cpu_seconds
+from raftq.bench.metering import CaseResult, metered
+from raftq.bench.results import Measured, Stopwatch
+from raftq.bench.tasks import background, in_batches
 
 JOBS_PER_SECOND: Final = 100
 _LENGTH: Final = 3
@@ -37,11 +37,11 @@ _CONNECTING: Final = 20
 _WARM_UP_SECONDS: Final = 1.0
 _LAST_SECONDS: Final = 30.0
 """A job that has not arrived this long after the last send is lost."""
-_LOOK_SECONDS: Final = 0.005
+_POLL_SECONDS: Final = 0.005
 
 
 class _Handled(NamedTuple):
-    """By the workers of one process."""
+    """The jobs that the workers of one process handled."""
 
     bodies: list[bytes]
     times: list[float]
@@ -57,30 +57,24 @@ async def _workers(queue: JobQueue, numbers: range, parent: Parent) -> _Handled:
         bodies.append(body)
         parent.progress.value += 1
 
-    tasks = []
-    for start in range(0, len(numbers), _CONNECTING):
-        connected = []
-        for number in numbers[start : start + _CONNECTING]:
-            ready = asyncio.get_running_loop().create_future()
-            tasks.append(
-                asyncio.create_task(queue.work(number, handle, partial(ready.set_result, None)))
-            )
-            connected.append(asyncio.wait([ready, tasks[-1]], return_when=asyncio.FIRST_COMPLETED))
-        for done, _ in await asyncio.gather(*connected):
-            for each in done:
-                each.result()
-    gc.disable()  # Real workers have a process each, and do not pause for each other's objects.
-    parent.ready()
-    begin, cpu, shares = time.monotonic(), cpu_seconds(), []
-    parent.stopped.add_done_callback(
-        lambda _: shares.append((cpu_seconds() - cpu) / (time.monotonic() - begin))
-    )
-    await parent.run_until_stopped(tasks)
-    return _Handled(bodies, times, shares[0])
+    async def connect(batch: range) -> None:
+        ready = asyncio.get_running_loop().create_future()
+        work = queue.work(numbers[batch.start], handle, partial(ready.set_result, None))
+        tasks.append(task := asyncio.create_task(work))
+        done, _ = await asyncio.wait([ready, task], return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+
+    async with background() as tasks:
+        await in_batches(connect, len(numbers), batch=1, in_flight=_CONNECTING)
+        gc.disable()  # Real workers have a process each, and do not pause for each other's objects.
+        parent.ready()
+        watch = Stopwatch()
+        await parent.wait_until_stopped(tasks)
+        return _Handled(bodies, times, watch.cpu_seconds / watch.seconds)
 
 
 async def _send(
-    sender: Sender, jobs: int, sent: list[float], processes: Sequence[Child[_Handled]]
+    sender: JobSender, jobs: int, sent: list[float], processes: Sequence[Child[_Handled]]
 ) -> Measured:
     """Send more jobs, append their times to `sent`, and wait until the workers have them."""
 
@@ -89,35 +83,31 @@ async def _send(
         sent.append(time.monotonic())
         await sender.send(body)
 
-    begin, cpu, tasks = time.monotonic(), cpu_seconds(), []
-    try:
+    watch = Stopwatch()
+    async with background() as tasks:
         for number in range(jobs):
-            await asyncio.sleep(begin + (number + 1) / JOBS_PER_SECOND - time.monotonic())
+            await asyncio.sleep((number + 1) / JOBS_PER_SECOND - watch.seconds)
             tasks.append(asyncio.create_task(send()))
         await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
     deadline = time.monotonic() + _LAST_SECONDS
     while sum(each.progress.value for each in processes) < len(sent):
         if time.monotonic() > deadline:
             break
-        await asyncio.sleep(_LOOK_SECONDS)
-    return Measured(jobs, jobs * JOB_BYTES, time.monotonic() - begin, cpu_seconds() - cpu)
+        await asyncio.sleep(_POLL_SECONDS)
+    return watch.measured(jobs, jobs * JOB_BYTES)
 
 
-async def _idle_share(peer: Peer, seconds: float) -> float:
-    before, begin = costs_of(peer.process_ids()), time.monotonic()
+async def _idle_share(broker: Driver, seconds: float) -> float:
+    before, watch = broker.costs(), Stopwatch()
     await asyncio.sleep(seconds)
-    spent = costs_of(peer.process_ids()).cpu_seconds - before.cpu_seconds
-    return round(spent / (time.monotonic() - begin), 4)
+    return round(broker.costs().since(before).cpu_seconds / watch.seconds, 4)
 
 
-async def jobs(peer: Peer, work: Work, seconds: float, *, idle: bool = False) -> Found:
+async def jobs(broker: Driver, work: Work, seconds: float, *, idle: bool = False) -> CaseResult:
     """`work.connections` workers on `work.queues` partitions. `idle` also measures them waiting."""
-    queue = await peer.fresh_job_queue("jobs", Features(partitions=work.queues))
+    queue = await broker.fresh_job_queue("jobs", Features(partitions=work.queues))
     if work.queues > 1 or idle:  # A leadership transfer would make every worker reconnect.
-        await peer.until_balanced()
+        await broker.until_balanced()
     count = math.ceil(work.connections / _WORKERS_PER_PROCESS)
     sent: list[float] = []
     async with AsyncExitStack() as stack:
@@ -130,22 +120,20 @@ async def jobs(peer: Peer, work: Work, seconds: float, *, idle: bool = False) ->
         sender = await stack.enter_async_context(queue.sender())
         warm_up = round(JOBS_PER_SECOND * min(seconds, _WARM_UP_SECONDS))
         await _send(sender, warm_up, sent, processes)
-        before = await peer.counters()
+        before = await broker.counters()
         total = round(JOBS_PER_SECOND * _LENGTH * seconds)
-        found = await metered(peer, _send(sender, total, sent, processes))
-        entries = (await peer.counters()).entries - before.entries
-        facts = {"workers": work.connections, "entries_per_message": round(entries / total, 2)}
+        found = await metered(broker, _send(sender, total, sent, processes))
+        entries = (await broker.counters()).entries - before.entries
+        fields = {"workers": work.connections, "entries_per_message": round(entries / total, 2)}
         if idle:
-            facts["idle_cpu_share"] = await _idle_share(peer, _LENGTH * seconds)
+            fields["idle_cpu_share"] = await _idle_share(broker, _LENGTH * seconds)
         results = [await each.result() for each in processes]
-    tally, latencies = Tally(len(sent)), []
+    check, latencies = DeliveryCheck(len(sent)), []
     for handled in results:
         numbers = job_numbers(handled.bodies)
-        tally.add(numbers)
+        check.add(numbers)
         arrivals = zip(numbers, handled.times, strict=True)
         latencies += [at - sent[number] for number, at in arrivals if number >= warm_up]
-    facts["worker_share"] = round(max(handled.cpu_share for handled in results), 2)
-    return found._replace(
-        measured=found.measured._replace(latencies=latencies),
-        facts=found.facts | facts | tally.facts(),
-    )
+    fields["worker_share"] = round(max(handled.cpu_share for handled in results), 2)
+    measured = found.measured._replace(latencies=latencies)
+    return found._replace(measured=measured).adding(**fields, **check.fields())

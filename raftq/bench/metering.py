@@ -1,55 +1,59 @@
-"""What a workload finds, and what it costs the nodes meanwhile."""
+"""The result of a workload, with what it cost the nodes."""
 
 from collections.abc import Awaitable
 from typing import Any, NamedTuple
 
-from raftq.bench.brokers.peer import Peer
-from raftq.bench.brokers.processes import Costs, costs_of
-from raftq.bench.results import NODES
-from raftq.bench.workloads import Measured
-
-Row = dict[str, Any]
+from raftq.bench.brokers.driver import Driver
+from raftq.bench.brokers.processes import Costs
+from raftq.bench.results import NODES, Measured, Row, row_of
 
 
-class Found(NamedTuple):
-    """What a workload has found."""
+class CaseResult(NamedTuple):
+    """One run of a workload."""
 
     measured: Measured
     spent: Costs | None = None
-    """By the nodes meanwhile; memory at its end. None: not all of them lived to tell."""
+    """The nodes' CPU time during it, and their memory at its end. None if that is not known."""
     syncs: int | None = None
-    """Of all nodes together; None where the broker does not say."""
-    facts: dict[str, Any] = {}  # noqa: RUF012 - Nobody changes it.
-    """What only this workload tells."""
+    """Of all nodes together. None if the broker does not report them."""
+    fields: Row = {}  # noqa: RUF012 - it is never changed.
+    """The figures that only this workload has."""
+
+    def adding(self, **fields: Any) -> "CaseResult":
+        return self._replace(fields=self.fields | fields)
+
+    def row(self) -> Row:
+        """Raises: InvalidArgument if no message was completed."""
+        measured = self.measured
+        row = row_of(measured)
+        row["client_share"] = round(measured.client_cpu_seconds / measured.seconds, 2)
+        if self.spent is not None:
+            row |= costs_row(self.spent, measured.messages)
+        if self.syncs:
+            row["node_syncs"] = self.syncs
+            row["syncs_per_second"] = round(self.syncs / measured.seconds)
+            # Each message is synced on every node.
+            row["messages_per_sync"] = round(measured.messages * NODES / self.syncs, 1)
+        return row | self.fields
 
 
-async def metered(peer: Peer, work: Awaitable[Measured], **facts: Any) -> Found:
-    """What was measured, and what it has cost the nodes."""
-    syncs = await peer.count_syncs()
-    before = costs_of(peer.process_ids())
-    compiled = peer.compiler_seconds()
+def costs_row(spent: Costs, messages: int) -> Row:
+    return {
+        "node_cpu_seconds_per_million": round(spent.cpu_seconds / messages * 1e6, 2),
+        "node_rss_megabytes_max": round(spent.resident_bytes / 1e6, 1),
+    }
+
+
+async def metered(broker: Driver, work: Awaitable[Measured], **fields: Any) -> CaseResult:
+    """Await `work`, and add what it cost the nodes."""
+    syncs = await broker.count_syncs()
+    before = broker.costs()
+    compiled = broker.compiler_seconds()
     measured = await work
-    after = costs_of(peer.process_ids())
+    spent = broker.costs().since(before)
     if compiled is not None:
-        compiled = (peer.compiler_seconds() or 0) - compiled
-        facts["jit_share"] = round(compiled / measured.seconds, 2)
+        compiled = (broker.compiler_seconds() or 0) - compiled
+        fields["jit_share"] = round(compiled / measured.seconds, 2)
     if syncs is not None:
-        syncs = (await peer.count_syncs() or 0) - syncs
-    spent = Costs(after.cpu_seconds - before.cpu_seconds, after.resident_bytes)
-    return Found(measured, spent, syncs, facts)
-
-
-def costs_row(found: Found) -> Row:
-    """The costs to the client and the nodes, and the workload's own figures."""
-    measured, spent = found.measured, found.spent
-    row: Row = {"client_share": round(measured.client_cpu_seconds / measured.seconds, 2)}
-    if spent is not None:
-        each = spent.cpu_seconds / measured.messages
-        row["node_cpu_seconds_per_million"] = round(each * 1e6, 2)
-        row["node_rss_megabytes_max"] = round(spent.resident_bytes / 1e6, 1)
-    if found.syncs:
-        row["node_syncs"] = found.syncs
-        row["syncs_per_second"] = round(found.syncs / measured.seconds)
-        # Each message is synced on every node.
-        row["messages_per_sync"] = round(measured.messages * NODES / found.syncs, 1)
-    return row | found.facts
+        syncs = (await broker.count_syncs() or 0) - syncs
+    return CaseResult(measured, spent, syncs, fields)

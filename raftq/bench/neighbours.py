@@ -6,12 +6,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftq.bench.brokers.job_queue import JOB_BYTES, Features, JobQueue, Sender, job_body
-from raftq.bench.brokers.peer import Peer, Work
+from raftq.bench.brokers.driver import Driver, Work
+from raftq.bench.brokers.job_queue import (
+    BATCHES_IN_FLIGHT,
+    JOB_BYTES,
+    Features,
+    JobQueue,
+    JobSender,
+    job_body,
+)
 from raftq.bench.child import Parent, child
-from raftq.bench.metering import Found, metered
-from raftq.bench.results import row_of
-from raftq.bench.workloads import LISTS_IN_FLIGHT, Measured, cpu_seconds
+from raftq.bench.metering import CaseResult, metered
+from raftq.bench.results import Measured, Stopwatch, percentile
+from raftq.bench.tasks import background
 
 QUIET: Final = "quiet"
 _PAUSE_SECONDS: Final = 0.005
@@ -21,10 +28,9 @@ _RAMP_SECONDS: Final = 1.0
 """The start of a flood is not measured: a quota allows a burst of one second."""
 
 
-async def quiet_sends(sender: Sender, is_over: Callable[[], bool]) -> Measured:
+async def quiet_sends(sender: JobSender, is_over: Callable[[], bool]) -> Measured:
     """Send one message at a time, with a short pause after each."""
-    latencies, body = [], job_body(0)
-    begin, cpu = time.perf_counter(), cpu_seconds()
+    latencies, body, watch = [], job_body(0), Stopwatch()
     while True:
         sent_at = time.perf_counter()
         await sender.send(body)
@@ -32,11 +38,10 @@ async def quiet_sends(sender: Sender, is_over: Callable[[], bool]) -> Measured:
         if is_over():
             break
         await asyncio.sleep(_PAUSE_SECONDS)
-    count, spent = len(latencies), time.perf_counter() - begin
-    return Measured(count, count * JOB_BYTES, spent, cpu_seconds() - cpu, latencies)
+    return watch.measured(len(latencies), len(latencies) * JOB_BYTES, latencies)
 
 
-async def _sends_for(sender: Sender, seconds: float) -> Measured:
+async def _sends_for(sender: JobSender, seconds: float) -> Measured:
     end = time.perf_counter() + seconds
     return await quiet_sends(sender, lambda: time.perf_counter() >= end)
 
@@ -51,28 +56,27 @@ async def _flood(queue: JobQueue, message_bytes: int, parent: Parent) -> None:
 
     async with queue.sender() as sender:
         parent.ready()
-        await parent.run_until_stopped(
-            [asyncio.create_task(publish()) for _ in range(LISTS_IN_FLIGHT)]
-        )
+        async with background(*(publish() for _ in range(BATCHES_IN_FLIGHT))) as tasks:
+            await parent.wait_until_stopped(tasks)
 
 
-async def flood(features: Features, peer: Peer, work: Work, seconds: float) -> Found:
+async def flood(features: Features, broker: Driver, work: Work, seconds: float) -> CaseResult:
     """Time sends to a quiet queue, alone and while another process saturates a second queue."""
-    peer.require(features)
-    quiet = await peer.fresh_job_queue(QUIET, Features())
-    flooded = await peer.job_queue("flood", features)
+    broker.require(features)
+    quiet = await broker.fresh_job_queue(QUIET, Features())
+    flooded = await broker.job_queue("flood", features)
     async with quiet.sender() as sender:
         await _sends_for(sender, min(seconds, _RAMP_SECONDS) / 2)
-        alone = row_of(await _sends_for(sender, seconds))["p99_ms"]
+        alone = percentile((await _sends_for(sender, seconds)).latencies, 0.99)
         async with child(partial(_flood, flooded, work.message_bytes)) as flooder:
-            begin = time.perf_counter()
+            watch = Stopwatch()
             await _sends_for(sender, min(seconds, _RAMP_SECONDS))
-            found = await metered(peer, _sends_for(sender, _LENGTH * seconds))
-            rate = flooder.progress.value / (time.perf_counter() - begin)
+            found = await metered(broker, _sends_for(sender, _LENGTH * seconds))
+            rate = flooder.progress.value / watch.seconds
             await flooder.result()
-    facts = {
-        "alone_p99_ms": round(alone, 3),
-        "p99_factor": round(row_of(found.measured)["p99_ms"] / alone, 2),
+    fields = {
+        "alone_p99_ms": round(alone * 1_000, 3),
+        "p99_factor": round(percentile(found.measured.latencies, 0.99) / alone, 2),
         "flood_per_second": round(rate),
     }
-    return Found(found.measured, facts=facts)  # The nodes' costs are those of the flood.
+    return CaseResult(found.measured, fields=fields)  # The nodes' costs are those of the flood.

@@ -1,7 +1,7 @@
-"""The rows of a comparison as pictures: a file for each question, in it a panel for each workload.
+"""Charts of a comparison: a file for each figure, with a panel for each workload.
 
-What is drawn is the median over the rounds; a thin line or a shade reaches from the smallest to the
-largest value. Workloads that do not load a broker fully are left out of the throughput. Below stands what an acknowledgement of each broker is worth.
+They show the median over the rounds, and its range as a line or a band. The throughput chart leaves
+out workloads that do not saturate a broker. The legend gives each broker's durability.
 """
 
 import math
@@ -13,13 +13,15 @@ from typing import Any, Final, NamedTuple
 
 from raftq.bench.cases import CASES
 from raftq.bench.extra import library
-from raftq.bench.summary import Row, Summary, summarise
+from raftq.bench.histogram import percentile_ms
+from raftq.bench.results import Row
+from raftq.bench.summary import CaseSummary, summarise
 
 _COLORS: Final = (
     *("#0072b2", "#e69f00", "#009e73", "#cc79a7", "#d55e00", "#56b4e9"),
     *("#7f7f7f", "#8c564b", "#bcbd22", "#332288"),
 )
-"""Those that also people tell apart who see fewer colors come first."""
+"""The colorblind-safe ones come first."""
 _BARS: Final = {
     "throughput": ("messages_per_second", "Messages a second (more is better)"),
     "cpu": (
@@ -45,30 +47,29 @@ _BARS: Final = {
 _PERCENTILES: Final = (0, 25, 50, 75, 90, 95, 99, 99.5, 99.9, 99.95, 99.99)
 _NAMED: Final = (0, 50, 90, 99, 99.9, 99.99)
 _COLUMNS: Final = 3
-_PANEL_INCHES: Final = 4.4
-"""How wide it is."""
+_PANEL_WIDTH_INCHES: Final = 4.4
 _FRAME_INCHES: Final = 1.0
-"""How high a panel is without its bars."""
+"""The height of a panel without its bars."""
 _CURVES_INCHES: Final = 3.2
 _TITLE_INCHES: Final = 8.0
 _BAR_INCHES: Final = 0.24
 _LINE_INCHES: Final = 0.2
 _DOTS_PER_INCH: Final = 130
 
-DrawPanel = Callable[[Any, list[Summary], dict[str, str]], None]
+DrawPanel = Callable[[Any, list[CaseSummary], dict[str, str]], None]
 
 
 class _Picture(NamedTuple):
     name: str
     title: str
-    panels: dict[str, list[Summary]]
+    panels: dict[str, list[CaseSummary]]
     """By workload: the brokers that have something to show."""
     draw_panel: DrawPanel
     panel_inches: float
 
 
 def draw(rows: Sequence[Row], directory: Path) -> list[Path]:
-    """Write the pictures that these rows have something for into a directory; where they are.
+    """Write the charts that these rows have data for, and return their paths.
 
     Raises: NotInstalled when there is no matplotlib; OSError.
     """
@@ -85,7 +86,7 @@ def draw(rows: Sequence[Row], directory: Path) -> list[Path]:
     return written
 
 
-def _pictures(found: dict[str, list[Summary]], brokers: int) -> Iterator[_Picture]:
+def _pictures(found: dict[str, list[CaseSummary]], brokers: int) -> Iterator[_Picture]:
     for name, (field, title) in _BARS.items():
         shown = {
             case: [each for each in all_ if each.values(field)] for case, all_ in found.items()
@@ -105,13 +106,13 @@ def _pictures(found: dict[str, list[Summary]], brokers: int) -> Iterator[_Pictur
 
 
 def _render(picture: _Picture, note: str, colors: dict[str, str]) -> Any:
-    """A figure of matplotlib: the panels in lines, and what the colors mean below them."""
+    """A matplotlib figure: a grid of panels above the legend."""
     panels = picture.panels
     brokers = {each.title: each for summaries in panels.values() for each in summaries}
     columns = min(_COLUMNS, len(panels))
     lines = math.ceil(len(panels) / columns)
     foot = _LINE_INCHES * (len(brokers) + 2)
-    width = max(_PANEL_INCHES * columns, _TITLE_INCHES)
+    width = max(_PANEL_WIDTH_INCHES * columns, _TITLE_INCHES)
     height = picture.panel_inches * lines + foot
     figure = library("matplotlib.figure").Figure(figsize=(width, height), layout="constrained")
     above, below = figure.subfigures(2, 1, height_ratios=(height - foot, foot))
@@ -125,18 +126,18 @@ def _render(picture: _Picture, note: str, colors: dict[str, str]) -> Any:
     for axis in axes[len(panels) :]:
         axis.remove()
     patch = library("matplotlib.patches").Patch
-    worth = [
+    handles = [
         patch(color=colors[title], label=f"{title}: acknowledged when {each.durability}")
         for title, each in brokers.items()
     ]
-    legend = below.legend(handles=worth, loc="upper left", frameon=False, fontsize=8)
+    legend = below.legend(handles=handles, loc="upper left", frameon=False, fontsize=8)
     legend.set_title(note, {"size": 8})
     legend.set_alignment("left")
     return figure
 
 
-def _bars(field: str, axis: Any, summaries: list[Summary], colors: dict[str, str]) -> None:
-    """One bar a broker, with its figure; raftq's on top."""
+def _bars(field: str, axis: Any, summaries: list[CaseSummary], colors: dict[str, str]) -> None:
+    """One labelled bar per broker, with raftq's on top."""
     largest = max(max(each.values(field)) for each in summaries)
     for position, each in enumerate(summaries):
         values = each.values(field)
@@ -154,13 +155,13 @@ def _bars(field: str, axis: Any, summaries: list[Summary], colors: dict[str, str
     axis.xaxis.set_major_formatter(library("matplotlib.ticker").EngFormatter(sep=""))
 
 
-def _curves(axis: Any, summaries: list[Summary], colors: dict[str, str]) -> None:
-    """Each percentile as far to the right as it has nines; where too few messages are behind it, none."""
+def _curves(axis: Any, summaries: list[CaseSummary], colors: dict[str, str]) -> None:
+    """Latency by percentile, on a scale of nines. Percentiles with too few messages are left out."""
     for each in summaries:
         rounds = each.latencies()
-        count = min(latencies.count for latencies in rounds)
+        count = min(latencies.get_total_count() for latencies in rounds)
         shown = [p for p in _PERCENTILES if count * (100 - p) >= 100]
-        values = [[latencies.percentile_ms(p) for latencies in rounds] for p in shown]
+        values = [[percentile_ms(latencies, p) for latencies in rounds] for p in shown]
         nines = [100 / (100 - p) for p in shown]
         color = colors[each.title]
         axis.plot(nines, [median(found) for found in values], color=color)

@@ -1,44 +1,100 @@
-"""One row of benchmark results: what was measured, where and when."""
+"""Client-side measurements, and the result row that reports them."""
 
+import json
 import os
 import platform
-from collections.abc import Sequence
+import resource
+import time
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
-from raftq.bench.workloads import Measured
 from raftq.errors import InvalidArgument
 from raftq.version import VERSION
 
 NODES: Final = 3
-_SHARES: Final = {"p50_ms": 0.5, "p99_ms": 0.99, "p999_ms": 0.999}
+_PERCENTILES: Final = {"p50_ms": 0.5, "p99_ms": 0.99, "p999_ms": 0.999}
+
+Row = dict[str, Any]
 
 
-def row_of(found: Measured) -> dict[str, Any]:
-    """What a line of results says of the client, and of where and when it was measured.
+class Measured(NamedTuple):
+    """What a client completed in the measured time."""
 
-    Raises: InvalidArgument when nothing was measured.
+    messages: int
+    bytes: int
+    seconds: float
+    client_cpu_seconds: float
+    latencies: Sequence[float] = ()
+    """Seconds per message, in any order. Empty for batched workloads."""
+
+    @property
+    def rate(self) -> float:
+        """Messages per second."""
+        return self.messages / self.seconds
+
+
+def _cpu_seconds() -> float:
+    used = resource.getrusage(resource.RUSAGE_SELF)
+    return used.ru_utime + used.ru_stime
+
+
+class Stopwatch:
+    """Measures wall time and this process's CPU time from its creation."""
+
+    def __init__(self) -> None:
+        self._cpu = _cpu_seconds()
+        self.begin = time.perf_counter()
+
+    @property
+    def seconds(self) -> float:
+        return time.perf_counter() - self.begin
+
+    @property
+    def cpu_seconds(self) -> float:
+        return _cpu_seconds() - self._cpu
+
+    def measured(self, messages: int, size: int, latencies: Sequence[float] = ()) -> Measured:
+        """The measurement up to now. `size` is the bytes of all messages."""
+        return Measured(messages, size, self.seconds, self.cpu_seconds, latencies)
+
+
+def percentile(values: Sequence[float], share: float) -> float:
+    """The smallest value that has more than `share` (below 1) of all values at or below it."""
+    return sorted(values)[int(len(values) * share)]
+
+
+def row_of(measured: Measured) -> Row:
+    """The client's figures, and where and when they were measured.
+
+    Raises: InvalidArgument if no message was completed.
     """
-    if not found.messages:
-        raise InvalidArgument("a case ended before any message did; give it more --seconds")
+    messages, size, seconds, cpu_seconds, latencies = measured
+    if not messages:
+        raise InvalidArgument("a case completed no message; give it more --seconds")
     return {
         "at": datetime.now(UTC).isoformat(timespec="seconds"),
         "raftq": VERSION,
         "python": platform.python_version(),
         "machine": f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores",
-        "messages": found.messages,
-        "seconds": round(found.seconds, 3),
-        "messages_per_second": round(found.messages / found.seconds),
-        "megabytes_per_second": round(found.bytes / found.seconds / 1e6, 1),
-        "client_us_per_message": round(found.client_cpu_seconds / found.messages * 1e6, 3),
-        **_percentiles(found.latencies),
+        "messages": messages,
+        "seconds": round(seconds, 3),
+        "messages_per_second": round(measured.rate),
+        "megabytes_per_second": round(size / seconds / 1e6, 1),
+        "client_us_per_message": round(cpu_seconds / messages * 1e6, 3),
+        **{
+            name: percentile(latencies, share) * 1_000 if latencies else None
+            for name, share in _PERCENTILES.items()
+        },
     }
 
 
-def _percentiles(latencies: Sequence[float]) -> dict[str, float | None]:
-    """In milliseconds, of seconds."""
-    ordered = sorted(latencies)
-    return {
-        name: ordered[int(len(ordered) * share)] * 1_000 if ordered else None
-        for name, share in _SHARES.items()
-    }
+def errors_row(errors: Sequence[str]) -> Row:
+    return {"client_errors": len(errors), "first_error": errors[0] if errors else None}
+
+
+def append_rows(path: Path, rows: Iterable[Row]) -> None:
+    """Append one JSON line per row."""
+    with path.open("a", encoding="ascii") as file:
+        file.writelines(json.dumps(row, default=str) + "\n" for row in rows)

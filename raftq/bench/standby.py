@@ -5,28 +5,24 @@ Both clusters have three nodes on this machine, and the mirror runs in a process
 
 import asyncio
 import os
-import tempfile
 import time
-from contextlib import AsyncExitStack
 from functools import partial
-from pathlib import Path
 from typing import Final
 
-from raftq.bench.brokers.job_queue import WAIT_SECONDS
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.child import Parent, child
-from raftq.bench.metering import Row
+from raftq.bench.clusters import cluster
+from raftq.bench.results import Row, percentile
+from raftq.bench.tasks import in_batches
 from raftq.client.client import AsyncClient
 from raftq.federation.receiving import race
 from raftq.limits import SECOND
 from raftq.standby.mirror import StandbyMirror
 
-TARGET_LAG_SECONDS: Final = 2
-
 _QUEUE: Final = "followed"
 _PARTITIONS: Final = 3
 _SEND_SECONDS: Final = 0.02
-_LOOK_SECONDS: Final = 0.05
+_POLL_SECONDS: Final = 0.05
 _DELAYED_AT_ONCE: Final = 1_000
 _DAY_SECONDS: Final = 86_400
 
@@ -69,28 +65,34 @@ async def _run_clients(url: str, rate: int, size: int, parent: Parent) -> tuple[
     return sent, acks
 
 
-def _percentile(values: list[float], share: float) -> float:
-    return sorted(values)[min(int(share * len(values)), len(values) - 1)] if values else 0.0
+async def _send_delayed(client: AsyncClient, messages: int) -> None:
+    """Send messages that are due in over a day, each at another time."""
+
+    async def send(numbers: range) -> None:
+        delays = [_DAY_SECONDS + number * 7_919 % messages for number in numbers]
+        await client.send_many(_QUEUE, [b"later"] * len(numbers), delay=delays)
+
+    await in_batches(send, messages, batch=_DELAYED_AT_ONCE)
 
 
-async def _measure(urls: list[str], seconds: float, rate: int, size: int, delayed: int) -> Row:
+async def measure(seconds: float, rate: int, size: int, delayed: int) -> Row:
+    """Send `rate` messages of `size` bytes a second to a queue that holds `delayed` messages."""
     async with (
-        AsyncClient(urls[0], timeout=WAIT_SECONDS) as primary,
-        AsyncClient(urls[1], timeout=WAIT_SECONDS) as standby,
+        cluster(Raftq()) as source,
+        cluster(Raftq()) as target,
+        source.setup_client() as primary,
+        target.setup_client() as standby,
     ):
         await primary.create_queue(_QUEUE, partitions=_PARTITIONS)
-        for first in range(0, delayed, _DELAYED_AT_ONCE):
-            numbers = range(first, min(first + _DELAYED_AT_ONCE, delayed))
-            delays = [_DAY_SECONDS + number * 7_919 % delayed for number in numbers]
-            await primary.send_many(_QUEUE, [b"later"] * len(numbers), delay=delays)
+        await _send_delayed(primary, delayed)
         lags = []
-        async with child(partial(_run_mirror, urls[0], urls[1])) as mirror:
-            async with child(partial(_run_clients, urls[0], rate, size)) as clients:
+        async with child(partial(_run_mirror, source.url, target.url)) as mirror:
+            async with child(partial(_run_clients, source.url, rate, size)) as clients:
                 until = time.monotonic() + seconds
                 while time.monotonic() < until:
                     (row,) = await standby.cluster.standbys()
                     lags.append((row["lag_us"] or 0) / SECOND)
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
                 sent, acks = await clients.result()
             generations = await mirror.result()
         await StandbyMirror(primary, standby, _QUEUE).run(once=True)
@@ -99,28 +101,14 @@ async def _measure(urls: list[str], seconds: float, rate: int, size: int, delaye
         promotion = time.monotonic() - begin
         ours, theirs = [await each.describe_queue(_QUEUE) for each in (primary, standby)]
     return {
-        "case": "standby",
         "messages_per_second": round(sent / seconds),
         "message_bytes": size,
         "delayed": delayed,
         "generations": generations,
-        "lag_median_seconds": round(_percentile(lags, 0.5), 2),
+        "lag_median_seconds": round(percentile(lags, 0.5), 2),
         "lag_max_seconds": round(max(lags), 2),
-        "ack_p99_ms": round(1_000 * _percentile(acks, 0.99), 1),
+        "ack_p99_ms": round(1_000 * percentile(acks or [0.0], 0.99), 1),
         "promotion_seconds": round(promotion, 2),
         "differing_messages": abs(ours.depth - theirs.depth)
         + abs(ours.counts.settled - theirs.counts.settled),
     }
-
-
-async def measure(seconds: float, rate: int, message_bytes: int, delayed: int) -> Row:
-    """`rate` is in messages per second. The queue also holds `delayed` messages with different due times."""
-    async with AsyncExitStack() as stack:
-        urls = []
-        for _ in range(2):
-            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftq-bench-"))
-            broker = Raftq()
-            stack.push_async_callback(broker.stop)
-            await broker.start(Path(directory))
-            urls.append(broker.nodes.url)
-        return await _measure(urls, seconds, rate, message_bytes, delayed)

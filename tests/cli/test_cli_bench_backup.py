@@ -1,4 +1,4 @@
-"""`raftq bench backup`: its arguments, its verdicts and, in the soak tests, a whole run."""
+"""`raftq bench backup`: its arguments, its table and, in the soak tests, a whole run."""
 
 import json
 
@@ -20,7 +20,7 @@ ROW = {
 }
 
 
-def test_results_are_compared_with_the_targets(run, monkeypatch):
+def test_results_are_printed_as_a_table(run, monkeypatch):
     async def measure(*arguments):
         assert arguments == (1_000_000, 1_024, 2)
         return ROW
@@ -28,8 +28,9 @@ def test_results_are_compared_with_the_targets(run, monkeypatch):
     monkeypatch.setattr(backups, "measure", measure)
     result = run("bench", "backup", "--size", "1MB", "--partitions", 2, env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
-    verdicts = [line.split()[-1] for line in result.stdout.splitlines()[1:]]
-    assert verdicts == ["yes", "no", "no", "yes", "no", "yes"]
+    lines = dict(line.split() for line in result.stdout.splitlines()[1:])
+    assert lines.pop("case") == "backup"
+    assert {name: float(text) for name, text in lines.items()} == ROW
 
 
 @pytest.mark.parametrize("arguments", [("--size", "1000000GB"), ("--partitions", "0")])
@@ -39,7 +40,7 @@ def test_impossible_sizes_are_usage_errors(run, arguments):
 
 def test_a_send_counts_for_the_time_in_which_it_began():
     sends = backups._Sends([(began, began / 1_000) for began in range(1, 301)], [])
-    assert (sends.p99_ms(1, 101), sends.p99_ms(101, 301)) == (99, 298)
+    assert (sends.p99_ms(1, 101), sends.p99_ms(101, 301)) == (100, 299)
     with pytest.raises(RaftqError, match="no send succeeded"):
         sends.p99_ms(400, 500)
 

@@ -1,4 +1,4 @@
-"""`raftq bench fair`: its arguments, its verdicts and, in the soak tests, a whole run."""
+"""`raftq bench fair`: its arguments, its table and, in the soak tests, a whole run."""
 
 import json
 
@@ -24,10 +24,13 @@ RESULTS = {
 
 
 @pytest.mark.parametrize(
-    ("only", "verdicts"),
-    [((), ["no", "yes", "no", "no", "yes"]), (("--only", "keys"), ["yes", "no"])],
+    ("only", "figures"),
+    [
+        ((), ["-", "1.00", "5.00", "5.00", "100.10", "470.00", "-6.00", "0"]),
+        (("--only", "keys"), ["1.00", "5.00", "5.00", "100.10"]),
+    ],
 )
-def test_results_are_compared_with_the_targets(run, monkeypatch, only, verdicts):
+def test_results_are_printed_as_a_table(run, monkeypatch, only, figures):
     for name, *_ in RESULTS:
 
         async def measure(*arguments, name=name):
@@ -36,7 +39,8 @@ def test_results_are_compared_with_the_targets(run, monkeypatch, only, verdicts)
         monkeypatch.setattr(fairness, name, measure)
     result = run("bench", "fair", "--messages", 1_000, *only, env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
-    assert [line.split()[-1] for line in result.stdout.splitlines()[1:]] == verdicts
+    printed = [line.split()[-1] for line in result.stdout.splitlines()[1:]]
+    assert printed == ["fair", "1,000", "100", "500", *figures]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from fake_peer import FakePeer
+from fake_broker import FakeBroker
 
 from raftq.bench import jobs
 from raftq.bench.brokers.job_queue import Counters, job_body, job_numbers
@@ -18,7 +18,7 @@ from raftq.bench.brokers.ours import BALANCING_LOG, Raftq
 from raftq.bench.brokers.rabbitmq import RabbitMQ
 from raftq.bench.cases import CASES
 from raftq.bench.child import child
-from raftq.bench.rounds import Rounds, Step, plan
+from raftq.bench.rounds import PlannedCase, Rounds, plan
 from raftq.env import loop
 from raftq.errors import ConnectionFailed
 from raftq.server.controller import leader_balance
@@ -48,7 +48,7 @@ class FaultyQueue(NamedTuple):
 
 @pytest.mark.slow
 def test_lost_and_duplicated_jobs_are_counted(tmp_path):
-    class Faulty(FakePeer):
+    class Faulty(FakeBroker):
         entries = 0
 
         async def fresh_job_queue(self, name, features):
@@ -60,8 +60,8 @@ def test_lost_and_duplicated_jobs_are_counted(tmp_path):
             return Counters(self.entries, 0, 0)
 
     found = loop.run(jobs.jobs(Faulty(), CASES["jobs-5"].work, 0.1))
-    assert (found.facts["lost"], found.facts["duplicates"]) == (1, 1)
-    assert found.facts["entries_per_message"] == 2
+    assert (found.fields["lost"], found.fields["duplicates"]) == (1, 1)
+    assert found.fields["entries_per_message"] == 2
     assert found.measured.messages == len(found.measured.latencies) == 30
     assert min(found.measured.latencies) > 0
 
@@ -113,22 +113,24 @@ def clusters_of(broker, rounds):
 def test_each_workload_runs_once_a_round_and_none_after_a_kill(broker, rounds):
     clusters = clusters_of(broker(), rounds)
     planned = Counter(step for steps in clusters for step in steps)
-    assert planned == Counter(Step(number, name) for number in range(rounds) for name in CASES)
+    assert planned == Counter(
+        PlannedCase(number, name) for number in range(rounds) for name in CASES
+    )
     assert all(step.case != "failover" for steps in clusters for step in steps[:-1])
 
 
 def test_who_shares_a_cluster():
-    assert [Step(0, "dedup")] in clusters_of(Raftq(), 1)
+    assert [PlannedCase(0, "dedup")] in clusters_of(Raftq(), 1)
     assert len(clusters_of(RabbitMQ(), 3)) == 3
     assert [len({step.round for step in steps}) for steps in clusters_of(Kafka(), 3)] == [1, 3, 1]
 
 
 def test_rows_are_reported_at_once_and_a_broker_that_does_not_start_is_skipped():
-    class Broken(FakePeer):
+    class Broken(FakeBroker):
         async def start(self, directory):
             raise ConnectionFailed("no license")
 
-    working, rows = FakePeer(), []
+    working, rows = FakeBroker(), []
 
     def note(row):
         rows.append((row["not_measured"], "stop" in working.calls))

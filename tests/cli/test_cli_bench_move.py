@@ -1,4 +1,4 @@
-"""`raftq bench move`: its arguments, its verdicts and, in the soak tests, a whole run."""
+"""`raftq bench move`: its arguments, its table and, in the soak tests, a whole run."""
 
 import json
 
@@ -17,7 +17,7 @@ ROW = {
 }
 
 
-def test_results_are_compared_with_the_targets(run, monkeypatch):
+def test_results_are_printed_as_a_table(run, monkeypatch):
     async def measure(size, message_bytes):
         assert (size, message_bytes) == (1_000_000, 100)
         return ROW
@@ -25,8 +25,9 @@ def test_results_are_compared_with_the_targets(run, monkeypatch):
     monkeypatch.setattr(moves, "measure", measure)
     result = run("bench", "move", "--size", "1MB", "--message-size", "100", env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
-    verdicts = [line.split()[-1] for line in result.stdout.splitlines()[1:]]
-    assert verdicts == ["yes", "no", "yes", "no", "yes"]
+    lines = dict(line.split() for line in result.stdout.splitlines()[1:])
+    assert lines.pop("case") == "move"
+    assert {name: float(text) for name, text in lines.items()} == ROW
 
 
 @pytest.mark.parametrize(

@@ -14,22 +14,22 @@ import time
 from contextlib import suppress
 
 import pytest
-from fake_peer import FakePeer
+from fake_broker import FakeBroker
 
-from raftq.bench.brokers.peer import NotMeasured, Work
+from raftq.bench.brokers.driver import NotMeasured, Work
 from raftq.bench.brokers.processes import Children, Costs, costs_of
 from raftq.bench.brokers.rabbitmq_client import Confirms
 from raftq.bench.cases import Case
-from raftq.bench.histogram import Latencies, encode
-from raftq.bench.metering import Found
-from raftq.bench.workloads import Measured
+from raftq.bench.histogram import encode, merged, percentile_ms
+from raftq.bench.metering import CaseResult
+from raftq.bench.results import Measured
 from raftq.cli.bench import compare
 from raftq.errors import ConnectionFailed, ProtocolError
 
 pytestmark = pytest.mark.sampled
 
 
-class FakeOurs(FakePeer):
+class FakeOurs(FakeBroker):
     name = "raftq"
     durability = "synced on a majority"
 
@@ -44,7 +44,7 @@ def fakes(monkeypatch):
         return made[-1]
 
     monkeypatch.setattr(compare, "Raftq", make)
-    monkeypatch.setitem(compare.PEERS, "nats", FakePeer)
+    monkeypatch.setitem(compare.PEERS, "nats", FakeBroker)
     return made
 
 
@@ -70,8 +70,8 @@ def test_every_broker_does_everything_in_each_round(fakes, run):
     ]
     assert [row.get("storage") for row in rows[1:3]] == ["sound", None]
     assert rows[2]["durability"] == "written on sand"
-    assert (rows[2]["connections"], rows[2]["in_flight"]) in FakePeer().shapes(100)
-    assert rows[3]["messages"] >= 0.2 * FakePeer.drained_per_second
+    assert (rows[2]["connections"], rows[2]["in_flight"]) in FakeBroker().shapes(100)
+    assert rows[3]["messages"] >= 0.2 * FakeBroker.drained_per_second
     (ours,) = fakes
     prepared = [call for call in ours.calls if call == ("prepare", 1)]
     assert len(prepared) == 4 + 2 * 2  # Both shapes are tried twice, once.
@@ -84,8 +84,8 @@ def fixed(monkeypatch):
     """One workload that finds what a test says, by broker."""
     found = {}
 
-    async def find(peer, work, seconds):
-        answer = found[peer.name]
+    async def find(broker, work, seconds):
+        answer = found[broker.name]
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -95,8 +95,8 @@ def fixed(monkeypatch):
 
 
 def test_the_table_has_ratio_durability_and_a_busy_client(fakes, fixed, run):
-    fixed["raftq"] = Found(Measured(1_000, 0, 1.0, 0.1))
-    fixed["fake"] = Found(Measured(500, 0, 1.0, 0.9))
+    fixed["raftq"] = CaseResult(Measured(1_000, 0, 1.0, 0.1))
+    fixed["fake"] = CaseResult(Measured(500, 0, 1.0, 0.9))
     result = run("bench", "compare", "--peers", "nats", "--workloads", "publish-1k", "--rounds", 1)
     assert result.exit_code == 0, result.stderr
     _, ours, other, audited = result.stdout.splitlines()
@@ -109,21 +109,21 @@ def test_the_table_has_ratio_durability_and_a_busy_client(fakes, fixed, run):
 
 @pytest.mark.slow
 def test_what_a_broker_cannot_do_is_said(fakes, fixed, run):
-    fixed["raftq"] = Found(Measured(1_000, 0, 1.0, 0.1))
+    fixed["raftq"] = CaseResult(Measured(1_000, 0, 1.0, 0.1))
     fixed["fake"] = NotMeasured("it has no sand left")
     (_, row) = compared(run, "--workloads", "publish-1k", "--rounds", 1)
     assert row["not_measured"] == "it has no sand left"
     assert "storage" not in row
     result = run("bench", "compare", "--peers", "nats", "--workloads", "publish-1k", "--rounds", 1)
     assert "not measured: it has no sand left" in result.stdout
-    fixed["fake"] = Found(Measured(0, 0, 1.0, 0.1))
+    fixed["fake"] = CaseResult(Measured(0, 0, 1.0, 0.1))
     (_, row) = compared(run, "--workloads", "publish-1k", "--rounds", 1)
     assert "more --seconds" in row["not_measured"]
 
 
 @pytest.mark.slow
 def test_pictures_are_drawn_of_what_there_is(fakes, fixed, run, tmp_path):
-    fixed["raftq"] = fixed["fake"] = Found(
+    fixed["raftq"] = fixed["fake"] = CaseResult(
         Measured(1_000, 0, 1.0, 0.1, [0.001] * 1_000), Costs(0.5, 10_000_000)
     )
     options = ("--peers", "nats", "--workloads", "publish-1k", "--rounds", 2)
@@ -156,16 +156,16 @@ def test_what_measuring_lacks_is_said_before_it_begins(
 
 def test_latencies_of_rounds_are_added_up():
     fast, slow = encode([0.001] * 900), encode([0.1] * 100)
-    both = Latencies([fast, slow])
-    assert both.count == 1_000
-    assert both.percentile_ms(50) == pytest.approx(1, rel=0.001)
-    assert both.percentile_ms(99) == pytest.approx(100, rel=0.001)
+    both = merged([fast, slow])
+    assert both.get_total_count() == 1_000
+    assert percentile_ms(both, 50) == pytest.approx(1, rel=0.001)
+    assert percentile_ms(both, 99) == pytest.approx(100, rel=0.001)
 
 
 def test_data_that_is_not_sound_is_kept_and_ends_the_comparison(
     fakes, fixed, run, monkeypatch, tmp_path
 ):
-    fixed["raftq"] = Found(Measured(1_000, 0, 1.0, 0.1))
+    fixed["raftq"] = CaseResult(Measured(1_000, 0, 1.0, 0.1))
     monkeypatch.setattr(FakeOurs, "is_corrupted", True)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     options = ("--peers", "nats", "--workloads", "publish-1k", "--json", tmp_path / "rows")
@@ -197,14 +197,14 @@ def test_a_broker_that_fails_is_stopped(fakes, fixed, run):
 
 
 def test_a_workload_that_breaks_off_is_not_measured_in_that_round(fakes, fixed, run, monkeypatch):
-    fixed["raftq"] = fixed["fake"] = Found(Measured(1_000, 0, 1.0, 0.1))
+    fixed["raftq"] = fixed["fake"] = CaseResult(Measured(1_000, 0, 1.0, 0.1))
     find = compare.CASES["publish-1k"].run
     broken: list[Exception] = []
 
-    async def break_off(peer, work, seconds):
-        if peer.name == "fake" and broken:
+    async def break_off(broker, work, seconds):
+        if broker.name == "fake" and broken:
             raise broken.pop()
-        return await find(peer, work, seconds)
+        return await find(broker, work, seconds)
 
     case = Case(Work(1_024, 1, in_flight=1), break_off)
     monkeypatch.setitem(compare.CASES, "publish-1k", case)
@@ -253,16 +253,18 @@ def test_a_release_is_fetched_once_and_kept_in_the_cache(monkeypatch, run, tmp_p
     assert result.stderr.count("go install github.com/nats-io/nats-server") == 1
     server = tmp_path / "raftq/peers/nats-1/nats-server"
     make = ("install", "-D", "-m", "755", "/dev/null", str(server))
-    for peer in (compare.PEERS["nats-new"], compare.PEERS["nats-synced"]):
-        monkeypatch.setattr(peer, "fetching", lambda: make)
-        monkeypatch.setattr(peer, "server", lambda: str(server))
+    for broker in (compare.PEERS["nats-new"], compare.PEERS["nats-synced"]):
+        monkeypatch.setattr(broker, "install_command", lambda: make)
+        monkeypatch.setattr(broker, "server", lambda: str(server))
     compare.provide([compare.PEERS["nats-new"]], install=True, announce=print)
     assert server.exists()
 
 
 def test_what_cannot_be_fetched_is_said(monkeypatch, run):
     monkeypatch.setattr(compare.PEERS["nats-new"], "server", lambda: "/no/such/server")
-    monkeypatch.setattr(compare.PEERS["nats-new"], "fetching", lambda: ("no-such-tool", "get"))
+    monkeypatch.setattr(
+        compare.PEERS["nats-new"], "install_command", lambda: ("no-such-tool", "get")
+    )
     result = run("bench", "compare", "--peers", "nats-new", "--install")
     assert result.exit_code == 1
     assert "no-such-tool is not installed" in result.stderr
@@ -306,26 +308,26 @@ def test_a_child_that_ends_at_its_start_says_why(tmp_path):
 @pytest.mark.parametrize("name", list(compare.PEERS))
 @pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")  # In pika 1.5.
 def test_the_real_broker(name, tmp_path, monkeypatch):
-    peer = compare.PEERS[name]()
-    if peer.missing():
-        pytest.skip(f"not installed: {', '.join(peer.missing())}")
+    broker = compare.PEERS[name]()
+    if broker.missing():
+        pytest.skip(f"not installed: {', '.join(broker.missing())}")
     if not os.environ.get("RAFTQ_TEST_PEERS"):
         pytest.skip("RAFTQ_TEST_PEERS is not set: other brokers take half a minute to start")
     monkeypatch.setattr("raftq.bench.warm_up._REPEAT_SECONDS", 0)
 
     async def main():
         try:
-            await peer.start(tmp_path)
-            assert peer.version
+            await broker.start(tmp_path)
+            assert broker.version
             found = {}
             for case_name, case in compare.CASES.items():
-                work = case.sized(2_000)._replace(in_flight=case.work.in_flight or 1_000)
+                work = case.sized(2_000).work._replace(in_flight=case.work.in_flight or 1_000)
                 with suppress(NotMeasured):
-                    found[case_name] = (await case.run(peer, work, 0.5)).measured.messages
+                    found[case_name] = (await case.run(broker, work, 0.5)).measured.messages
             # On a busy machine half a second may be too short for the others.
             assert found["publish-100"] > 0
             assert found["drain"] > 0
         finally:
-            await peer.stop()
+            await broker.stop()
 
     asyncio.run(main())

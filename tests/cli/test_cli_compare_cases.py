@@ -7,9 +7,9 @@ import asyncio
 import selectors
 
 import pytest
-from fake_peer import FakePeer
+from fake_broker import FakeBroker, FakeLink
 
-from raftq.bench import failover, latency
+from raftq.bench import failover, latency, results
 from raftq.bench.brokers import load
 from raftq.bench.cases import CASES
 
@@ -43,47 +43,57 @@ async def sleep_without_a_thread(_sleep, seconds):
     await asyncio.sleep(seconds)
 
 
-def found(name, peer, seconds=0.2):
+def found(name, broker, seconds=0.2):
     """What the workload finds of this broker."""
     case = CASES[name]
     work = case.work._replace(in_flight=case.work.in_flight or 10)
     with asyncio.Runner(loop_factory=Loop) as runner, pytest.MonkeyPatch.context() as patch:
-        for module in (failover, latency, load):
+        for module in (failover, latency, load, results):
             patch.setattr(module, "time", runner.get_loop().clock)
         patch.setattr(asyncio, "to_thread", sleep_without_a_thread)
-        answer = runner.run(case.run(peer, work, seconds))
+        answer = runner.run(case.run(broker, work, seconds))
     assert answer.measured.messages > 0
-    assert not any(link.is_open for link in peer.links)
+    assert not any(link.is_open for link in broker.links)
     return answer
 
 
+def test_publishing_is_measured_even_if_a_response_takes_longer_than_the_case(monkeypatch):
+    def send(link, bodies):
+        asyncio.get_running_loop().call_later(1, link._store, bodies)
+
+    monkeypatch.setattr(FakeLink, "send", send)
+    measured = found("publishers-1", FakeBroker()).measured
+    assert measured.latencies == [pytest.approx(1, rel=0.01)]
+    assert measured.rate == pytest.approx(1, rel=0.02)
+
+
 def test_four_consumers_share_a_backlog():
-    peer = FakePeer()
-    backlog = int(0.2 * peer.drained_per_second)
-    assert found("drain-4", peer).measured.messages >= backlog
-    assert len(peer.links) == 1 + 4
+    broker = FakeBroker()
+    backlog = int(0.2 * broker.drained_per_second)
+    assert found("drain-4", broker).measured.messages >= backlog
+    assert len(broker.links) == 1 + 4
 
 
 def test_an_old_backlog_is_read_while_new_messages_come():
-    peer = FakePeer()
-    facts = found("mixed", peer).facts
-    assert facts["published_per_second"] > 0
-    assert facts["read_per_second"] > 0
+    broker = FakeBroker()
+    fields = found("mixed", broker).fields
+    assert fields["published_per_second"] > 0
+    assert fields["read_per_second"] > 0
 
 
 def test_a_slow_consumer_stays_slow():
     """It settles 1,000 messages a second, and holds what the broker gives it."""
-    peer = FakePeer()
+    broker = FakeBroker()
     settled = []
-    peer.settled = settled.append
-    assert found("slow-consumer", peer, 0.6).facts["kept_share"] > 0
+    broker.settled = settled.append
+    assert found("slow-consumer", broker, 0.6).fields["kept_share"] > 0
     assert 100 <= sum(settled) <= 500
 
 
 def test_latency_counts_from_when_a_message_was_due():
     """A client that stands still for 50 ms makes all messages late that were due meanwhile."""
 
-    class Stalling(FakePeer):
+    class Stalling(FakeBroker):
         async def count_syncs(self):
             """Asked just before the measurement."""
             loop = asyncio.get_running_loop()
@@ -91,28 +101,28 @@ def test_latency_counts_from_when_a_message_was_due():
 
     answer = found("latency", Stalling(), 0.4)
     late = [each for each in answer.measured.latencies if each > 0.02]
-    assert len(late) > 0.02 * answer.facts["load_per_second"] / 2
+    assert len(late) > 0.02 * answer.fields["load_per_second"] / 2
     assert answer.measured.messages == pytest.approx(
-        0.4 * answer.facts["load_per_second"] / 2, rel=0.1
+        0.4 * answer.fields["load_per_second"] / 2, rel=0.1
     )
 
 
 def test_each_queue_has_a_publisher():
-    peer = FakePeer()
-    found("queues-100", peer, 0.02)
-    assert len(peer.queues) == 100
-    assert all(peer.queues)
+    broker = FakeBroker()
+    found("queues-100", broker, 0.02)
+    assert len(broker.queues) == 100
+    assert all(broker.queues)
 
 
 @pytest.mark.parametrize("forgets", [False, True])
 def test_what_was_acknowledged_is_looked_for_after_the_leader_was_killed(forgets, monkeypatch):
     monkeypatch.setattr(failover, "_QUIET_SECONDS", 0.2)
-    peer = FakePeer()
-    peer.forgets = forgets
-    answer = found("failover", peer)
-    assert peer.calls == [("prepare", 1), "kill"]
-    assert answer.facts["lost"] == int(forgets)
-    assert 0 < answer.facts["longest_gap_ms"] < 200
+    broker = FakeBroker()
+    broker.forgets = forgets
+    answer = found("failover", broker)
+    assert broker.calls == [("prepare", 1), "kill"]
+    assert answer.fields["lost"] == int(forgets)
+    assert 0 < answer.fields["longest_gap_ms"] < 200
 
 
 def test_a_stall_long_before_or_after_the_kill_is_not_taken_for_the_failover():

@@ -5,16 +5,16 @@ from types import SimpleNamespace
 
 import confluent_kafka
 import pytest
-from fake_peer import FakePeer
+from fake_broker import FakeBroker
 
 from raftq.bench import warm_up
+from raftq.bench.brokers.driver import NotMeasured, Work
 from raftq.bench.brokers.generators import reported_rate
 from raftq.bench.brokers.kafka_client import KafkaConsumer, KafkaPublisher
-from raftq.bench.brokers.load import Load, drain
+from raftq.bench.brokers.load import PublishLoad, drain
 from raftq.bench.brokers.nats_client import NatsConsumer, NatsPublisher
-from raftq.bench.brokers.peer import NotMeasured, Work
-from raftq.bench.metering import Found
-from raftq.bench.workloads import Measured
+from raftq.bench.metering import CaseResult
+from raftq.bench.results import Measured
 
 
 def message(data, reply=""):
@@ -31,15 +31,15 @@ def test_what_kafka_acknowledged_is_read_back(in_flight):
     async def main():
         publisher = KafkaPublisher(servers, "jobs", 10, in_flight=in_flight)
         await publisher.open()
-        going = Load([publisher], Work(10, 1, in_flight))
-        await going.run(0.05)
-        await going.stop()
+        publishers = PublishLoad([publisher], Work(10, 1, in_flight))
+        await publishers.run(0.05)
+        await publishers.stop()
         await publisher.close()
         consumer = KafkaConsumer(servers, "jobs", 0)
         await consumer.open()
-        read = await drain([consumer], going.acknowledged)
+        read = await drain([consumer], publishers.acknowledged)
         await consumer.close()
-        assert read.messages == going.acknowledged >= in_flight
+        assert read.messages == publishers.acknowledged >= in_flight
         assert read.bytes == 10 * read.messages
 
     asyncio.run(main())
@@ -48,15 +48,15 @@ def test_what_kafka_acknowledged_is_read_back(in_flight):
 def test_a_nats_batch_is_refilled_and_ends_with_the_load():
     async def main():
         link = NatsPublisher("jobs", 1, batched=True)
-        going = Load([link], Work(1, 1, in_flight=4))
+        publishers = PublishLoad([link], Work(1, 1, in_flight=4))
         await link._on_message(message(b'{"type":"ack","seq":0,"msgs":2}'))
         await link._on_message(message(b'{"type":"ack","seq":2,"msgs":2}'))
-        stopping = asyncio.create_task(going.stop())
+        stopping = asyncio.create_task(publishers.stop())
         await asyncio.sleep(0)
         await link._on_message(message(b'{"type":"ack","seq":4,"msgs":2}'))
         await link._on_message(message(b'{"stream":"jobs","seq":90,"count":6}'))
         await stopping
-        assert going.acknowledged == 6
+        assert publishers.acknowledged == 6
         steps = [reply.partition(".2.fail.")[2] for _, _, reply in link._outbox]
         assert steps == ["1.0.$FI", *(f"{n}.1.$FI" for n in range(2, 7)), "7.3.$FI"]
 
@@ -94,9 +94,9 @@ def test_a_measurement_is_repeated_while_the_jit_is_busy(monkeypatch, seconds, c
 
     async def measure():
         share = next(shares)
-        return Found(Measured(1, 1, 1.0 + share, 0.0), facts={"jit_share": share})
+        return CaseResult(Measured(1, 1, 1.0 + share, 0.0), fields={"jit_share": share})
 
-    assert asyncio.run(warm_up.steady(FakePeer(), measure)).facts == {"jit_share": counted}
+    assert asyncio.run(warm_up.steady(FakeBroker(), measure)).fields == {"jit_share": counted}
 
 
 def test_a_load_generator_counts_after_its_warm_up():

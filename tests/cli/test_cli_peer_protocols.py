@@ -6,7 +6,7 @@ Method: known bytes, and a transport that remembers.
 import asyncio
 
 import pytest
-from fake_peer import Written
+from fake_broker import Written
 
 from raftq import batch
 from raftq.bench.brokers import ours, ours_wire, redis, syncobj

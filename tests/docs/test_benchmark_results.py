@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench.publish import PAGES, ROOT, Run, figure, read_run, rewritten
+from bench.publish import PAGES, ROOT, SavedRun, figure, read_run, rewritten
 
 
 @pytest.mark.slow
@@ -22,7 +22,7 @@ def test_a_table_has_medians_totals_and_ratios():
         for wait in waits
     ]
     page = "a\n<!-- results: stress -->\nold\n<!-- end of results -->\nb"
-    assert rewritten(page, Run(rows), Run([])).splitlines()[3:-3] == [
+    assert rewritten(page, SavedRun(rows), SavedRun([])).splitlines()[3:-3] == [
         "| workload | raftq | RabbitMQ 4.2 | ratio |",
         "| --- | --- | --- | --- |",
         f"| `failed-retry`, elections in all rounds | 3 | 0 | {figure(None)} |",

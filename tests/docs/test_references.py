@@ -16,7 +16,11 @@ def page(name):
 
 @pytest.fixture(scope="module")
 def source():
-    paths = [path for path in (ROOT / "raftq").rglob("*.py") if "bench" not in path.parts]
+    paths = [
+        path
+        for path in (ROOT / "raftq").rglob("*.py")
+        if "bench" not in path.relative_to(ROOT).parts
+    ]
     return "\n".join(path.read_text("utf-8") for path in paths)
 
 

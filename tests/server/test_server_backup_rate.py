@@ -6,7 +6,8 @@ from backup_world import new_repository, run
 from server_world import World
 
 from raftq.backup.create import create
-from raftq.bench.backups import TARGET_MEGABYTES_PER_SECOND
+
+TARGET_MEGABYTES_PER_SECOND = 100
 
 
 def test_the_budget_of_one_busy_leader_allows_the_target_rate():

@@ -1,12 +1,13 @@
 """A driver for each broker that `raftq bench compare` measures.
 
-    peer                             the driver interface: start, prepare, connect, consume, stop
+    driver                           the driver interface: start, prepare, connect, consume, stop
     registry                         all drivers, and how their programs are installed
     processes                        starts, measures and stops a broker's processes
+    links                            base classes for connections
     load                             publishes and drains through any driver
     ours, ours_wire                  raftq through its public client, and a minimal protocol driver
     rabbitmq, nats, nats_new, kafka  those brokers' clusters and queues
-    *_client, client_link            publishers and consumers on their client libraries
+    *_client                         publishers and consumers on their client libraries
     job_queue, *_jobs                a queue as an application uses it, for raftq and RabbitMQ
     generators                       the vendors' load generators
     ordered                          the base of minimal drivers for brokers that respond in order

@@ -12,6 +12,8 @@ RETRY_SECONDS: Final = 3_600
 WAIT_SECONDS: Final = 60.0
 """The longest wait for a response or for the next message of a backlog."""
 JOB_BYTES: Final = 100
+BATCHES_IN_FLIGHT: Final = 6
+"""Of a sender that saturates a queue."""
 _JOB: Final = struct.Struct(f"Q{JOB_BYTES - 8}x")
 
 
@@ -36,7 +38,7 @@ def job_numbers(bodies: Iterable[bytes]) -> list[int]:
     return [number for (number,) in _JOB.iter_unpack(b"".join(bodies))]
 
 
-class Tally:
+class DeliveryCheck:
     """Checks that each of the jobs 0 to `jobs` - 1 is received once."""
 
     def __init__(self, jobs: int) -> None:
@@ -54,14 +56,14 @@ class Tally:
                 seen[number] = 1
                 self.missing -= 1
 
-    def facts(self) -> dict[str, int]:
+    def fields(self) -> dict[str, int]:
         return {"lost": self.missing, "duplicates": self.duplicates}
 
     def __str__(self) -> str:
         return f"{self.jobs - self.missing} of {self.jobs} messages were delivered"
 
 
-class Sender(Protocol):
+class JobSender(Protocol):
     """Both methods return when the broker has acknowledged."""
 
     async def send(self, body: bytes) -> object: ...
@@ -76,15 +78,15 @@ class JobQueue(Protocol):
     def batch_messages(self, message_bytes: int) -> int:
         """How many messages to pass to `send_many` for the highest rate."""
 
-    def sender(self) -> AbstractAsyncContextManager[Sender]: ...
+    def sender(self) -> AbstractAsyncContextManager[JobSender]: ...
 
     async def work(
         self, number: int, handle: Callable[[bytes], None], ready: Callable[[], None]
     ) -> None:
         """Be worker `number`, with its own connection, until cancelled. Acks each job."""
 
-    async def drain(self, tally: Tally, failure: Failure | None = None) -> None:
-        """Receive and ack in batches until `tally` is complete. `failure` fails the odd jobs."""
+    async def drain(self, check: DeliveryCheck, failure: Failure | None = None) -> None:
+        """Receive and ack in batches until `check` is complete. `failure` fails the odd jobs."""
 
     async def count_failed(self) -> int:
         """The messages that wait for a retry or are dead letters."""

@@ -11,17 +11,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
+from raftq.bench.brokers.driver import NotMeasured, ProcessDriver, Work, release_path
 from raftq.bench.brokers.generators import reported_rate
 from raftq.bench.brokers.kafka_client import (
-    TIMEOUT_SECONDS,
     KafkaConsumer,
     KafkaPublisher,
     call,
     client_settings,
 )
-from raftq.bench.brokers.load import HOST
-from raftq.bench.brokers.ordered import OrderedPeer
-from raftq.bench.brokers.peer import NotMeasured, Work, release_path
+from raftq.bench.brokers.links import HOST, TIMEOUT_SECONDS
 from raftq.bench.brokers.processes import Children, free_ports, thread_seconds
 from raftq.bench.extra import library
 from raftq.errors import ConnectionFailed
@@ -41,7 +39,7 @@ _RUN: Final = (
 """What Kafka's own scripts do. Compiler threads are kept, so that their CPU time can be read."""
 
 
-class Kafka(OrderedPeer):
+class Kafka(ProcessDriver):
     """Topics with a consumer group, as Kafka is configured by default."""
 
     nodes: ClassVar[tuple[str, ...]] = ("kafka1", "kafka2", "kafka3")
@@ -52,11 +50,10 @@ class Kafka(OrderedPeer):
     drained_per_second: ClassVar[int] = 500_000
     needs_warm_up: ClassVar[bool] = True
     settings: ClassVar[dict[str, str]] = {}
-    """Of a broker, beside those that make it one of three."""
+    """Additional broker settings."""
     version = _VERSION
 
     def __init__(self) -> None:
-        super().__init__()
         self._ports: list[int] = []
         self._topics: list[str] = []
         self._made = 0
@@ -69,7 +66,7 @@ class Kafka(OrderedPeer):
         return super().missing() + ([] if is_here else [f"kafka {_VERSION}"])
 
     @classmethod
-    def fetching(cls) -> tuple[str, ...]:
+    def install_command(cls) -> tuple[str, ...]:
         how = ("mvn", "--quiet", "--batch-mode", "--file", str(_PROJECT), f"-Dkafka={_VERSION}")
         return (*how, "dependency:build-classpath", f"-Dmdep.outputFile={_classpath_file()}")
 
@@ -77,7 +74,7 @@ class Kafka(OrderedPeer):
         ports = await free_ports(2 * len(self.nodes))
         self._ports, controllers = ports[: len(self.nodes)], ports[len(self.nodes) :]
         voters = [f"{number}@{HOST}:{port}" for number, port in enumerate(controllers, 1)]
-        self._children = children = Children(directory)
+        self.children = children = Children(directory)
         for number, name in enumerate(self.nodes, 1):
             own = {
                 "process.roles": "broker,controller",
@@ -174,7 +171,7 @@ class Kafka(OrderedPeer):
 
     async def generate_load(self, message_bytes: int, _seconds: float) -> tuple[int, float, float]:
         if "kafka-tools" not in _classpath():
-            raise NotMeasured(f"kafka-tools is missing; run: {shlex.join(self.fetching())}")
+            raise NotMeasured(f"kafka-tools is missing; run: {shlex.join(self.install_command())}")
 
         def tool(name: str, options: str) -> list[str]:
             where = f"--bootstrap-server {self.servers} --topic {self._topics[0]}"
@@ -202,7 +199,7 @@ class Kafka(OrderedPeer):
 
 
 class SyncedKafka(Kafka):
-    """The same, told to sync each batch."""
+    """The same, configured to sync each batch."""
 
     name: ClassVar[str] = "kafka-synced"
     durability: ClassVar[str] = "synced by all replicas in step"
@@ -214,7 +211,7 @@ def _classpath_file() -> Path:
 
 
 def _classpath() -> str:
-    """Kafka and what it needs, in Maven's own cache; a name that does not exist before Maven has run."""
+    """Kafka's jars in Maven's cache. Before Maven has run, a path that does not exist."""
     try:
         return _classpath_file().read_text("utf-8")
     except OSError:

@@ -6,11 +6,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftq.bench.brokers.client_link import ClientLink
+from raftq.bench.brokers.links import TIMEOUT_SECONDS, ClientLink
 from raftq.bench.extra import library
 from raftq.errors import ConnectionFailed
 
-TIMEOUT_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.05
 _READ_SECONDS: Final = 0.003
 """Short, because the last, empty poll counts towards the time of a drain."""

@@ -1,119 +1,57 @@
-"""Driving any broker: publishers that always have as many messages on their way, consumers that drain.
+"""Publishes and drains through any driver.
 
-A `Link` is one connection over a socket. It is told how many messages to write and says how many were
-acknowledged; what it says after one read of the socket goes on as one write, so that a client which
-falls behind writes larger pieces instead of more of them.
+These functions raise ConnectionFailed when a connection ends.
 """
 
 import asyncio
 import time
-from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Final
 
-from raftq.bench.brokers.peer import Consumer, Peer, Publisher, Work
-from raftq.bench.workloads import Measured, cpu_seconds
+from raftq.bench.brokers.driver import ConsumerLink, Driver, PublisherLink, Work
+from raftq.bench.results import Measured, Stopwatch
 from raftq.errors import ConnectionFailed
 
-HOST: Final = "127.0.0.1"
 _TRIAL_SHARE: Final = 0.2
-_ANSWER_SECONDS: Final = 30.0
-_LOOK_SECONDS: Final = 0.01
-
-Answer = TypeVar("Answer")
+_POLL_SECONDS: Final = 0.01
 
 
-class Link(asyncio.Protocol):
-    """One connection to a broker."""
+class PublishLoad:
+    """Keeps a constant number of messages in flight, until it is stopped."""
 
-    def __init__(self) -> None:
-        self.transport: asyncio.Transport
-        self.version = ""
-        """What the broker says it is."""
-        self.acknowledged: Callable[[int], None] = lambda _count: None
-        """Hears how many messages were acknowledged since it last did."""
-        self.received: Callable[[list[bytes]], None] = lambda _bodies: None
-        """Hears the bodies that have come since it last did."""
-        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Holds why the connection ended."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)  # uvloop's is none by its type.
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.fail(f"the broker closed the connection{f': {exc}' if exc else ''}")
-
-    def fail(self, reason: str) -> None:
-        """End it; the first reason stays."""
-        if not self.ended.done():
-            self.ended.set_exception(ConnectionFailed(reason))
-            self.ended.exception()  # Whoever waits hears it; nobody has to.
-        self.transport.close()
-
-    async def answer(self, waited: asyncio.Future[Answer]) -> Answer:
-        """What is waited for, or why it will not come.
-
-        Raises: ConnectionFailed.
-        """
-        either: list[asyncio.Future[Any]] = [waited, self.ended]
-        await asyncio.wait(either, timeout=_ANSWER_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-        if waited.done():
-            return waited.result()
-        waited.cancel()
-        if self.ended.done():
-            self.ended.result()
-        raise ConnectionFailed(f"no answer within {_ANSWER_SECONDS:.0f} seconds")
-
-    async def close(self) -> None:
-        if not self.ended.done():
-            self.ended.cancel()
-        self.transport.close()
-
-    @abstractmethod
-    def publish(self, count: int) -> None:
-        """Write so many messages, at once."""
-
-    @abstractmethod
-    def send(self, bodies: Sequence[bytes]) -> None:
-        """Write these messages."""
-
-
-class Load:
-    """Publishing, always with as many messages on their way, until it is stopped."""
-
-    def __init__(self, publishers: Sequence[Publisher], work: Work) -> None:
-        assert work.in_flight is not None, "tune() says how many"
+    def __init__(self, publishers: Sequence[PublisherLink], work: Work) -> None:
+        assert work.in_flight is not None, "call tune() first"
         in_flight = work.in_flight
         self.acknowledged = 0
         self.latencies: list[float] = []
-        """Seconds from each message to its acknowledgement; only where one is on its way at a time."""
+        """Seconds from each message to its acknowledgement; only with one in flight per connection."""
         self._message_bytes = work.message_bytes
         self._body = bytes(work.message_bytes) if work.one_by_one else None
         self._is_single = in_flight == 1
         self._is_on = True
         self._outstanding = len(publishers) * in_flight
         self._finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._asked: dict[Publisher, float] = {}
+        self._sent_at: dict[PublisherLink, float] = {}
         for publisher in publishers:
-            publisher.acknowledged = partial(self._heard, publisher)
-            publisher.ended.add_done_callback(partial(pass_on, self._finished))
-            self._asked[publisher] = time.perf_counter()
+            publisher.acknowledged = partial(self._on_acknowledged, publisher)
+            publisher.ended.add_done_callback(partial(forward_error, self._finished))
+            self._sent_at[publisher] = time.perf_counter()
             self._publish(publisher, in_flight)
 
-    def _publish(self, publisher: Publisher, count: int) -> None:
+    def _publish(self, publisher: PublisherLink, count: int) -> None:
         if self._body is None:
             publisher.publish(count)
         else:
             publisher.send([self._body] * count)
 
-    def _heard(self, publisher: Publisher, count: int) -> None:
+    def _on_acknowledged(self, publisher: PublisherLink, count: int) -> None:
         self.acknowledged += count
         if self._is_single:
             now = time.perf_counter()
-            self.latencies.append(now - self._asked[publisher])
-            self._asked[publisher] = now
+            self.latencies.append(now - self._sent_at[publisher])
+            self._sent_at[publisher] = now
         if self._is_on:
             self._publish(publisher, count)
             return
@@ -122,101 +60,83 @@ class Load:
             self._finished.set_result(None)
 
     async def run(self, seconds: float) -> None:
-        """Go on for so long.
+        await sleep_unless_failed(self._finished, seconds)
 
-        Raises: ConnectionFailed when a connection ends.
-        """
-        await asyncio.wait([self._finished], timeout=seconds)
-        if self._finished.done():
-            self._finished.result()
-
-    async def measure(self, seconds: float) -> Measured:
-        """What is acknowledged in so many seconds from now.
-
-        Raises: ConnectionFailed when a connection ends.
-        """
+    async def measure(self, seconds: float, *, at_least: int = 0) -> Measured:
+        """Count acknowledged messages for that time, and then until there are `at_least`."""
         self.latencies.clear()
-        before, cpu, begin = self.acknowledged, cpu_seconds(), time.perf_counter()
+        before, watch = self.acknowledged, Stopwatch()
         await self.run(seconds)
-        spent, cpu = time.perf_counter() - begin, cpu_seconds() - cpu
-        count = self.acknowledged - before
-        return Measured(count, count * self._message_bytes, spent, cpu, list(self.latencies))
+        while (count := self.acknowledged - before) < at_least:
+            await self.run(_POLL_SECONDS)
+        measured = watch.measured(count, count * self._message_bytes)
+        return measured._replace(latencies=list(self.latencies))
 
     async def stop(self) -> None:
-        """Publish no more, and wait for what is on its way.
-
-        Raises: ConnectionFailed when a connection ends.
-        """
+        """Stop publishing, and wait for the messages in flight."""
         self._is_on = False
         await self._finished
 
 
 @asynccontextmanager
-async def publishing(peer: Peer, work: Work) -> AsyncIterator[Load]:
-    """Publish as the work says, for a while.
-
-    Raises: ConnectionFailed when a connection ends.
-    """
-    opened: list[Publisher] = []
+async def publishing(broker: Driver, work: Work) -> AsyncIterator[PublishLoad]:
+    """Publish for the length of the block."""
+    opened: list[PublisherLink] = []
     try:
         for number in range(work.connections):
-            opened.append(await peer.publisher(work, number % work.queues))
-        load = Load(opened, work)
+            opened.append(await broker.publisher(work, number % work.queues))
+        load = PublishLoad(opened, work)
         yield load
         await load.stop()
     finally:
         await asyncio.gather(*(each.close() for each in opened))
 
 
-async def tune(peer: Peer, work: Work, seconds: float) -> Work:
-    """The same work, with the connections and messages on their way that serve this broker best."""
+async def tune(broker: Driver, work: Work, seconds: float) -> Work:
+    """Choose the broker's best connections and messages in flight, unless the work sets them."""
+    if work.in_flight is not None:
+        return work
     shapes = [
         work._replace(connections=connections, in_flight=in_flight)
-        for connections, in_flight in peer.shapes(work.message_bytes)
+        for connections, in_flight in broker.shapes(work.message_bytes)
     ]
     if len(shapes) == 1:
         return shapes[0]
     rates = dict.fromkeys(shapes, 0.0)
     for tried in (*shapes, *shapes):  # A fresh broker is slow at first.
-        await peer.prepare()
-        async with publishing(peer, tried) as load:
+        await broker.prepare()
+        async with publishing(broker, tried) as load:
             found = await load.measure(seconds * _TRIAL_SHARE)
-        rates[tried] = max(rates[tried], found.messages / found.seconds)
+        rates[tried] = max(rates[tried], found.rate)
     return max(rates, key=rates.__getitem__)
 
 
-async def fill(peer: Peer, work: Work, messages: int) -> None:
-    """Publish at least so many messages.
-
-    Raises: ConnectionFailed when a connection ends.
-    """
-    async with publishing(peer, work) as load:
-        while load.acknowledged < messages:
-            await load.run(_LOOK_SECONDS)
+async def fill(broker: Driver, work: Work, messages: int) -> None:
+    """Replace the queue with one that holds at least `messages`."""
+    await broker.prepare()
+    async with publishing(broker, work) as load:
+        await load.measure(0, at_least=messages)
 
 
 @asynccontextmanager
-async def consumers(peer: Peer, count: int) -> AsyncIterator[list[Consumer]]:
-    """So many consumers of one queue, for a while; none has started."""
-    opened: list[Consumer] = []
+async def consumers(broker: Driver, count: int) -> AsyncIterator[list[ConsumerLink]]:
+    """Connect consumers of the first queue for the length of the block, without starting them."""
+    opened: list[ConsumerLink] = []
     try:
         for _ in range(count):
-            opened.append(await (peer.shared_consumer() if count > 1 else peer.consume()))
+            opened.append(await (broker.shared_consumer() if count > 1 else broker.consume()))
         yield opened
     finally:
         for each in opened:
             await each.close()
 
 
-async def drain(opened: Sequence[Consumer], messages: int) -> Measured:
-    """Receive and acknowledge at least so many messages, together.
-
-    Raises: ConnectionFailed when a connection ends.
-    """
+async def drain(opened: Sequence[ConsumerLink], messages: int) -> Measured:
+    """Receive and acknowledge at least `messages` in total."""
     finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     received = size = 0
 
-    def heard(consumer: Consumer, bodies: list[bytes]) -> None:
+    def on_received(consumer: ConsumerLink, bodies: list[bytes]) -> None:
         nonlocal received, size
         consumer.settle(len(bodies))
         received += len(bodies)
@@ -224,18 +144,25 @@ async def drain(opened: Sequence[Consumer], messages: int) -> Measured:
         if received >= messages and not finished.done():
             finished.set_result(None)
 
-    cpu, begin = cpu_seconds(), time.perf_counter()
+    watch = Stopwatch()
     for each in opened:
-        each.received = partial(heard, each)
-        each.ended.add_done_callback(partial(pass_on, finished))
+        each.received = partial(on_received, each)
+        each.ended.add_done_callback(partial(forward_error, finished))
         await each.start()
     await finished
     for each in opened:
         await each.settled()
-    return Measured(received, size, time.perf_counter() - begin, cpu_seconds() - cpu)
+    return watch.measured(received, size)
 
 
-def pass_on(waiting: asyncio.Future[None], ended: asyncio.Future[None]) -> None:
-    """Whoever waits hears why a connection has ended, unless we have closed it."""
+async def sleep_unless_failed(failure: asyncio.Future[None], seconds: float) -> None:
+    """Raise the error of `failure` as soon as it has one."""
+    await asyncio.wait([failure], timeout=seconds)
+    if failure.done():
+        failure.result()
+
+
+def forward_error(waiting: asyncio.Future[None], ended: asyncio.Future[None]) -> None:
+    """Fail `waiting` with the error that ended a connection. Closing one is not an error."""
     if not waiting.done() and not ended.cancelled():
         waiting.set_exception(ended.exception() or ConnectionFailed("a connection ended"))

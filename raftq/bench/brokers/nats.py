@@ -9,21 +9,21 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final, TypeVar
 
-from raftq.bench.brokers.load import HOST
+from raftq.bench.brokers.driver import SHAPES, ProcessDriver, program, queue_name
+from raftq.bench.brokers.links import HOST
 from raftq.bench.brokers.nats_client import CONSUMER, NatsConsumer, NatsLink, NatsPublisher
-from raftq.bench.brokers.peer import SHAPES, program
-from raftq.bench.brokers.processes import Children, ProcessPeer, free_ports
+from raftq.bench.brokers.processes import Children, free_ports
 from raftq.errors import ConnectionFailed
 
 _NAMES: Final = ("nats1", "nats2", "nats3")
-_LOOK_SECONDS: Final = 2.0
+_POLL_SECONDS: Final = 2.0
 _IN_FLIGHT_BYTES: Final = 32_000_000
 _BATCHES_SINCE: Final = (2, 14)
 
 AnyLink = TypeVar("AnyLink", bound=NatsLink)
 
 
-class Nats(ProcessPeer):
+class Nats(ProcessDriver):
     """JetStream, as it is configured by default."""
 
     nodes: ClassVar[tuple[str, ...]] = _NAMES
@@ -34,10 +34,9 @@ class Nats(ProcessPeer):
     libraries: ClassVar[tuple[str, ...]] = ("nats.aio.client",)
     drained_per_second: ClassVar[int] = 100_000
     settings: ClassVar[str] = ""
-    """Of JetStream, beside where it stores."""
+    """Additional JetStream settings."""
 
     def __init__(self) -> None:
-        super().__init__()
         self._ports: dict[str, int] = {}
         self._leaders: list[str] = []
         """Of each stream."""
@@ -53,7 +52,7 @@ class Nats(ProcessPeer):
         self._ports = dict(zip(_NAMES, ports, strict=False))
         peers = ports[len(_NAMES) :]
         routes = ", ".join(f'"nats://{HOST}:{port}"' for port in peers)
-        self._children = children = Children(directory)
+        self.children = children = Children(directory)
         for name, port, peer in zip(_NAMES, ports, peers, strict=False):
             path = directory / f"{name}.conf"
             path.write_text(
@@ -66,43 +65,36 @@ class Nats(ProcessPeer):
         await children.until(self._serves)
 
     async def _connect(self, node: str, link: AnyLink) -> AnyLink:
-        try:
-            await link.open(self._ports[node])
-        except BaseException:
-            await link.close()
-            raise
+        await link.connect(self._ports[node])
         self.version = ".".join(map(str, link.version))
         self._has_batches = link.version >= _BATCHES_SINCE
         return link
 
-    async def _ask(self, subject: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """A request to JetStream, by a node that lives."""
-        link = await self._connect(next(filter(self.children.is_running, _NAMES)), NatsLink())
-        try:
+    async def _call(self, subject: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Call JetStream's API through a running node."""
+        async with await self._connect(self.nodes[self.first_running()], NatsLink()) as link:
             return await link.request(subject, fields)
-        finally:
-            await link.close()
 
     async def _serves(self) -> bool:
-        """A stream with three replicas can be made once all have met and chosen a leader."""
-        async with asyncio.timeout(_LOOK_SECONDS):
+        """A stream with three replicas can be created once the nodes have elected a leader."""
+        async with asyncio.timeout(_POLL_SECONDS):
             return "error" not in await self._create(0)
 
     async def _create(self, queue: int) -> dict[str, Any]:
         stream = {
-            "name": stream_name(queue),
-            "subjects": [stream_name(queue)],
+            "name": queue_name(queue),
+            "subjects": [queue_name(queue)],
             "storage": "file",
             "num_replicas": len(_NAMES),
             **({"allow_batched": True} if self._has_batches else {}),
         }
-        return await self._ask(f"STREAM.CREATE.{stream_name(queue)}", stream)
+        return await self._call(f"STREAM.CREATE.{queue_name(queue)}", stream)
 
     async def prepare(self, queues: int = 1) -> None:
         for queue in range(max(len(self._leaders), 1)):
-            await self._ask(f"STREAM.DELETE.{stream_name(queue)}", {})
-        made = await asyncio.gather(*(self._create(queue) for queue in range(queues)))
-        self._leaders = [_leader(each) for each in made]
+            await self._call(f"STREAM.DELETE.{queue_name(queue)}", {})
+        created = await asyncio.gather(*(self._create(queue) for queue in range(queues)))
+        self._leaders = [_leader(each) for each in created]
 
     def shapes(self, message_bytes: int) -> Sequence[tuple[int, int]]:
         shapes = (*SHAPES, (1, 16_000))
@@ -110,42 +102,34 @@ class Nats(ProcessPeer):
 
     async def connect(self, message_bytes: int, queue: int = 0) -> NatsPublisher:
         if not self.children.is_running(self._leaders[queue]):
-            self._leaders[queue] = _leader(await self._ask(f"STREAM.INFO.{stream_name(queue)}", {}))
-        link = NatsPublisher(stream_name(queue), message_bytes, batched=self._has_batches)
+            self._leaders[queue] = _leader(await self._call(f"STREAM.INFO.{queue_name(queue)}", {}))
+        link = NatsPublisher(queue_name(queue), message_bytes, batched=self._has_batches)
         return await self._connect(self._leaders[queue], link)
 
     async def consume(self) -> NatsConsumer:
         leader = await self._create_consumer("all")
-        return await self._connect(leader, NatsConsumer(stream_name(0), cumulative=True))
+        return await self._connect(leader, NatsConsumer(queue_name(0), cumulative=True))
 
     async def shared_consumer(self) -> NatsConsumer:
         """A cumulative ack would also acknowledge what the other consumers are still handling."""
         leader = await self._create_consumer("explicit")
-        return await self._connect(leader, NatsConsumer(stream_name(0), cumulative=False))
+        return await self._connect(leader, NatsConsumer(queue_name(0), cumulative=False))
 
     async def _create_consumer(self, ack_policy: str) -> str:
         """Returns the node that leads it."""
         # The default limit of 1,000 pending acks would be what is measured.
         config = {"durable_name": CONSUMER, "ack_policy": ack_policy, "max_ack_pending": -1}
-        subject = f"CONSUMER.DURABLE.CREATE.{stream_name(0)}.{CONSUMER}"
-        return _leader(await self._ask(subject, {"stream_name": stream_name(0), "config": config}))
+        subject = f"CONSUMER.DURABLE.CREATE.{queue_name(0)}.{CONSUMER}"
+        return _leader(await self._call(subject, {"stream_name": queue_name(0), "config": config}))
 
     async def kill_leader(self) -> None:
         await asyncio.to_thread(self.children.kill, self._leaders[0])
 
 
-def stream_name(queue: int) -> str:
-    """Of a stream, and of the one subject that it stores."""
-    return f"bench{queue}"
-
-
-def _leader(made: dict[str, Any]) -> str:
-    """Which node leads a stream or a consumer, by what JetStream says of it.
-
-    Raises: ConnectionFailed when it has refused, or there is no leader.
-    """
-    if "error" in made:
-        raise ConnectionFailed(f"JetStream refused: {made['error'].get('description')}")
-    if "leader" not in made["cluster"]:
+def _leader(created: dict[str, Any]) -> str:
+    """The leader in JetStream's description of a stream or consumer. Raises: ConnectionFailed."""
+    if "error" in created:
+        raise ConnectionFailed(f"JetStream refused: {created['error'].get('description')}")
+    if "leader" not in created["cluster"]:
         raise ConnectionFailed("the stream has no leader")
-    return str(made["cluster"]["leader"])
+    return str(created["cluster"]["leader"])

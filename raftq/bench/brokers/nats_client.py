@@ -11,15 +11,13 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.bench.brokers.client_link import ClientLink
-from raftq.bench.brokers.load import HOST
+from raftq.bench.brokers.links import HOST, TIMEOUT_SECONDS, NodeLink
 from raftq.bench.extra import library
 from raftq.errors import ConnectionFailed
 
 CONSUMER: Final = "drain"
 _PULL_MESSAGES: Final = 1_000
 _PULLS: Final = 4
-_TIMEOUT_SECONDS: Final = 30.0
 _FLOW_MAX: Final = 500
 """The most messages that the server covers with one acknowledgement."""
 _START, _APPEND, _END = 0, 1, 3
@@ -33,7 +31,7 @@ async def _checked(work: Awaitable[Any]) -> Any:
         raise ConnectionFailed(str(error)) from error
 
 
-class NatsLink(ClientLink):
+class NatsLink(NodeLink):
     """One connection. Messages in `_outbox` are published in order by a task."""
 
     def __init__(self) -> None:
@@ -44,9 +42,7 @@ class NatsLink(ClientLink):
         self._has_output = asyncio.Event()
         self._inbox: str = self._client.new_inbox()
 
-    async def open(self, port: int) -> None:
-        """Raises: ConnectionFailed, OSError."""
-
+    async def _open(self, port: int) -> None:
         async def failed(error: object = "NATS closed the connection") -> None:
             self.fail(error)
 
@@ -64,7 +60,7 @@ class NatsLink(ClientLink):
     async def request(self, subject: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Call JetStream's API. Errors that it reports are part of the result."""
         body = json.dumps(fields).encode()
-        reply = await _checked(self._client.request(f"$JS.API.{subject}", body, _TIMEOUT_SECONDS))
+        reply = await _checked(self._client.request(f"$JS.API.{subject}", body, TIMEOUT_SECONDS))
         return dict(json.loads(reply.data))
 
     async def _on_message(self, message: Any) -> None:
@@ -149,7 +145,6 @@ class NatsConsumer(NatsLink):
         subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{CONSUMER}"
         self._pull = (subject, b"%d" % _PULL_MESSAGES, f"{self._inbox}.messages")
         self._is_cumulative = cumulative
-        self._bodies: list[bytes] = []
         self._unsettled: list[str] = []
         self._last = ""
         self._settled = 0
@@ -162,14 +157,10 @@ class NatsConsumer(NatsLink):
         if not message.reply:
             self.fail(f"JetStream ended a pull: {message.headers}")
             return
-        if not self._bodies:
-            self._loop.call_soon(self._deliver)
-        self._bodies.append(message.data)
+        if not self._arrived:
+            self._loop.call_soon(self._pass_arrived)
+        self._arrived.append(message.data)
         self._unsettled.append(message.reply)
-
-    def _deliver(self) -> None:
-        bodies, self._bodies = self._bodies, []
-        self.received(bodies)
 
     def settle(self, count: int) -> None:
         subjects = self._unsettled[count - 1 if self._is_cumulative else 0 : count]
@@ -183,4 +174,4 @@ class NatsConsumer(NatsLink):
     async def settled(self) -> None:
         """Repeat the last ack and ask for a confirmation, which then covers the earlier ones."""
         if self._last:
-            await _checked(self._client.request(self._last, b"", _TIMEOUT_SECONDS))
+            await _checked(self._client.request(self._last, b"", TIMEOUT_SECONDS))

@@ -1,14 +1,14 @@
-"""NATS as it is released, where Debian's is years old: built with Go, from the module that NATS publishes."""
+"""A recent NATS release, built with Go from the official module. Debian's is years old."""
 
 import shlex
 from pathlib import Path
 from typing import ClassVar, Final
 
+from raftq.bench.brokers.driver import NotMeasured, find_program, queue_name, release_path
 from raftq.bench.brokers.generators import reported_rate
-from raftq.bench.brokers.load import HOST
-from raftq.bench.brokers.nats import Nats, stream_name
+from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.nats import Nats
 from raftq.bench.brokers.nats_client import CONSUMER
-from raftq.bench.brokers.peer import NotMeasured, find_program, release_path
 
 _VERSION: Final = "2.15.3"
 _MODULE: Final = f"github.com/nats-io/nats-server/v2@v{_VERSION}"
@@ -30,15 +30,17 @@ class NewNats(Nats):
         return [] if find_program(cls.server()) else [f"nats-server {_VERSION}"]
 
     @classmethod
-    def fetching(cls) -> tuple[str, ...]:
+    def install_command(cls) -> tuple[str, ...]:
         install = f"go install {_MODULE} && go install {_TOOL_MODULE}"
         return ("env", f"GOBIN={release_path(f'nats-{_VERSION}')}", "sh", "-c", install)
 
     async def generate_load(self, message_bytes: int, seconds: float) -> tuple[int, float, float]:
         tool = Path(self.server()).with_name("nats")
         if not tool.exists():
-            raise NotMeasured(f"the nats command is missing; run: {shlex.join(self.fetching())}")
-        messages, stream = int(2 * seconds * self.drained_per_second), stream_name(0)
+            raise NotMeasured(
+                f"the nats command is missing; run: {shlex.join(self.install_command())}"
+            )
+        messages, stream = int(2 * seconds * self.drained_per_second), queue_name(0)
 
         async def bench(node: str, options: str) -> float:
             where = f"--no-context --server {HOST}:{self._ports[node]}"
@@ -52,7 +54,7 @@ class NewNats(Nats):
 
 
 class SyncedNats(NewNats):
-    """The same, told to sync before it acknowledges."""
+    """The same, configured to sync before it acknowledges."""
 
     name: ClassVar[str] = "nats-synced"
     durability: ClassVar[str] = "synced on a majority"

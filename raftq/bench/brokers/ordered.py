@@ -1,7 +1,7 @@
-"""Brokers that answer the requests of a connection in order: what their links, consumers and nodes share.
+"""Minimal drivers for brokers that respond to a connection's requests in order.
 
-Who hears a reply is known when its request is written. Messages go in batches, each acknowledged as a
-whole; consumers ask for them.
+Each request is written with the callback for its reply. Messages are published in batches, which are
+acknowledged as a whole, and consumers pull.
 """
 
 import asyncio
@@ -11,11 +11,11 @@ from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import Final, Generic, TypeVar
 
-from raftq.bench.brokers.load import Link
-from raftq.bench.brokers.processes import ProcessPeer
+from raftq.bench.brokers.driver import ProcessDriver
+from raftq.bench.brokers.links import SocketLink
 
 _UNSETTLED_MESSAGES: Final = 10_000
-"""A consumer that has so many asks for no more."""
+"""A consumer's prefetch."""
 
 _LARGE_BYTES: Final = 900_000
 _SMALL_BYTES: Final = 100_000
@@ -26,36 +26,35 @@ Reply = TypeVar("Reply")
 def _ignore(_reply: object) -> None: ...
 
 
-class OrderedLink(Link, Generic[Reply]):
+class OrderedLink(SocketLink, Generic[Reply]):
     """One connection, whose replies come in the order of the requests.
 
-    Messages that are sent one by one wait while others are on their way, and then go together, as these
-    brokers' own clients do it.
+    Single sends wait while a request is in flight, and are then coalesced, as in these brokers' own
+    clients.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._heard: deque[Callable[[Reply], None]] = deque()
-        """Who hears the replies that are to come."""
+        self._callbacks: deque[Callable[[Reply], None]] = deque()
         self._waiting: list[bytes] = []
-        """Messages that were sent and are not written."""
+        """Single sends that are not written yet."""
 
     def write(
-        self, requests: bytes, heard: Callable[[Reply], None] = _ignore, *, count: int = 1
+        self, requests: bytes, callback: Callable[[Reply], None] = _ignore, *, count: int = 1
     ) -> None:
-        """Write so many requests; `heard` is told the reply to the last one."""
-        self._heard.extend(repeat(_ignore, count - 1))
-        self._heard.append(heard)
+        """Write `count` requests; `callback` gets the reply to the last one."""
+        self._callbacks.extend(repeat(_ignore, count - 1))
+        self._callbacks.append(callback)
         self.transport.write(requests)
 
-    async def ask(self, request: bytes) -> Reply:
+    async def call(self, request: bytes) -> Reply:
         """Raises: ConnectionFailed."""
-        waited: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        waited: asyncio.Future[Reply] = self._loop.create_future()
         self.write(request, waited.set_result)
-        return await self.answer(waited)
+        return await self.response(waited)
 
     def replied(self, reply: Reply) -> None:
-        self._heard.popleft()(reply)
+        self._callbacks.popleft()(reply)
         self._write_waiting()
 
     def send(self, bodies: Sequence[bytes]) -> None:
@@ -63,7 +62,7 @@ class OrderedLink(Link, Generic[Reply]):
         self._write_waiting()
 
     def _write_waiting(self) -> None:
-        if self._waiting and not self._heard:
+        if self._waiting and not self._callbacks:
             bodies, self._waiting = self._waiting, []
             self.store(bodies)
 
@@ -72,31 +71,10 @@ class OrderedLink(Link, Generic[Reply]):
         """Write these messages, to be acknowledged together."""
 
 
-class FramedLink(OrderedLink[Reply]):
-    """Each reply comes behind its size (i32)."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._data = bytearray()
-
-    @abstractmethod
-    def decode(self, data: bytes) -> Reply: ...
-
-    def data_received(self, data: bytes) -> None:
-        self._data += data
-        while len(self._data) >= 4:
-            end = 4 + int.from_bytes(self._data[:4])
-            if end > len(self._data):
-                break
-            reply = self.decode(bytes(self._data[4:end]))
-            del self._data[:end]
-            self.replied(reply)
-
-
 class PullingConsumer(ABC, Generic[Reply]):
-    """Asks for messages, and for the next ones before it hands these on.
+    """Requests the next messages before it passes on the last ones.
 
-    A broker may let a request wait until there are messages: acks go by another connection.
+    A broker may hold a pull until there are messages, so acks use another connection.
     """
 
     def __init__(self, reader: OrderedLink[Reply], settler: OrderedLink[Reply]) -> None:
@@ -113,18 +91,15 @@ class PullingConsumer(ABC, Generic[Reply]):
 
     @abstractmethod
     def take(self, reply: Reply) -> list[bytes]:
-        """The bodies that have come."""
+        """The bodies in a reply."""
 
     @abstractmethod
     def acknowledgement(self, count: int) -> bytes:
-        """A request that acknowledges the oldest `count` messages; empty where a broker wants none."""
+        """A request that acknowledges the oldest `count` messages; empty if the broker has no acks."""
 
     @abstractmethod
     async def settled(self) -> None:
-        """Return when everything that was acknowledged is as safe as a message.
-
-        Raises: ConnectionFailed.
-        """
+        """Return when all acks are as durable as a message. Raises: ConnectionFailed."""
 
     async def start(self) -> None:
         self._read()
@@ -132,9 +107,9 @@ class PullingConsumer(ABC, Generic[Reply]):
     def _read(self) -> None:
         if not self._is_reading and self._unsettled < _UNSETTLED_MESSAGES:
             self._is_reading = True
-            self._reader.write(self.pull(), self._heard)
+            self._reader.write(self.pull(), self._on_reply)
 
-    def _heard(self, reply: Reply) -> None:
+    def _on_reply(self, reply: Reply) -> None:
         self._is_reading = False
         bodies = self.take(reply)
         self._unsettled += len(bodies)
@@ -153,10 +128,10 @@ class PullingConsumer(ABC, Generic[Reply]):
         await self._settler.close()
 
 
-class OrderedPeer(ProcessPeer):
-    """A broker that answers in order."""
+class OrderedDriver(ProcessDriver):
+    """A broker that responds in order."""
 
     def shapes(self, message_bytes: int) -> Sequence[tuple[int, int]]:
-        """One batch on its way on each connection: a second one would only wait there."""
+        """One batch in flight on each connection: a second one would only wait there."""
         small, large = (max(size // message_bytes, 1) for size in (_SMALL_BYTES, _LARGE_BYTES))
         return ((1, small), (1, large), (4, small), (4, large), (8, small))

@@ -1,4 +1,4 @@
-"""raftq itself, through its public client, which publishes and receives lists."""
+"""raftq, driven through its public client."""
 
 import asyncio
 import math
@@ -9,14 +9,27 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
-from raftq.bench.brokers.client_link import ClientLink
-from raftq.bench.brokers.job_queue import WAIT_SECONDS, Counters, Features, JobQueue, job_body
-from raftq.bench.brokers.ours_jobs import RaftqQueue
-from raftq.bench.brokers.peer import BlockingConsumer, NotMeasured, Peer, Publisher
-from raftq.bench.brokers.processes import costs_of
-from raftq.bench.workloads import LISTS, LISTS_IN_FLIGHT, RECEIVE_MESSAGES, consume_blocking
+from raftq.bench.brokers.driver import (
+    BlockingConsumer,
+    Driver,
+    NotMeasured,
+    PublisherLink,
+    queue_name,
+)
+from raftq.bench.brokers.job_queue import (
+    BATCHES_IN_FLIGHT,
+    WAIT_SECONDS,
+    Counters,
+    Features,
+    JobQueue,
+    job_body,
+)
+from raftq.bench.brokers.links import ClientLink
+from raftq.bench.brokers.ours_jobs import BATCH_MESSAGES, RaftqQueue
+from raftq.bench.results import Measured, Stopwatch
+from raftq.client.blocking import Client
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.errors import ConnectionFailed, Corrupted
@@ -28,17 +41,18 @@ from raftq.storage.snapshots import index_of
 from raftq.version import VERSION
 from raftq.wire import operations as ops
 
-_WAIT_SECONDS: Final = 1.0
-_LOOK_SECONDS: Final = 0.05
-_LOOK_ENTRIES: Final = 50
+RECEIVE_MESSAGES: Final = 10_000
+_RECEIVE_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 0.05
+_POLL_ENTRIES: Final = 50
 _SNAPSHOT_INTERVALS: Final = 16
 """A group with a large state takes a snapshot only after up to this many."""
-_EVEN_SECONDS: Final = 30.0
+_BALANCE_SECONDS: Final = 30.0
 BALANCING_LOG: Final = "transferring leadership to balance leaders"
 
 
 class RaftqLink(ClientLink):
-    """A client of its own."""
+    """A link with a client of its own."""
 
     def __init__(self, client: AsyncClient, queue: str) -> None:
         super().__init__()
@@ -55,54 +69,53 @@ class RaftqLink(ClientLink):
 
 
 class RaftqPublisher(RaftqLink):
-    """Publishes lists, each by a task that goes on with the next one when it is acknowledged."""
+    """One task per call in flight. After an acknowledgement, the task takes the next messages."""
 
     def __init__(self, client: AsyncClient, queue: str, message_bytes: int) -> None:
         super().__init__(client, queue)
-        self._bodies = [b"x" * message_bytes] * LISTS[message_bytes]
+        self._bodies = [b"x" * message_bytes] * BATCH_MESSAGES[message_bytes]
         self._wanted = 0
         """Messages that no task has taken yet."""
-        self._asking = 0
-        """Tasks that will look for something to send before anybody else runs, or as soon as they run."""
-        self._alone: deque[bytes] = deque()
-        """What is to be sent by itself, and no task has taken yet."""
+        self._available = 0
+        """Tasks that are about to look for messages to send."""
+        self._unbatched: deque[bytes] = deque()
+        """Messages for single sends that no task has taken yet."""
 
     def publish(self, count: int) -> None:
         self._wanted += count
-        for _ in range(math.ceil(self._wanted / len(self._bodies)) - self._asking):
-            self._asking += 1
+        for _ in range(math.ceil(self._wanted / len(self._bodies)) - self._available):
+            self._available += 1
             self._spawn(self._publish())
 
     async def _publish(self) -> None:
-        self._asking -= 1
+        self._available -= 1
         while count := min(self._wanted, len(self._bodies)):
             self._wanted -= count
             if count == 1:
                 await self._client.send(self._queue, self._bodies[0])
             else:
                 await self._client.send_many(self._queue, self._bodies[:count])
-            self._asking += 1
+            self._available += 1
             self.acknowledged(count)
-            self._asking -= 1
+            self._available -= 1
 
     def send(self, bodies: Sequence[bytes]) -> None:
-        self._alone += bodies
-        for _ in range(len(self._alone) - self._asking):
-            self._asking += 1
+        self._unbatched += bodies
+        for _ in range(len(self._unbatched) - self._available):
+            self._available += 1
             self._spawn(self._send())
 
     async def _send(self) -> None:
-        """As a program does that has one message at a time."""
-        self._asking -= 1
-        while self._alone:
-            await self._client.send(self._queue, self._alone.popleft())
-            self._asking += 1
+        self._available -= 1
+        while self._unbatched:
+            await self._client.send(self._queue, self._unbatched.popleft())
+            self._available += 1
             self.acknowledged(1)
-            self._asking -= 1
+            self._available -= 1
 
 
 class RaftqConsumer(RaftqLink):
-    """Receives and acknowledges lists; the next one is on its way while the last one is handled."""
+    """Receives and acknowledges batches. The next receive overlaps with the last acknowledgement."""
 
     def __init__(self, client: AsyncClient, queue: str) -> None:
         super().__init__(client, queue)
@@ -117,7 +130,7 @@ class RaftqConsumer(RaftqLink):
         while True:
             if room := RECEIVE_MESSAGES - len(self._unsettled):
                 found = await self._client.receive(
-                    self._queue, max_messages=room, wait=_WAIT_SECONDS
+                    self._queue, max_messages=room, wait=_RECEIVE_SECONDS
                 )
                 self._unsettled += found
                 if found:
@@ -134,14 +147,28 @@ class RaftqConsumer(RaftqLink):
         await asyncio.gather(*(task for task in self._tasks if task is not self._receiving))
 
 
-def _is_even(status: ops.Status, nodes: int) -> bool:
-    """Whether every node leads something beside the metadata."""
+def _consume_blocking(url: str, prefetch: int, messages: int, seconds: float) -> Measured:
+    """Acknowledge messages one by one through the blocking client, until either limit is reached."""
+    with Client(url) as client, client.consumer(queue_name(0), prefetch=prefetch) as consumer:
+        watch, done, size = Stopwatch(), 0, 0
+        deadline = watch.begin + seconds
+        for message in consumer:
+            message.ack()
+            done, size = done + 1, size + len(message.body)
+            if done == messages or time.perf_counter() > deadline:
+                break
+        consumer.flush()
+        return watch.measured(done, size)
+
+
+def _is_balanced(status: ops.Status, nodes: int) -> bool:
+    """Whether every node leads a group other than the metadata group."""
     leaders = {group["leader"] for group in status["groups"] if group["group"] != METADATA_GROUP}
     return len(leaders - {None}) == nodes
 
 
-class Raftq(Peer):
-    """Three nodes of this very version."""
+class Raftq(Driver):
+    """Local nodes of this version. `settings` are arguments of `Processes`."""
 
     name: ClassVar[str] = "raftq"
     durability: ClassVar[str] = "synced on a majority"
@@ -149,8 +176,9 @@ class Raftq(Peer):
     starts_quickly: ClassVar[bool] = True
     has_audit: ClassVar[bool] = True
 
-    def __init__(self) -> None:
+    def __init__(self, **settings: Any) -> None:
         self.version = VERSION
+        self._settings = settings
         self._nodes: Processes | None = None
 
     @property
@@ -158,45 +186,55 @@ class Raftq(Peer):
         assert self._nodes is not None, "start() comes first"
         return self._nodes
 
-    async def start(self, directory: Path) -> None:
-        self._nodes = Processes(data=directory)
+    @property
+    def url(self) -> str:
+        return self.nodes.url
+
+    def client(self, **options: Any) -> AsyncClient:
+        return AsyncClient(self.url, tls_ca=self._nodes.tls_ca if self._nodes else None, **options)
+
+    def setup_client(self) -> AsyncClient:
+        """A client with a long timeout, for calls that may meet a heavy load or a failover."""
+        return self.client(timeout=WAIT_SECONDS)
+
+    async def start(self, directory: Path, **settings: Any) -> None:
+        self._nodes = Processes(data=directory, **self._settings, **settings)
         await self._nodes.start()
 
     async def start_secured(self, directory: Path) -> None:
-        self._nodes = Processes(data=directory, admin_password=secrets.token_hex())
-        await self._nodes.start()
+        await self.start(directory, admin_password=secrets.token_hex())
 
     async def until_balanced(self) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(_EVEN_SECONDS), self.nodes.client() as client:
-                while not _is_even(await client.status(), len(self.nodes.names)):  # noqa: ASYNC110
+            async with asyncio.timeout(_BALANCE_SECONDS), self.client() as client:
+                while not _is_balanced(await client.status(), len(self.nodes.names)):  # noqa: ASYNC110
                     await asyncio.sleep(0.2)
 
     async def prepare(self, queues: int = 1) -> None:
-        async with self.nodes.client() as client:
+        async with self.client() as client:
             for queue in await client.list_queues():
                 await client.delete_queue(queue.name, force=True)
             for number in range(queues):
                 await client.create_queue(queue_name(number), partitions=1)
 
     def shapes(self, message_bytes: int) -> Sequence[tuple[int, int]]:
-        return ((1, LISTS_IN_FLIGHT * LISTS[message_bytes]),)
+        return ((1, BATCHES_IN_FLIGHT * BATCH_MESSAGES[message_bytes]),)
 
-    async def connect(self, message_bytes: int, queue: int = 0) -> Publisher:
-        client = await self.nodes.client().connect()
+    async def connect(self, message_bytes: int, queue: int = 0) -> PublisherLink:
+        client = await self.client().connect()
         return RaftqPublisher(client, queue_name(queue), message_bytes)
 
     async def consume(self) -> RaftqConsumer:
-        return RaftqConsumer(await self.nodes.client().connect(), queue_name(0))
+        return RaftqConsumer(await self.client().connect(), queue_name(0))
 
     def blocking_consumer(self) -> BlockingConsumer:
-        return partial(consume_blocking, self.nodes.url, queue_name(0))
+        return partial(_consume_blocking, self.url)
 
     def require(self, _features: Features) -> None:
-        """It has them all."""
+        """Raftq has all features."""
 
     async def job_queue(self, name: str, features: Features) -> JobQueue:
-        queue = RaftqQueue(self.nodes.url, name)
+        queue = RaftqQueue(self.url, name)
         await queue.create(features)
         return queue
 
@@ -212,12 +250,12 @@ class Raftq(Peer):
                     entries[number] = max(entries.get(number, 0), group["last_index"])
                     terms[number] = max(terms.get(number, 0), group["term"])
             transfers += self.nodes.log_path(name).read_bytes().count(BALANCING_LOG.encode())
-        memory = costs_of(self.process_ids()).resident_bytes
+        memory = self.costs().resident_bytes
         return Counters(sum(entries.values()), sum(terms.values()) - transfers, memory)
 
     async def snapshot(self, quiet_queue: str) -> int | None:
         """Send single messages until the group's next regular snapshot is due."""
-        async with AsyncClient(self.nodes.url, timeout=WAIT_SECONDS) as client:
+        async with self.setup_client() as client:
 
             async def grow() -> int:
                 return (await client.send_many(quiet_queue, [job_body(0)])).batches[0].index
@@ -232,10 +270,10 @@ class Raftq(Peer):
                 if due < first + _SNAPSHOT_INTERVALS * SNAPSHOT_EVERY_ENTRIES:
                     while await grow() < due:
                         pass
-                    due += _LOOK_ENTRIES
+                    due += _POLL_ENTRIES
                     deadline = time.monotonic() + WAIT_SECONDS
                 else:
-                    await asyncio.sleep(_LOOK_SECONDS)
+                    await asyncio.sleep(_POLL_SECONDS)
                     await grow()
         return max(sizes)
 
@@ -253,7 +291,7 @@ class Raftq(Peer):
         return True
 
     async def kill_leader(self) -> None:
-        async with self.nodes.client() as client:
+        async with self.client() as client:
             (partition,) = (await client.describe_queue(queue_name(0))).partitions
         if partition.leader is None:
             raise ConnectionFailed("the queue has no leader that could be killed")
@@ -270,13 +308,8 @@ class Raftq(Peer):
         checked, problems = verify_logs([directory])
         problems += [f"{each.directory.path}: {text}" for each in checked for text in each.problems]
         if problems:
-            raise Corrupted(f"raftq's logs are not sound: {problems[0]}")
+            raise Corrupted(f"raftq's logs failed their audit: {problems[0]}")
         return True
 
     def process_ids(self) -> list[int]:
-        return [self.nodes.process_id(name) for name in self.nodes.names]
-
-
-def queue_name(queue: int) -> str:
-    """Of the queue with that number."""
-    return f"bench{queue}"
+        return [self.nodes.process_id(name) for name in self.nodes.names] if self._nodes else []

@@ -7,16 +7,17 @@ from typing import Any, Final, NamedTuple
 from raftq.bench.brokers.job_queue import (
     RETRY_SECONDS,
     WAIT_SECONDS,
+    DeliveryCheck,
     Failure,
     Features,
-    Sender,
-    Tally,
+    JobSender,
     job_numbers,
 )
-from raftq.bench.workloads import LISTS
 from raftq.client.client import AsyncClient
 from raftq.errors import StaleReceipt, Timeout
 
+BATCH_MESSAGES: Final = {100: 10_000, 1_024: 2_000, 16_384: 125}
+"""Messages per `send_many`, by their size in bytes."""
 _RECEIVE_MESSAGES: Final = 1_000
 _DEDUP_SECONDS: Final = 3_600
 _NACKS: Final[dict[Failure, dict[str, Any]]] = {
@@ -62,10 +63,10 @@ class RaftqQueue(NamedTuple):
                 await client.set_quota(queue=self.name, bytes_per_second=quota)
 
     def batch_messages(self, message_bytes: int) -> int:
-        return LISTS[message_bytes]
+        return BATCH_MESSAGES[message_bytes]
 
     @asynccontextmanager
-    async def sender(self) -> AsyncIterator[Sender]:
+    async def sender(self) -> AsyncIterator[JobSender]:
         client = await self._client().connect()
         try:
             yield _Sender(client, self.name)
@@ -81,16 +82,16 @@ class RaftqQueue(NamedTuple):
                 handle(message.body)
                 await message.ack()
 
-    async def drain(self, tally: Tally, failure: Failure | None = None) -> None:
+    async def drain(self, check: DeliveryCheck, failure: Failure | None = None) -> None:
         async with self._client() as client:
-            while tally.missing:
+            while check.missing:
                 batch = await client.receive(
                     self.name, max_messages=_RECEIVE_MESSAGES, wait=WAIT_SECONDS
                 )
                 if not batch:
-                    raise Timeout(f"only {tally}")
+                    raise Timeout(f"only {check}")
                 numbers = job_numbers([message.body for message in batch])
-                tally.add(numbers)
+                check.add(numbers)
                 if failure is None:
                     await client.ack(batch)
                     continue

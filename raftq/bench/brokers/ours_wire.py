@@ -1,21 +1,21 @@
-"""raftq once more, published to as the other brokers are: by as little code as the protocol allows.
+"""raftq with a minimal protocol driver, which shows what the nodes can take.
 
-The public client does a lot for a message that travels alone: it numbers and repeats, follows leaders, shares
-batches. That costs more than the nodes' work for it, on processors which all of them share here. So this says
-what the nodes take, and `ours` what a program gets. Messages are received through the public client.
+For each unbatched message the public client assigns sequence numbers, retries, follows leaders and
+coalesces. That costs more CPU than the nodes spend on it, and here they share the cores. Consumers
+still use the public client.
 """
 
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 from secrets import randbits
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from raftq import batch
+from raftq.bench.brokers.driver import NotMeasured, queue_name
 from raftq.bench.brokers.job_queue import Features
-from raftq.bench.brokers.load import HOST, Link
-from raftq.bench.brokers.ours import Raftq, queue_name
-from raftq.bench.brokers.peer import NotMeasured
+from raftq.bench.brokers.links import TIMEOUT_SECONDS, SocketLink
+from raftq.bench.brokers.ours import Raftq
 from raftq.client.producing.outgoing import BATCH_BYTES
 from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.embedded.address import parse_address
@@ -26,11 +26,10 @@ from raftq.wire import errors, handshake, requests
 from raftq.wire.connection import PONG
 from raftq.wire.frames import HEADER, HEADER_BYTES, FrameKind, encode_frame
 
-_TIMEOUT_MS = 30_000
-"""They begin when no leader has changed for ten seconds."""
+_TIMEOUT_MS = int(TIMEOUT_SECONDS * 1_000)
 
 
-class WireLink(Link):
+class WireLink(SocketLink):
     """One connection, and one producer that publishes over it."""
 
     def __init__(self, queue: QueueId, message_bytes: int) -> None:
@@ -42,15 +41,15 @@ class WireLink(Link):
         self._stream = 0
         self._in_flight = 0
         self._waiting: list[bytes] = []
-        """A partition remembers only so many batches of a producer: what is more goes together, with the next answer."""
+        """Messages beyond the producer's window. They go as one batch after the next response."""
         self._rest = b""
-        self._welcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._welcome: asyncio.Future[None] = self._loop.create_future()
 
-    async def open(self) -> None:
-        """Raises: ConnectionFailed."""
+    async def _open(self, port: int) -> None:
+        await super()._open(port)
         hello = handshake.encode_hello(handshake.Hello(handshake.VERSIONS, (), "bench"))
         self.transport.writelines(encode_frame(FrameKind.HELLO, 1, hello))
-        await self.answer(self._welcome)
+        await self.response(self._welcome)
 
     def publish(self, count: int) -> None:
         while count:
@@ -124,31 +123,27 @@ def _batch_of(message_bytes: int) -> int:
 
 
 class WireRaftq(Raftq):
-    """The same nodes, and a cheaper way to them."""
+    """The same nodes, with `WireLink` publishers."""
 
     name: ClassVar[str] = "raftq-wire"
 
     def require(self, _features: Features) -> None:
         raise NotMeasured("this workload uses the public client; see raftq")
 
-    async def start(self, directory: Path) -> None:
-        """Also wait until the nodes have evened out who leads: links do not follow a leader that changes."""
-        await super().start(directory)
+    async def start(self, directory: Path, **settings: Any) -> None:
+        """Also wait until the leaders are balanced, because links do not follow a new leader."""
+        await super().start(directory, **settings)
         await self.until_balanced()
 
     def shapes(self, message_bytes: int) -> Sequence[tuple[int, int]]:
-        """As many batches on their way as the public client has; nodes refuse what is many times that."""
+        """The public client's window of batches. Nodes refuse many times more."""
         return ((1, DEFAULT_WINDOW * _batch_of(message_bytes)),)
 
     async def connect(self, message_bytes: int, queue: int = 0) -> WireLink:
-        async with self.nodes.client() as client:
+        async with self.client() as client:
             described = await client.describe_queue(queue_name(queue))
         leader = described.partitions[0].leader
         if leader is None:
             raise ConnectionFailed("the queue has no leader now")
         port = parse_address(self.nodes.addresses[leader].clients).port
-        _, link = await asyncio.get_running_loop().create_connection(
-            lambda: WireLink(QueueId(described.id), message_bytes), HOST, port
-        )
-        await link.open()
-        return link
+        return await WireLink(QueueId(described.id), message_bytes).connect(port)

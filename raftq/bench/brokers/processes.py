@@ -1,12 +1,10 @@
-"""The processes of another broker: started, counted and ended, each by its id.
+"""Starts, measures and kills the processes of other brokers, each by its id.
 
-Rules
-
-1. Each node leads a session of its own: Ctrl-C in a terminal reaches us, who end them in order, and
-   what a node starts itself (scripts do) is found by that session.
-2. None outlives this process, however it ends: the kernel kills them. Where a node is started by a
-   script, the script has to become the node (`exec`) for that.
-3. These nodes hold nothing that anybody wants to keep, so they are killed, not asked.
+1. Each node leads its own session. Ctrl-C in a terminal therefore reaches only this process, and
+   the processes that a node starts can be found by their session.
+2. The kernel kills the nodes when this process ends, however it ends. For that, a start script must
+   `exec` its node.
+3. The nodes hold no data worth keeping, so they get SIGKILL.
 """
 
 import asyncio
@@ -18,21 +16,21 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import ClassVar, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from raftq.bench.brokers.peer import Peer
 from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 from raftq.errors import ConnectionFailed
+from raftq.limits import KIB
 
 READY_SECONDS: Final = 90.0
 """Three Erlang nodes that start at once on a busy machine take half a minute."""
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 _LOG_LINES: Final = 5
 _TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
-_BORN_TO_DIE: Final = (
+_DIE_WITH_PARENT: Final = (
     "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, 9, 0, 0, 0); "
     "os.getppid() == int(sys.argv[1]) or sys.exit(1); os.execvp(sys.argv[2], sys.argv[2:])"
 )
@@ -40,15 +38,19 @@ _BORN_TO_DIE: Final = (
 
 
 class Costs(NamedTuple):
-    """What nodes have spent so far."""
+    """The resources that nodes have used."""
 
     cpu_seconds: float
     resident_bytes: int
     """Of the largest node."""
 
+    def since(self, before: "Costs") -> "Costs":
+        """The CPU time used since then, and the current memory."""
+        return Costs(self.cpu_seconds - before.cpu_seconds, self.resident_bytes)
+
 
 def costs_of(sessions: Sequence[int]) -> Costs:
-    """Of the processes of each session; one that ends meanwhile does not count."""
+    """Of all processes in these sessions. A process that has ended does not count."""
     cpu = 0.0
     resident = dict.fromkeys(sessions, 0)
     for directory in Path("/proc").glob("[0-9]*"):
@@ -83,20 +85,59 @@ def thread_seconds(processes: Sequence[int], prefixes: tuple[str, ...]) -> float
     return ticks / _TICKS_PER_SECOND
 
 
+def memory_of(process: int) -> tuple[int, int]:
+    """A process's resident bytes, and their peak since it started."""
+    lines = Path(f"/proc/{process}/status").read_text().splitlines()
+    fields = dict(line.split(":", 1) for line in lines)
+    return int(fields["VmRSS"].split()[0]) * KIB, int(fields["VmHWM"].split()[0]) * KIB
+
+
+class ExtraMemory:
+    """The most that any node's resident memory has grown."""
+
+    def __init__(self, processes: Sequence[int]) -> None:
+        self._before = {process: memory_of(process) for process in processes}
+        self.bytes = 0
+
+    def sample(self) -> None:
+        for process, (before, earlier_peak) in self._before.items():
+            resident, peak = memory_of(process)
+            self.bytes = max(self.bytes, (peak if peak > earlier_peak else resident) - before)
+
+
+async def run_tool(
+    command: Sequence[str], environment: Mapping[str, str] | None = None, stdin: str = ""
+) -> tuple[int, str]:
+    """Run a program to its end; returns its status and all its output. Cancelling kills it."""
+    process = await asyncio.create_subprocess_exec(
+        *command,
+        env={**os.environ, **(environment or {})},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
+    try:
+        output, _ = await process.communicate(stdin.encode())
+    except BaseException:
+        process.kill()
+        raise
+    return await process.wait(), output.decode(errors="replace").strip()
+
+
 async def free_ports(count: int) -> list[int]:
-    """Ports on loopback that nobody listens at."""
+    """Unused ports on loopback."""
     return [each.port for each in await free_addresses(RealNetwork(), RealEntropy(), count)]
 
 
 class Children:
-    """Processes by name; what they say goes to `DIRECTORY/NAME.log`."""
+    """Processes by name. Their output goes to `DIRECTORY/NAME.log`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str, command: Sequence[str], environment: Mapping[str, str]) -> None:
-        launch = [sys.executable, "-S", "-E", "-c", _BORN_TO_DIE, str(os.getpid())]
+        launch = [sys.executable, "-S", "-E", "-c", _DIE_WITH_PARENT, str(os.getpid())]
         with (self._directory / f"{name}.log").open("ab") as log:
             self._running[name] = subprocess.Popen(  # noqa: S603 - a program of this machine.
                 [*launch, *command],
@@ -117,64 +158,37 @@ class Children:
     async def until(self, is_ready: Callable[[], Awaitable[bool]]) -> None:
         """Wait until the nodes serve.
 
-        Raises: ConnectionFailed when one ends instead, or it takes too long; with what it said last.
+        Raises: ConnectionFailed with the end of a log, if a node exits or the wait times out.
         """
         deadline = time.monotonic() + READY_SECONDS
         while True:
             for name, process in self._running.items():
                 if process.poll() is not None:
-                    raise ConnectionFailed(f"{name} ended at its start: {self._last_words(name)}")
+                    raise ConnectionFailed(f"{name} ended at its start: {self._log_tail(name)}")
             try:
                 if await is_ready():
                     return
             except (OSError, ConnectionFailed):
-                pass  # Not listening yet, or not to everybody.
+                pass  # Some node is not listening yet.
             if time.monotonic() > deadline:
-                said = self._last_words(next(iter(self._running)))
-                raise ConnectionFailed(f"not ready after {READY_SECONDS:.0f} seconds: {said}")
-            await asyncio.sleep(_LOOK_SECONDS)
+                tail = self._log_tail(next(iter(self._running)))
+                raise ConnectionFailed(f"not ready after {READY_SECONDS:.0f} seconds: {tail}")
+            await asyncio.sleep(_POLL_SECONDS)
 
-    def _last_words(self, name: str) -> str:
+    def _log_tail(self, name: str) -> str:
         lines = (self._directory / f"{name}.log").read_text("utf-8", "replace").splitlines()
-        return " / ".join(line.strip() for line in lines[-_LOG_LINES:]) or "it said nothing"
+        return " / ".join(line.strip() for line in lines[-_LOG_LINES:]) or "its log is empty"
 
     def kill(self, *names: str) -> None:
-        """SIGKILL to these, with what they have started; returns when they are gone."""
+        """SIGKILL these processes and their children, and wait for them."""
         processes = [self._running[name] for name in names]
         for process in processes:
             if process.poll() is None:
-                # It leads its session and has not been waited for: the number is still its own.
+                # It has not been reaped, so its id cannot have been reused.
                 os.killpg(process.pid, signal.SIGKILL)
         for process in processes:
             process.wait()
 
     def kill_all(self) -> None:
-        """SIGKILL to every process, with what it has started."""
         self.kill(*self._running)
         self._running.clear()
-
-
-class ProcessPeer(Peer):
-    """A broker whose nodes are `Children`."""
-
-    nodes: ClassVar[tuple[str, ...]]
-    """The names of the nodes."""
-
-    def __init__(self) -> None:
-        self._children: Children | None = None
-
-    @property
-    def children(self) -> Children:
-        assert self._children is not None, "start() comes first"
-        return self._children
-
-    def living(self) -> int:
-        """The position in `nodes` of the first running node."""
-        return [self.children.is_running(name) for name in self.nodes].index(True)
-
-    async def stop(self) -> None:
-        if self._children is not None:
-            self._children.kill_all()
-
-    def process_ids(self) -> list[int]:
-        return [self.children.process_id(name) for name in self.nodes]

@@ -1,24 +1,30 @@
-"""RabbitMQ: a quorum queue on three nodes, publisher confirms, consumed with merged acks.
+"""RabbitMQ: a quorum queue on three nodes, publisher confirms, and cumulative acks.
 
-The nodes are started by the script that the package's own wrapper would call as another user, with a
-port mapper (epmd), a cookie and directories of their own; what is configured below /etc is not read.
-A queue's leader is the node that it was declared at, so clients connect there, while it lives.
+The nodes are started by the script behind the package's wrapper, which would switch to another user.
+They have their own port mapper (epmd), cookie and directories, and do not read /etc. A queue's leader
+is the node that declared it, so clients connect to that node while it runs.
 """
 
 import asyncio
 import os
 import secrets
-import subprocess
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, Final
 
+from raftq.bench.brokers.driver import (
+    BlockingConsumer,
+    NotMeasured,
+    ProcessDriver,
+    program,
+    queue_name,
+    release_path,
+)
 from raftq.bench.brokers.job_queue import Counters, Features, JobQueue
-from raftq.bench.brokers.load import HOST
-from raftq.bench.brokers.peer import BlockingConsumer, NotMeasured, program, release_path
-from raftq.bench.brokers.processes import READY_SECONDS, Children, ProcessPeer, free_ports
+from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.processes import READY_SECONDS, Children, free_ports, run_tool
 from raftq.bench.brokers.rabbitmq_client import QUORUM, RabbitLink, consume_blocking
-from raftq.bench.brokers.rabbitmq_counters import Node
+from raftq.bench.brokers.rabbitmq_counters import ErlangNode
 from raftq.bench.brokers.rabbitmq_jobs import RabbitQueue
 from raftq.errors import ConnectionFailed
 
@@ -36,7 +42,7 @@ _MISSING: Final = {
 """Fields of `Features`, and why they are not measured."""
 
 
-class RabbitMQ(ProcessPeer):
+class RabbitMQ(ProcessDriver):
     """Quorum queues."""
 
     nodes: ClassVar[tuple[str, ...]] = _NAMES
@@ -47,11 +53,10 @@ class RabbitMQ(ProcessPeer):
     libraries: ClassVar[tuple[str, ...]] = ("pika",)
 
     def __init__(self) -> None:
-        super().__init__()
         self._ports: list[int] = []
         self._queues = 0
         self._job_queues: list[str] = []
-        self._first: Node | None = None
+        self._first: ErlangNode | None = None
 
     @classmethod
     def directories(cls) -> list[Path]:
@@ -70,7 +75,7 @@ class RabbitMQ(ProcessPeer):
     async def start(self, directory: Path) -> None:
         mapper, *ports = await free_ports(1 + 2 * len(_NAMES))
         self._ports = ports[:3]
-        self._children = children = Children(directory)
+        self.children = children = Children(directory)
         common = _common_environment(directory, mapper)
         common["PATH"] = os.pathsep.join([*map(str, self.directories()), *os.get_exec_path()])
         children.start(
@@ -88,46 +93,37 @@ class RabbitMQ(ProcessPeer):
             await children.until(partial(self._listens, port))
         await _wait_for_all(self._program("rabbitmqctl"), common)
         call = [self._program("erl_call"), "-address", f"{HOST}:{ports[3]}", "-R"]
-        self._first = Node(
-            call, {**os.environ, **common}, directory / "data" / f"{_NAMES[0]}@localhost"
-        )
+        self._first = ErlangNode(call, common, directory / "data" / f"{_NAMES[0]}@localhost")
         self._queues, self._job_queues = 0, []
 
     async def _listens(self, port: int) -> bool:
-        link = await _open(port, "")
-        self.version = link.version
-        await link.close()
+        async with await RabbitLink("").connect(port) as link:
+            self.version = link.version
         return True
 
     async def prepare(self, queues: int = 1) -> None:
         while self._job_queues:
-            link = await _open(self._ports[0], self._job_queues.pop())
-            try:
+            async with await RabbitLink(self._job_queues.pop()).connect(self._ports[0]) as link:
                 await link.delete()
-            finally:
-                await link.close()
         for queue in range(max(queues, self._queues)):
-            link = await self.connect(0, queue)
-            try:
+            async with await self.connect(0, queue) as link:
                 await link.delete()
                 if queue < queues:
                     await link.declare(QUORUM)
-            finally:
-                await link.close()
         self._queues = queues
 
     async def connect(self, message_bytes: int, queue: int = 0) -> RabbitLink:
-        """To the node that the queue was declared at; to the next one if that was killed."""
+        """Connect to the node that declared the queue, or to the next one if that was killed."""
         node = queue % len(_NAMES)
         if not self.children.is_running(_NAMES[node]):
             node = (node + 1) % len(_NAMES)
-        return await _open(self._ports[node], _name(queue), message_bytes)
+        return await RabbitLink(queue_name(queue), message_bytes).connect(self._ports[node])
 
     async def consume(self) -> RabbitLink:
         return await self.connect(0)
 
     def blocking_consumer(self) -> BlockingConsumer:
-        return partial(consume_blocking, self._ports[0], _name(0))
+        return partial(consume_blocking, self._ports[0], queue_name(0))
 
     def require(self, features: Features) -> None:
         for field, reason in _MISSING.items():
@@ -138,12 +134,9 @@ class RabbitMQ(ProcessPeer):
         """Queues never share a Raft group. Colocated ones share their leader and its write-ahead log."""
         queue = RabbitQueue(self._ports, name, features)
         for port, declared, arguments in queue.declarations():
-            link = await _open(port, declared)
-            try:
+            async with await RabbitLink(declared).connect(port) as link:
                 self._job_queues.append(declared)
                 await link.declare(arguments)
-            finally:
-                await link.close()
         return queue
 
     async def counters(self) -> Counters:
@@ -174,27 +167,13 @@ class NewRabbitMQ(RabbitMQ):
         return [] if is_here else [f"rabbitmq-server {_NEW_VERSION}"]
 
     @classmethod
-    def fetching(cls) -> tuple[str, ...]:
+    def install_command(cls) -> tuple[str, ...]:
         create = ("micromamba", "create", "--yes", "--prefix", str(_prefix()))
         return (*create, "--channel", "conda-forge", f"rabbitmq-server={_NEW_VERSION}")
 
 
 def _prefix() -> Path:
     return release_path(f"rabbitmq-{_NEW_VERSION}")
-
-
-def _name(queue: int) -> str:
-    return f"bench{queue}"
-
-
-async def _open(port: int, queue: str, message_bytes: int = 0) -> RabbitLink:
-    link = RabbitLink(queue, message_bytes)
-    try:
-        await link.open(port)
-    except BaseException:
-        await link.close()
-        raise
-    return link
 
 
 def _common_environment(directory: Path, mapper: int) -> dict[str, str]:
@@ -213,7 +192,7 @@ def _common_environment(directory: Path, mapper: int) -> dict[str, str]:
         "HOME": str(directory),
         "ERL_EPMD_ADDRESS": HOST,
         "ERL_EPMD_PORT": str(mapper),
-        "RABBITMQ_ALLOW_INPUT": "1",  # The script becomes the node, and does not wait for it.
+        "RABBITMQ_ALLOW_INPUT": "1",  # The script then execs the node.
         "RABBITMQ_CONF_ENV_FILE": str(directory / "no-environment"),
         "RABBITMQ_CONFIG_FILE": str(directory / "rabbitmq.conf"),
         "RABBITMQ_ENABLED_PLUGINS_FILE": str(directory / "enabled_plugins"),
@@ -228,23 +207,8 @@ async def _wait_for_all(control: str, environment: dict[str, str]) -> None:
 
     Raises: ConnectionFailed.
     """
-    own = {**os.environ, **environment, "RABBITMQ_CTL_ERL_ARGS": _LOOPBACK}
-    command = [control, "-n", f"{_NAMES[0]}@localhost"]
-    process = await asyncio.create_subprocess_exec(
-        *command,
-        "await_online_nodes",
-        str(len(_NAMES)),
-        "--timeout",
-        str(int(READY_SECONDS)),
-        env=own,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-    )
-    try:
-        said, _ = await process.communicate()
-    except BaseException:
-        process.kill()
-        raise
-    if process.returncode:
-        raise ConnectionFailed(f"the nodes do not join: {said.decode('utf-8', 'replace').strip()}")
+    wait = ["await_online_nodes", str(len(_NAMES)), "--timeout", str(int(READY_SECONDS))]
+    own = environment | {"RABBITMQ_CTL_ERL_ARGS": _LOOPBACK}
+    status, output = await run_tool([control, "-n", f"{_NAMES[0]}@localhost", *wait], own)
+    if status:
+        raise ConnectionFailed(f"the nodes did not form a cluster: {output}")

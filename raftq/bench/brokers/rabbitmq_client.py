@@ -5,16 +5,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftq.bench.brokers.client_link import ClientLink
-from raftq.bench.brokers.load import HOST
+from raftq.bench.brokers.links import HOST, TIMEOUT_SECONDS, NodeLink
 from raftq.bench.extra import library
-from raftq.bench.workloads import Measured, cpu_seconds
+from raftq.bench.results import Measured, Stopwatch
 from raftq.errors import ConnectionFailed
 
 _PREFETCH: Final = 2_000
 PERSISTENT: Final = 2
 QUORUM: Final[dict[str, str | int]] = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 3}
-_TIMEOUT_SECONDS: Final = 30.0
 
 
 class Confirms:
@@ -25,7 +23,7 @@ class Confirms:
         self._above: set[int] = set()
 
     def confirm(self, number: int, *, all_before: bool) -> int:
-        """How many messages this confirms that were not confirmed before."""
+        """Returns the number of newly confirmed messages."""
         found = number - self._floor if all_before else 1
         if all_before:
             early = {each for each in self._above if each <= number}
@@ -41,7 +39,7 @@ class Confirms:
         return found
 
 
-class RabbitLink(ClientLink):
+class RabbitLink(NodeLink):
     """One connection with one channel, in confirm mode."""
 
     def __init__(self, queue: str, message_bytes: int = 0) -> None:
@@ -54,11 +52,9 @@ class RabbitLink(ClientLink):
         self._connection: Any = None
         self._channel: Any = None
         self._closed = asyncio.Event()
-        self._bodies: list[bytes] = []
         self._settled = 0
 
-    async def open(self, port: int) -> None:
-        """Raises: ConnectionFailed."""
+    async def _open(self, port: int) -> None:
         self._connection = library("pika.adapters.asyncio_connection").AsyncioConnection(
             self._pika.ConnectionParameters(HOST, port),
             on_open_error_callback=self._on_closed,
@@ -79,12 +75,7 @@ class RabbitLink(ClientLink):
         reply = self._loop.create_future()
         if not self.ended.done():
             method(*args, callback=reply.set_result, **options)
-        either = [reply, self.ended]
-        await asyncio.wait(either, timeout=_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-        if not reply.done():
-            self.fail(f"RabbitMQ did not respond within {_TIMEOUT_SECONDS:g} s")
-            self.ended.result()
-        return reply.result()
+        return await self.response(reply)
 
     @property
     def version(self) -> str:
@@ -119,13 +110,9 @@ class RabbitLink(ClientLink):
         await self._call(self._channel.basic_consume, self._queue, self._on_message)
 
     def _on_message(self, _channel: object, _method: object, _fields: object, body: bytes) -> None:
-        if not self._bodies:
-            self._loop.call_soon(self._deliver)
-        self._bodies.append(body)
-
-    def _deliver(self) -> None:
-        bodies, self._bodies = self._bodies, []
-        self.received(bodies)
+        if not self._arrived:
+            self._loop.call_soon(self._pass_arrived)
+        self._arrived.append(body)
 
     def settle(self, count: int) -> None:
         self._settled += count  # A channel numbers its deliveries from 1.
@@ -157,8 +144,8 @@ def consume_blocking(
         nonlocal done, size
         channel.basic_ack(method.delivery_tag)
         done, size = done + 1, size + len(body)
-        if done == messages or time.perf_counter() - begin > seconds:
-            results.append(Measured(done, size, time.perf_counter() - begin, cpu_seconds() - cpu))
+        if done == messages or time.perf_counter() - watch.begin > seconds:
+            results.append(watch.measured(done, size))
             channel.stop_consuming()
 
     results: list[Measured] = []
@@ -166,8 +153,8 @@ def consume_blocking(
         with pika.BlockingConnection(pika.ConnectionParameters(HOST, port)) as connection:
             channel = connection.channel()
             channel.basic_qos(prefetch_count=prefetch)
-            connection.call_later(seconds + _TIMEOUT_SECONDS, channel.stop_consuming)
-            begin, cpu = time.perf_counter(), cpu_seconds()
+            connection.call_later(seconds + TIMEOUT_SECONDS, channel.stop_consuming)
+            watch = Stopwatch()
             channel.basic_consume(queue, handle)
             channel.start_consuming()
     except pika.exceptions.AMQPError as error:

@@ -9,8 +9,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftq.bench.brokers.driver import NotMeasured
 from raftq.bench.brokers.job_queue import Counters
-from raftq.bench.brokers.peer import NotMeasured
+from raftq.bench.brokers.processes import run_tool
 from raftq.bench.brokers.rabbitmq_jobs import FAILED
 
 _QUEUES: Final = f"""
@@ -26,14 +27,14 @@ Bytes = fun(Pid) -> garbage_collect(Pid), element(2, process_info(Pid, memory)) 
 _CHECKPOINT: Final = """
 [Name] = Failed,
 Applied = maps:get(last_applied, Metrics(Name)),
-[ra:cast_aux_command({Name, Node}, force_checkpoint) || Node <- rabbit_nodes:list_running()],
+[ra:cast_aux_command({Name, ErlangNode}, force_checkpoint) || ErlangNode <- rabbit_nodes:list_running()],
 {Applied}.
 """
 _CHECKPOINT_ATTEMPTS: Final = 10
 _CHECKPOINT_SECONDS: Final = 0.3
 
 
-class Node:
+class ErlangNode:
     """`command` is `erl_call` with the options that reach the node."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], data: Path) -> None:
@@ -43,16 +44,11 @@ class Node:
 
     async def _numbers(self, expressions: str) -> list[int]:
         """Evaluate to a tuple of integers. Raises: NotMeasured."""
-        pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(
-            *self._command, "-e", env=self._environment, stdin=pipe, stdout=pipe, stderr=pipe
-        )
-        output, errors = await process.communicate((_QUEUES + expressions).encode())
-        found = re.fullmatch(rb"\{ok, \{([\d, ]+)\}\}\s*", output)
+        _, output = await run_tool([*self._command, "-e"], self._environment, _QUEUES + expressions)
+        found = re.search(r"^\{ok, \{([\d, ]+)\}\}\s*$", output, re.MULTILINE)
         if found is None:
-            text = (output + errors).decode("utf-8", "replace")
-            raise NotMeasured(f"its queues' counters cannot be read: {text:.200}")
-        return [int(number) for number in found[1].split(b",")]
+            raise NotMeasured(f"its queues' counters cannot be read: {output:.200}")
+        return [int(number) for number in found[1].split(",")]
 
     async def counters(self) -> Counters:
         """Memory is that of the processes that hold failed jobs, after a garbage collection."""

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 from raftq.bench.brokers.job_queue import (
     RETRY_SECONDS,
     WAIT_SECONDS,
+    DeliveryCheck,
     Failure,
     Features,
-    Sender,
-    Tally,
+    JobSender,
     job_numbers,
 )
 from raftq.bench.brokers.rabbitmq_client import PERSISTENT, QUORUM, RabbitLink
@@ -91,16 +91,6 @@ class _JobLink(RabbitLink):
         return int(frame.method.message_count)
 
 
-@asynccontextmanager
-async def _connected(port: int, queue: str) -> AsyncIterator[_JobLink]:
-    link = _JobLink(queue)
-    try:
-        await link.open(port)
-        yield link
-    finally:
-        await link.close()
-
-
 class _Sender:
     """Sends to the partitions in turn."""
 
@@ -147,10 +137,11 @@ class RabbitQueue(NamedTuple):
         return _BATCH_MESSAGES
 
     @asynccontextmanager
-    async def sender(self) -> AsyncIterator[Sender]:
+    async def sender(self) -> AsyncIterator[JobSender]:
         async with AsyncExitStack() as stack:
             links = [
-                await stack.enter_async_context(_connected(*each)) for each in self._partitions()
+                await stack.enter_async_context(await _JobLink(name).connect(port))
+                for port, name in self._partitions()
             ]
             yield _Sender(links, self.features.priorities)
 
@@ -158,42 +149,43 @@ class RabbitQueue(NamedTuple):
         self, number: int, handle: Callable[[bytes], None], ready: Callable[[], None]
     ) -> None:
         partitions = self._partitions()
-        async with _connected(*partitions[number % len(partitions)]) as link:
+        port, own = partitions[number % len(partitions)]
+        async with await _JobLink(own).connect(port) as link:
             for _, name in partitions:
                 await link.subscribe(name, handle)
             ready()
             await link.ended
 
-    async def drain(self, tally: Tally, failure: Failure | None = None) -> None:
+    async def drain(self, check: DeliveryCheck, failure: Failure | None = None) -> None:
         complete: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def received(bodies: list[bytes]) -> None:
-            tally.add(numbers := job_numbers(bodies))
+            check.add(numbers := job_numbers(bodies))
             if failure is None:
                 link.settle(len(bodies))
             else:
                 link.settle_even(numbers)
-            if not tally.missing and not complete.done():
+            if not check.missing and not complete.done():
                 complete.set_result(None)
 
-        (partition,) = self._partitions()
-        async with _connected(*partition) as link:
+        ((port, name),) = self._partitions()
+        async with await _JobLink(name).connect(port) as link:
             link.received = received
             await link.start()
-            while missing := tally.missing:
+            while missing := check.missing:
                 either = [complete, link.ended]
                 await asyncio.wait(
                     either, timeout=WAIT_SECONDS, return_when=asyncio.FIRST_COMPLETED
                 )
                 if link.ended.done():
                     link.ended.result()
-                if tally.missing == missing:
-                    raise Timeout(f"only {tally}")
+                if check.missing == missing:
+                    raise Timeout(f"only {check}")
             await link.settled()
 
     async def count_failed(self) -> int:
         ((port, name),) = self._partitions()
-        async with _connected(port, name + FAILED) as link:
+        async with await _JobLink(name + FAILED).connect(port) as link:
             return await link.count()
 
 

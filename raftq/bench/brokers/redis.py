@@ -1,31 +1,30 @@
-"""Redis streams: a primary and two replicas, each message waited for on one of them.
+"""Redis streams: a primary and two replicas. Each batch waits for one replica.
 
-A command is a list of texts, a reply one value or a list of them (RESP 2):
+In RESP 2, a command is an array of strings, and a reply is a value or an array:
 
     *count, then its elements      $size, then so many bytes      :number      +text      -error
 """
 
-import asyncio
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar, Final
 
-from raftq.bench.brokers.load import HOST
-from raftq.bench.brokers.ordered import OrderedLink, OrderedPeer, PullingConsumer
-from raftq.bench.brokers.peer import NotMeasured, program
+from raftq.bench.brokers.driver import NotMeasured, program, queue_name
+from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.ordered import OrderedDriver, OrderedLink, PullingConsumer
 from raftq.bench.brokers.processes import Children, free_ports
 
 _GROUP: Final = "drain"
 _READ_MESSAGES: Final = 1_000
-_MEET_MILLIS: Final = 100
+_WAIT_MILLIS: Final = 100
 _LINE_END: Final = b"\r\n"
 _ARRAY, _BULK, _ERROR = b"*$-"
 _SETTINGS: Final = {
     "bind": HOST,
     "appendonly": "yes",
     "appendfsync": "always",
-    "repl-diskless-sync-delay": "0",  # Replicas that begin need not wait for others.
+    "repl-diskless-sync-delay": "0",  # A new replica need not wait for others.
 }
 
 Reply = list[bytes]
@@ -38,13 +37,13 @@ def command(*words: str | bytes) -> bytes:
 
 
 _WAIT: Final = command("WAIT", "1", "0")
-"""Answered when one replica has all that this connection has written; it may take any time."""
+"""Returns, without a timeout, when one replica has all that this connection has written."""
 
 
 class RedisLink(OrderedLink[Reply]):
     """One connection."""
 
-    def __init__(self, stream: str, body: bytes) -> None:
+    def __init__(self, stream: str = "", body: bytes = b"") -> None:
         super().__init__()
         self._stream = stream
         self._message = self._encode(body)
@@ -106,7 +105,7 @@ class RedisConsumer(PullingConsumer[Reply]):
         return self._pull
 
     def take(self, reply: Reply) -> list[bytes]:
-        """The stream's name comes first; of each message its id, the name of its field, the body."""
+        """A reply is the stream's name, then each message's id, field name and body."""
         self._ids += reply[1::3]
         return reply[3::3]
 
@@ -115,10 +114,10 @@ class RedisConsumer(PullingConsumer[Reply]):
         return command("XACK", self._stream, _GROUP, *ids)
 
     async def settled(self) -> None:
-        await self._settler.ask(_WAIT)
+        await self._settler.call(_WAIT)
 
 
-class Redis(OrderedPeer):
+class Redis(OrderedDriver):
     """Streams with a consumer group."""
 
     nodes: ClassVar[tuple[str, ...]] = ("redis1", "redis2", "redis3")
@@ -129,14 +128,13 @@ class Redis(OrderedPeer):
     programs: ClassVar[tuple[str, ...]] = ("redis-server",)
 
     def __init__(self) -> None:
-        super().__init__()
         self._port = 0
         self._consumers = 0
 
     async def start(self, directory: Path) -> None:
         ports = await free_ports(len(self.nodes))
         self._port = ports[0]
-        self._children = children = Children(directory)
+        self.children = children = Children(directory)
         for name, port in zip(self.nodes, ports, strict=True):
             (directory / name).mkdir()
             own = {"port": str(port), "dir": str(directory / name)}
@@ -148,41 +146,25 @@ class Redis(OrderedPeer):
             children.start(name, [program("redis-server"), *settings], {})
         await children.until(self._serves)
 
-    async def _link(self, stream: str = "", message_bytes: int = 0) -> RedisLink:
-        loop = asyncio.get_running_loop()
-        body = b"x" * message_bytes
-        _, link = await loop.create_connection(lambda: RedisLink(stream, body), HOST, self._port)
-        return link
-
     async def _serves(self) -> bool:
         """Whether both replicas follow."""
-        link = await self._link()
-        try:
-            self.version = (await link.ask(command("HELLO")))[3].decode("ascii")
-            return await link.ask(command("WAIT", "2", str(_MEET_MILLIS))) == [b"2"]
-        finally:
-            await link.close()
+        async with await RedisLink().connect(self._port) as link:
+            self.version = (await link.call(command("HELLO")))[3].decode("ascii")
+            return await link.call(command("WAIT", "2", str(_WAIT_MILLIS))) == [b"2"]
 
     async def prepare(self, queues: int = 1) -> None:
-        link = await self._link()
-        try:
-            await link.ask(command("FLUSHALL"))
-            for queue in range(queues):
-                await link.ask(command("XGROUP", "CREATE", _name(queue), _GROUP, "0", "MKSTREAM"))
-        finally:
-            await link.close()
+        async with await RedisLink().connect(self._port) as link:
+            await link.call(command("FLUSHALL"))
+            for stream in map(queue_name, range(queues)):
+                await link.call(command("XGROUP", "CREATE", stream, _GROUP, "0", "MKSTREAM"))
 
     async def connect(self, message_bytes: int, queue: int = 0) -> RedisLink:
-        return await self._link(_name(queue), message_bytes)
+        return await RedisLink(queue_name(queue), b"x" * message_bytes).connect(self._port)
 
     async def consume(self) -> RedisConsumer:
         self._consumers += 1
         name = f"consumer{self._consumers}"
-        return RedisConsumer(await self._link(), await self._link(), _name(0), name)
+        return RedisConsumer(await self.connect(0), await self.connect(0), queue_name(0), name)
 
     async def kill_leader(self) -> None:
         raise NotMeasured("no replica becomes the primary by itself")
-
-
-def _name(queue: int) -> str:
-    return f"bench{queue}"

@@ -1,4 +1,4 @@
-"""The brokers that raftq can be compared with, and how their programs come here."""
+"""The brokers that raftq can be compared with, and how their programs are installed."""
 
 import os
 import shlex
@@ -6,19 +6,19 @@ import subprocess
 from collections.abc import Callable
 from typing import Final
 
+from raftq.bench.brokers.driver import Driver, program
 from raftq.bench.brokers.kafka import Kafka, SyncedKafka
 from raftq.bench.brokers.nats import Nats
 from raftq.bench.brokers.nats_new import NewNats, SyncedNats
 from raftq.bench.brokers.ours_wire import WireRaftq
-from raftq.bench.brokers.peer import Peer, program
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ, RabbitMQ
 from raftq.bench.brokers.redis import Redis
 from raftq.bench.brokers.syncobj import PySyncObj
 from raftq.errors import InvalidArgument
 
-PEERS: Final[dict[str, type[Peer]]] = {
-    peer.name: peer
-    for peer in (
+PEERS: Final[dict[str, type[Driver]]] = {
+    broker.name: broker
+    for broker in (
         RabbitMQ,
         NewRabbitMQ,
         Nats,
@@ -33,20 +33,20 @@ PEERS: Final[dict[str, type[Peer]]] = {
 }
 
 
-def provide(peers: list[type[Peer]], *, install: bool, announce: Callable[[str], None]) -> None:
-    """See that the brokers' programs are here: one command for Debian's packages, one for each release.
+def provide(peers: list[type[Driver]], *, install: bool, announce: Callable[[str], None]) -> None:
+    """Check that the brokers are installed. With `install`, run the commands that install them.
 
-    Raises: InvalidArgument when they are not, with the commands that install them.
+    Raises: InvalidArgument if one is missing, with those commands.
     """
-    lacking = [peer for peer in peers if peer.missing()]
+    lacking = [broker for broker in peers if broker.missing()]
     if not lacking:
         return
-    packages = [peer.package for peer in lacking if peer.package]
+    packages = [broker.package for broker in lacking if broker.package]
     commands = [("apt-get", "install", "--yes", *packages)] if packages else []
-    commands += dict.fromkeys(peer.fetching() for peer in lacking if not peer.package)
+    commands += dict.fromkeys(broker.install_command() for broker in lacking if not broker.package)
     ways = f"{'as root' if packages else 'run'}: {' && '.join(map(shlex.join, commands))}"
     if not install:
-        missing = ", ".join(dict.fromkeys(name for peer in lacking for name in peer.missing()))
+        missing = ", ".join(dict.fromkeys(name for broker in lacking for name in broker.missing()))
         raise InvalidArgument(f"not installed: {missing}; {ways} (or add --install)")
     if packages and os.geteuid():
         raise InvalidArgument(f"--install needs root; {ways}")

@@ -1,7 +1,7 @@
-"""pysyncobj, a library for Python that replicates objects by Raft: three small programs with queues in them.
+"""A queue built on pysyncobj, a Python library that replicates objects with Raft.
 
-The library has neither a server nor a client nor acknowledgements of receipt: `syncobj_node` adds the
-first, this file the second, and what was taken is gone.
+The library has no server, client or consumer acks. `syncobj_node` adds a server and this module a
+client. A message is removed when it is delivered.
 """
 
 import asyncio
@@ -14,8 +14,8 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from raftq.bench.brokers.load import HOST
-from raftq.bench.brokers.ordered import FramedLink, OrderedPeer, PullingConsumer
+from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.ordered import OrderedDriver, OrderedLink, PullingConsumer
 from raftq.bench.brokers.processes import Children, free_ports
 from raftq.errors import ConnectionFailed
 
@@ -29,17 +29,22 @@ def request(*words: object) -> bytes:
     return len(data).to_bytes(4) + data
 
 
-class SyncObjLink(FramedLink[Any]):
-    """One connection to a node."""
+class SyncObjLink(OrderedLink[Any]):
+    """One connection to a node. Each reply follows its size (i32)."""
 
-    def __init__(self, queue: str, message_bytes: int) -> None:
+    def __init__(self, queue: str = "", message_bytes: int = 0) -> None:
         super().__init__()
         self._queue = queue
         self._body = b"x" * message_bytes
         self._most = max(_COMMAND_BYTES // max(message_bytes, 1), 1)
+        self._data = bytearray()
 
-    def decode(self, data: bytes) -> Any:
-        return msgspec.msgpack.decode(data)
+    def data_received(self, data: bytes) -> None:
+        self._data += data
+        while len(self._data) >= (end := 4 + int.from_bytes(self._data[:4])):
+            reply = msgspec.msgpack.decode(bytes(self._data[4:end]))
+            del self._data[:end]
+            self.replied(reply)
 
     def publish(self, count: int) -> None:
         self.store([self._body] * count)
@@ -54,7 +59,7 @@ class SyncObjLink(FramedLink[Any]):
 
 
 class SyncObjConsumer(PullingConsumer[Any]):
-    """Takes lists as they were published. There is nothing to acknowledge."""
+    """Receives batches as they were published. There is nothing to acknowledge."""
 
     def __init__(self, link: SyncObjLink, queue: str) -> None:
         super().__init__(link, link)
@@ -73,8 +78,8 @@ class SyncObjConsumer(PullingConsumer[Any]):
     async def settled(self) -> None: ...
 
 
-class PySyncObj(OrderedPeer):
-    """Lists of messages in replicated queues, with a journal on disk."""
+class PySyncObj(OrderedDriver):
+    """Batches of messages in replicated queues, with a journal on disk."""
 
     nodes: ClassVar[tuple[str, ...]] = ("syncobj1", "syncobj2", "syncobj3")
     name: ClassVar[str] = "pysyncobj"
@@ -83,15 +88,14 @@ class PySyncObj(OrderedPeer):
 
     def __init__(self) -> None:
         self.version = version("pysyncobj")
-        super().__init__()
         self._ports: dict[str, int] = {}
-        """Where a node listens for clients, by its address in the cluster."""
+        """Each node's client port, by its address in the cluster."""
 
     async def start(self, directory: Path) -> None:
         ports = await free_ports(2 * len(self.nodes))
         addresses = [f"{HOST}:{port}" for port in ports[: len(self.nodes)]]
         self._ports = dict(zip(addresses, ports[len(self.nodes) :], strict=True))
-        self._children = children = Children(directory)
+        self.children = children = Children(directory)
         for name, (own, port) in zip(self.nodes, self._ports.items(), strict=True):
             (directory / name).mkdir()
             others = [address for address in addresses if address != own]
@@ -104,37 +108,23 @@ class PySyncObj(OrderedPeer):
             await self._leader(address)
         return True
 
-    async def _link(self, address: str, queue: str = "", message_bytes: int = 0) -> SyncObjLink:
-        loop = asyncio.get_running_loop()
-        port = self._ports[address]
-        _, link = await loop.create_connection(
-            lambda: SyncObjLink(queue, message_bytes), HOST, port
-        )
-        return link
-
     async def _leader(self, address: str | None = None) -> str:
-        """Its address, as this node or one that lives knows it.
-
-        Raises: ConnectionFailed when it knows none.
-        """
-        link = await self._link(address or list(self._ports)[self.living()])
-        try:
-            leader: str | None = await link.ask(request("leader"))
-        finally:
-            await link.close()
+        """The leader's address, from this node or a running one. Raises: ConnectionFailed."""
+        port = self._ports[address or list(self._ports)[self.first_running()]]
+        async with await SyncObjLink().connect(port) as link:
+            leader: str | None = await link.call(request("leader"))
         if leader is None:
             raise ConnectionFailed("the nodes have no leader")
         return leader
 
-    async def prepare(self, queues: int = 1) -> None:  # noqa: ARG002 - a queue needs no making.
-        link = await self._link(await self._leader())
-        try:
-            await link.ask(request("clear"))
-        finally:
-            await link.close()
+    async def prepare(self, queues: int = 1) -> None:  # noqa: ARG002 - queues exist implicitly.
+        async with await self.connect(0) as link:
+            await link.call(request("clear"))
 
     async def connect(self, message_bytes: int, queue: int = 0) -> SyncObjLink:
-        return await self._link(await self._leader(), str(queue), message_bytes)
+        return await SyncObjLink(str(queue), message_bytes).connect(
+            self._ports[await self._leader()]
+        )
 
     async def consume(self) -> SyncObjConsumer:
         return SyncObjConsumer(await self.connect(0), "0")

@@ -1,11 +1,11 @@
-"""One node of queues that pysyncobj replicates: a program by itself, which uses the library as its users do.
+"""A queue server on pysyncobj: a standalone program that uses the library as its users do.
 
     python syncobj_node.py DIRECTORY PORT OWN_ADDRESS OTHER_ADDRESS...
 
-It listens at PORT for clients. Requests and replies are msgpack behind their size (i32), one after the other:
+Clients connect to PORT. Requests and replies are msgpack, each after its size (i32):
 
     ["put", queue, [body, ...]]    null, when a majority has it
-    ["take", queue]                [body, ...]: what one `put` has brought, as soon as there is something
+    ["take", queue]                [body, ...]: the batch of one `put`, as soon as there is one
     ["clear"]                      null
     ["leader"]                     its address, or null
 """
@@ -20,11 +20,11 @@ import msgspec
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
 _HOST: Final = "127.0.0.1"
-_LOOK_SECONDS: Final = 0.001
+_POLL_SECONDS: Final = 0.001
 
 
-class Queues(SyncObj):
-    """What is replicated: lists of messages, by the name of their queue."""
+class ReplicatedQueues(SyncObj):
+    """The replicated state: batches of messages, by queue name."""
 
     def __init__(self, own: str, others: list[str], directory: str) -> None:
         settings = SyncObjConf(
@@ -52,7 +52,7 @@ class Queues(SyncObj):
 
 
 async def commit(command: Callable[..., None], *arguments: object) -> Any:
-    """The result of a command, when a majority has it. The library answers on a thread of its own."""
+    """Returns a command's result once it is committed. The library calls back on its own thread."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[Any] = loop.create_future()
 
@@ -67,23 +67,25 @@ async def commit(command: Callable[..., None], *arguments: object) -> Any:
     return await done
 
 
-async def handle(queues: Queues, name: str, arguments: list[Any]) -> Any:
+async def handle(queues: ReplicatedQueues, name: str, arguments: list[Any]) -> Any:
     if name == "leader":
         leader = queues.getStatus()["leader"]
         return leader and leader.id
     return await commit(getattr(queues, name), *arguments)
 
 
-async def wait_for_messages(queues: Queues, queue: str, client: asyncio.StreamReader) -> None:
-    """Raises: EOFError when the client has gone, who would take messages with it."""
+async def wait_for_messages(
+    queues: ReplicatedQueues, queue: str, client: asyncio.StreamReader
+) -> None:
+    """Raises: EOFError if the client has disconnected, because a batch for it would be lost."""
     while queues.is_empty(queue):
         if client.at_eof():
             raise EOFError
-        await asyncio.sleep(_LOOK_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 async def main(directory: str, port: str, own: str, *others: str) -> None:
-    queues = Queues(own, list(others), directory)
+    queues = ReplicatedQueues(own, list(others), directory)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -1,1 +1,1 @@
-"""`raftq bench`: workloads, and the comparison with other brokers."""
+"""`raftq bench`: raftq alone, and the comparison with other brokers."""

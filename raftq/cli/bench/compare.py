@@ -1,33 +1,28 @@
-"""`raftq bench compare`: raftq beside other brokers, on the same work, on this machine, in one run.
+"""`raftq bench compare`: raftq and other brokers, with the same workloads on this machine."""
 
-Rule: a figure never stands without what its acknowledgement is worth, nor without how busy the client
-was: one that needs a whole processor measures itself.
-"""
-
-import json
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 
+from raftq.bench.brokers.driver import Driver
 from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.peer import Peer
 from raftq.bench.brokers.registry import PEERS, provide
 from raftq.bench.cases import CASES
 from raftq.bench.extra import library
 from raftq.bench.plots import draw
 from raftq.bench.rounds import Rounds
-from raftq.cli.bench.commands import Messages, cleaning_up, progress_bar
-from raftq.cli.bench.compare_table import print_comparison
-from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, canonical
-from raftq.cli.framework.output import note_json, print_json, print_note
+from raftq.cli.bench.commands import Messages, check_length, choose
+from raftq.cli.bench.reporter import reporting
+from raftq.cli.framework.options import DIRECTORY, DURATION, FILE
+from raftq.cli.framework.output import note_json, print_note
 from raftq.env import loop
 
 _OUTPUT: Final = Path("-")
 
 
 def _note_output(context: typer.Context, rows_path: Path | None) -> Path | None:
-    """Errors are JSON where the rows go to standard output."""
+    """Errors are printed as JSON if the rows go to standard output."""
     note_json(context, rows_path == _OUTPUT)
     return rows_path
 
@@ -42,7 +37,7 @@ RowsPath = Annotated[
     ),
 ]
 PeerMessages = Annotated[
-    int, typer.Option(min=1, help="The largest such backlog for the other brokers.")
+    int, typer.Option(min=1, help="Limit those backlogs to this size for the other brokers.")
 ]
 
 
@@ -64,7 +59,7 @@ def compare(
         Path | None, typer.Option(**DIRECTORY, help="Write plots to this directory.")
     ] = None,
     audit: Annotated[
-        bool, typer.Option(help="After each round, check every entry that raftq's nodes have kept.")
+        bool, typer.Option(help="After each round, verify the logs of raftq's nodes.")
     ] = True,
     install: Annotated[
         bool, typer.Option(help="Install missing brokers. Debian packages need root.")
@@ -82,64 +77,35 @@ def compare(
     raftq bench compare --peers rabbitmq-new --workloads jobs-5,jobs-500,failed-retry --plots out
     ```
     """
-    chosen = [PEERS[name] for name in _names(peers, tuple(PEERS), "--peers")]
-    wanted = _names(workloads, tuple(CASES), "--workloads")
+    names = choose(peers.split(","), PEERS, "--peers: unknown value")
+    chosen = [PEERS[name] for name in dict.fromkeys(names)]
+    wanted = choose(workloads.split(","), CASES, "--workloads: unknown value")
     cases = [name for name in CASES if name in wanted]
-    if not 0.2 <= seconds <= 3_600 or not 1 <= rounds <= 1_000:
-        raise typer.BadParameter("--seconds must be 0.2 to 3600, and --rounds 1 to 1000")
+    check_length(seconds, rounds)
     provide(chosen, install=install, announce=print_note)
     _check_output(chosen, plots)
-    brokers = [Raftq(), *(peer() for peer in chosen)]
-    measured: list[dict[str, Any]] = []
-    to_output = rows_path == _OUTPUT
-    if rows_path is not None and not to_output:
-        rows_path.touch()
-    with cleaning_up(), progress_bar() as progress:
-        task = progress.add_task("", total=rounds * len(brokers) * len(cases))
-
-        def begin(text: str) -> None:
-            progress.update(task, description=text)
-
-        def note(row: dict[str, Any]) -> None:
-            measured.append(row)
-            progress.advance(task)
-            if to_output:
-                print_json(row)
-            elif rows_path is not None:
-                with rows_path.open("a", encoding="utf-8") as file:
-                    file.write(json.dumps(row) + "\n")
-
+    brokers = [Raftq(), *(broker() for broker in chosen)]
+    total, as_json = rounds * len(brokers) * len(cases), rows_path == _OUTPUT
+    with reporting(total, as_json=as_json, path=None if as_json else rows_path) as reporter:
         comparison = Rounds(
             cases,
             seconds,
-            begin,
-            note,
+            reporter.begin,
+            reporter.add,
             is_audited=audit,
             messages=messages,
             peer_messages=peer_messages,
         )
         loop.run(comparison.run(brokers, rounds))
-    if not to_output:
-        print_comparison(measured)
     if plots is not None:
-        for path in draw(measured, plots):
+        for path in draw(reporter.rows, plots):
             print_note(f"wrote {path}")
 
 
-def _check_output(chosen: list[type[Peer]], plots: Path | None) -> None:
+def _check_output(chosen: list[type[Driver]], plots: Path | None) -> None:
     """Fail now, not after minutes, if a library or the directory for plots is missing."""
-    for module in ("hdrh.histogram", *(name for peer in chosen for name in peer.libraries)):
+    for module in ("hdrh.histogram", *(name for broker in chosen for name in broker.libraries)):
         library(module)
     if plots is not None:
         library("matplotlib.figure")
         plots.mkdir(parents=True, exist_ok=True)
-
-
-def _names(text: str, known: tuple[str, ...], option: str) -> list[str]:
-    names = list(dict.fromkeys(canonical(name.strip(), known) for name in text.split(",")))
-    for name in names:
-        if name not in known:
-            raise typer.BadParameter(
-                f"{option}: unknown value {name!r}; choose from {', '.join(known)}"
-            )
-    return names

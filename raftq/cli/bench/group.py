@@ -1,11 +1,34 @@
 """The commands of `raftq bench`."""
 
-from raftq.cli.bench import backup, compare, fair, features, move, standby
-from raftq.cli.bench.commands import app
+from typing import Any
 
-app.command()(features.features)
-app.command()(move.move)
-app.command()(backup.backup)
-app.command()(standby.standby)
-app.command()(fair.fair)
+from typer.core import TyperGroup
+
+from raftq.cli.bench import commands, compare, scenarios
+from raftq.cli.framework.declared import App
+
+
+class _RunUnlessNamed(TyperGroup):
+    """`raftq bench drain` means `raftq bench run drain`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if not args or (args[0] not in self.commands and args[0] != "--help"):
+            args = ["run", *args]
+        return super().parse_args(ctx, args)
+
+
+app = App(
+    cls=_RunUnlessNamed,
+    rich_markup_mode="markdown",
+    help="""Benchmark raftq, alone or against other brokers.
+
+    `raftq bench` and `raftq bench CASE...` mean `raftq bench run`.
+    """,
+)
+app.command()(commands.run)
+app.command()(commands.features)
+app.command()(scenarios.move)
+app.command()(scenarios.backup)
+app.command()(scenarios.standby)
+app.command()(scenarios.fair)
 app.command()(compare.compare)

@@ -1,15 +1,25 @@
-"""Tables of the workloads that ran on raftq alone: one for each kind of workload."""
+"""The tables of `raftq bench`: one for each kind of case, with medians over the rounds."""
 
 from collections.abc import Sequence
 from statistics import median
 from typing import Final
 
-from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
-from raftq.bench.features import BASELINE, WORKLOADS
-from raftq.bench.metering import Row
-from raftq.cli.framework.tables import print_table
+from raftq.bench.cases import BACKLOGS, CASES, FAILED_JOBS, FLOODS, JOBS, Case
+from raftq.bench.features import BASELINE
+from raftq.bench.results import Row
+from raftq.bench.summary import CaseSummary, summarise
+from raftq.cli.framework.output import print_text
+from raftq.cli.framework.tables import console, print_table
 
-_CHECKS: Final = {"lost": "lost", "duplicates": "duplicates"}
+_THROUGHPUT: Final = {
+    "messages_per_second": "messages/s",
+    "megabytes_per_second": "MB/s",
+    "p50_ms": "p50 ms",
+    "p99_ms": "p99 ms",
+    "client_us_per_message": "client us/msg",
+    "node_cpu_seconds_per_million": "nodes CPU s/M",
+    "node_rss_megabytes_max": "RSS MB",
+}
 _TABLES: Final = {
     tuple(BACKLOGS): {
         "messages_per_second": "drained/s",
@@ -27,7 +37,8 @@ _TABLES: Final = {
         "entries_per_message": "entries/job",
         "idle_cpu_share": "idle cores",
         "worker_share": "workers' cores",
-        **_CHECKS,
+        "lost": "lost",
+        "duplicates": "duplicates",
     },
     tuple(FLOODS): {
         "p99_ms": "p99 ms",
@@ -43,36 +54,125 @@ _TABLES: Final = {
         "snapshot_bytes_per_failed_message": "snapshot B/failed",
         "duplicates": "duplicates",
     },
-    WORKLOADS: {
-        "messages_per_second": "messages/s",
-        "client_us_per_message": "client us/msg",
-        "node_cpu_seconds_per_million": "nodes CPU us/msg",
-        "p99_ms": "p99 ms",
-    },
 }
-"""Cases, and the heading of each field. A case goes in the first table that lists it."""
+"""Cases, and the heading of each field. Other cases have those of `_THROUGHPUT`."""
 _RELATIVE: Final = ("drain_cpu_seconds", "node_cpu_seconds", "restart_seconds")
-_SUMMED: Final = ("elections", *_CHECKS)
+_CLIENT_IS_BUSY: Final = 0.85
+"""A share of one core."""
+_COMPARISON: Final = (
+    "workload",
+    "broker",
+    "messages/s",
+    "min-max",
+    "of raftq's",
+    "p50 ms",
+    "p99 ms",
+    "nodes CPU s/M",
+    "RSS MB",
+    "client",
+    "notes",
+    "acknowledged when",
+)
+_NOTES: Final = {
+    "load_per_second": "half of {:,.0f}/s",
+    "kept_share": "keeps {:.0%}",
+    "read_per_second": "{:,.0f}/s read",
+    "published_per_second": "{:,.0f}/s published",
+    "disk_share": "{:.0%} of the disk",
+    "jit_share": "JIT uses {:.0%} of a core",
+    "longest_gap_ms": "silent for {:,.0f} ms",
+    "lost": "{:,.0f} lost",
+    "duplicates": "{:,.0f} duplicates",
+    "entries_per_message": "{:.2f} entries/job",
+    "idle_cpu_share": "idle nodes use {:.1%} of a core",
+    "worker_share": "workers use {:.0%}",
+    "p99_factor": "p99 is {:.1f} times that alone",
+    "flood_per_second": "flood of {:,.0f}/s",
+    "elections": "{:,.0f} elections",
+    "longest_wait_ms": "neighbour waits {:,.0f} ms",
+    "bytes_per_failed_message": "{:,.0f} B/failed message",
+    "restart_seconds": "restarts in {:.1f} s",
+    "syncs_per_second": "{:,.0f} syncs/s",
+    "messages_per_sync": "{:,.0f} messages/sync",
+}
+"""The format of each field that only some rows have."""
 
 
-def print_workloads(rows: Sequence[Row]) -> None:
-    """Print medians over the rounds, and the totals of elections and of failed checks."""
+def print_results(rows: Sequence[Row]) -> None:
+    """Print the rows of one command."""
+    if "broker" in rows[0]:
+        _print_comparison(rows)
+    elif "round" in rows[0]:
+        _print_cases(rows)
+    else:  # A case that runs once has one row.
+        lines = [(name, _number(value)) for name, value in rows[0].items()]
+        print_table(["measure", "result"], lines)
 
-    def value(case: str, name: str) -> float | None:
-        values = [row[name] for row in rows if row["case"] == case and row.get(name) is not None]
-        return (sum(values) if name in _SUMMED else median(values)) if values else None
+
+def _print_cases(rows: Sequence[Row]) -> None:
+    summaries = {case: summary for case, (summary,) in summarise(rows).items()}
+    baseline = summaries.get(BASELINE)
 
     def cell(case: str, name: str) -> str:
-        if (found := value(case, name)) is None:
-            return "-"
-        text = f"{round(found, 3 if found < 1 else 2):,}"
-        if name in _RELATIVE and case != BASELINE and (baseline := value(BASELINE, name)):
-            return f"{text} ({found / baseline:.1f}x)"
-        return text
+        value = summaries[case].value(name)
+        base = baseline.value(name) if baseline and case != BASELINE and name in _RELATIVE else None
+        return f"{_number(value)} ({value / base:.1f}x)" if value and base else _number(value)
 
-    left = list(dict.fromkeys(row["case"] for row in rows))
-    for cases, columns in _TABLES.items():
-        table = [[case, *(cell(case, name) for name in columns)] for case in left if case in cases]
-        if table:
-            print_table(["case", *columns.values()], table)
-        left = [case for case in left if case not in cases]
+    others = [case for case in summaries if not any(case in cases for cases in _TABLES)]
+    for cases, columns in {tuple(others): _THROUGHPUT, **_TABLES}.items():
+        if shown := [case for case in summaries if case in cases]:
+            lines = [[case, *(cell(case, name) for name in columns)] for case in shown]
+            print_table(["case", *columns.values()], lines)
+    _print_hint("Compare rows of one run only.")
+
+
+def _print_comparison(rows: Sequence[Row]) -> None:
+    """Each figure is shown with its durability, and the client's CPU use, which may be the limit."""
+    table: list[list[str]] = []
+    for case, brokers in summarise(rows).items():
+        ours = brokers[0].value("messages_per_second") if CASES[case].is_saturated else None
+        table += [
+            [case, each.title, *_cells(CASES[case], each, ours), each.durability]
+            for each in brokers
+        ]
+    print_table(_COMPARISON, table)
+    _print_hint("`client` is the client's CPU use, as a share of one core.")
+    if any(row.get("storage") for row in rows):
+        print_text("The data of raftq's nodes passed its audit after each round.")
+
+
+def _cells(case: Case, found: CaseSummary, ours: float | None) -> list[str]:
+    """From `messages/s` to `notes`."""
+    rates = found.values("messages_per_second")
+    if not rates:
+        return [*["-"] * 8, f"not measured: {found.not_measured[0]}"]
+    busy = found.value("client_share")
+    notes = [text.format(found.value(name)) for name, text in _NOTES.items() if found.values(name)]
+    if case.work.backlog:
+        notes.insert(0, f"backlog of {found.value('messages'):,.0f}")
+    if found.not_measured:
+        notes.append(f"{len(found.not_measured)}x not measured: {found.not_measured[0]}")
+    return [
+        f"{median(rates):,.0f}",
+        f"{min(rates):,}-{max(rates):,}",
+        _number(median(rates) / ours if ours else None),
+        _number(found.percentile_ms(50)),
+        _number(found.percentile_ms(99)),
+        _number(found.value("node_cpu_seconds_per_million")),
+        _number(found.value("node_rss_megabytes_max")),
+        f"{busy:.0%}{' (the limit)' if busy >= _CLIENT_IS_BUSY else ''}" if busy else "-",
+        ", ".join(notes) or "-",
+    ]
+
+
+def _print_hint(text: str) -> None:
+    if console().is_terminal:
+        print_text(f"Medians over the rounds. {text}")
+
+
+def _number(value: float | str | None) -> str:
+    if value is None or isinstance(value, str):
+        return value or "-"
+    size = abs(value)
+    digits = 0 if isinstance(value, int) or size >= 1_000 else 3 if 0 < size < 0.1 else 2
+    return f"{value:,.{digits}f}"

@@ -1,9 +1,10 @@
 """The demo's last step: Spark replays the nodes' files into a new node."""
 
-import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
+from raftq.bench.brokers.ours import Raftq
+from raftq.bench.clusters import blocking_cluster
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.progress import ProgressBar
 from raftq.errors import RaftqError
@@ -20,11 +21,10 @@ class ReplayOutcome(NamedTuple):
 def run_replay(data: Path, progress: ProgressBar) -> ReplayOutcome:
     progress.phase("starting a new node for the replay")
     try:
-        with spark_jobs.spark_errors(), tempfile.TemporaryDirectory(prefix="raftq-demo-") as new:
-            from raftq.bench.recorded import local_cluster  # noqa: PLC0415
+        with spark_jobs.spark_errors():
             from raftq.spark.pipeline.replay import replay  # noqa: PLC0415
 
-            with local_cluster(1, Path(new)) as target:
+            with blocking_cluster(Raftq(nodes=1)) as target:
                 report = replay(data, target.url, speed="max", progress=spark_jobs.steps(progress))
     except RaftqError as error:
         return ReplayOutcome(f"failed: {error}")

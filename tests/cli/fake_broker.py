@@ -3,15 +3,15 @@
 import asyncio
 from collections import deque
 
-from raftq.bench.brokers.peer import Peer
+from raftq.bench.brokers.driver import Driver
 from raftq.errors import ConnectionFailed, Corrupted
 
 
 class FakeLink:
     """Publishes to a queue, or consumes from it."""
 
-    def __init__(self, peer, queue, message_bytes=0):
-        self.peer = peer
+    def __init__(self, broker, queue, message_bytes=0):
+        self.broker = broker
         self.queue = queue
         self.body = b"x" * message_bytes
         self.acknowledged = lambda count: None
@@ -28,7 +28,7 @@ class FakeLink:
 
     def _store(self, bodies):
         if self.is_open:
-            self.peer.queues[self.queue].extend(bodies)
+            self.broker.queues[self.queue].extend(bodies)
             self.acknowledged(len(bodies))
 
     async def start(self):
@@ -38,8 +38,8 @@ class FakeLink:
         """At most as many unsettled messages as the broker lets a consumer have."""
         if not self.is_open:
             return
-        queue = self.peer.queues[self.queue]
-        count = min(len(queue), self.peer.prefetch - self.unsettled)
+        queue = self.broker.queues[self.queue]
+        count = min(len(queue), self.broker.prefetch - self.unsettled)
         if count:
             self.unsettled += count
             self.received([queue.popleft() for _ in range(count)])
@@ -47,7 +47,7 @@ class FakeLink:
 
     def settle(self, count):
         self.unsettled -= count
-        self.peer.settled(count)
+        self.broker.settled(count)
         assert self.unsettled >= 0
 
     async def settled(self):
@@ -64,7 +64,7 @@ class FakeLink:
             self.ended.exception()
 
 
-class FakePeer(Peer):
+class FakeBroker(Driver):
     """`calls` is what it was asked to do."""
 
     name = "fake"

@@ -1,4 +1,4 @@
-"""What a small publish costs a leader beside sockets, log and consensus, when many come together."""
+"""A leader's cost per coalesced publish, without sockets, log and consensus."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -22,15 +22,15 @@ PUBLISHERS = 64
 ROUNDS = 100
 
 
-class Connection:
-    """Takes the answers."""
+class FakeConnection:
+    """Collects the responses."""
 
     def answer(self, frames: dict[int, bytes]) -> None:
         assert len(frames) == 1
 
 
-class Leader:
-    """A node as far as a company sees it: it leads the one partition's group."""
+class FakeLeader:
+    """The part of a node that coalesced publishes use. It leads the partition's group."""
 
     def __init__(self) -> None:
         self.company: Any = None
@@ -52,7 +52,7 @@ class Leader:
             now=lambda: NOON,
         )
         self.coalescer = PublishCoalescer(node, node.router, node.stats)
-        self.connections: list[Any] = [Connection() for _ in range(PUBLISHERS)]
+        self.connections: list[Any] = [FakeConnection() for _ in range(PUBLISHERS)]
         self.sequence = 0
 
     def add_coalesced(self, company: CoalescedPublishes) -> bool:
@@ -80,7 +80,7 @@ class Leader:
             assert self.coalescer.try_coalesce(connection, 1, body)
 
     def apply(self) -> None:
-        """Judge, apply and answer those who came."""
+        """Admit and apply the publishes, and respond to them."""
         self.index = Index(self.index + 1)
         entry = self.company.enter(self.admission, self.index)
         assert len(entry) == PUBLISHERS
@@ -92,8 +92,8 @@ class Leader:
 @pytest.mark.parametrize(
     ("step", "budget"), [("take", 8_000), ("apply", 10_000)], ids=["taken", "judged to answered"]
 )
-def test_publishes_in_company(benchmark: BenchmarkFixture, step: str, budget: int) -> None:
-    leader = Leader()
+def test_coalesced_publishes(benchmark: BenchmarkFixture, step: str, budget: int) -> None:
+    leader = FakeLeader()
 
     def setup() -> tuple[tuple[Any, ...], dict[str, object]]:
         bodies = leader.requests()

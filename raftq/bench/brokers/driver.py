@@ -1,8 +1,8 @@
-"""What a broker has to do to be compared.
+"""The interface that a broker's driver implements.
 
-It is started, told to make queues, and connected to; what is done through the connections is the same
-for all (`load`, `cases`). Where a broker lacks something, that method raises `NotMeasured` with the
-reason, which then stands in the place of a figure.
+A driver starts nodes, creates queues and opens connections. The workloads that use them are the same
+for all brokers. Where a broker lacks a feature, the method raises `NotMeasured` with the reason,
+which is reported in place of a figure.
 """
 
 import asyncio
@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import ClassVar, Final, NamedTuple, Protocol
 
 from raftq.bench.brokers.job_queue import Counters, Features, JobQueue
-from raftq.bench.workloads import Measured
+from raftq.bench.brokers.processes import Children, Costs, costs_of
+from raftq.bench.results import Measured
 from raftq.errors import InvalidArgument
 
 SHAPES: Final = ((1, 250), (1, 1_000), (1, 4_000), (4, 250), (4, 1_000))
@@ -22,16 +23,16 @@ _NO_JOB_QUEUES: Final = "this workload has drivers only for raftq and RabbitMQ"
 
 
 class Work(NamedTuple):
-    """Publishing: how large a message is, and how many are on their way."""
+    """The parameters of a workload."""
 
     message_bytes: int
     connections: int
     in_flight: int | None = None
-    """Messages on their way, on each connection. None: what serves the broker best is tried first."""
+    """Messages per connection. With None, `load.tune` finds the broker's best value."""
     queues: int = 1
-    """Connection n publishes to queue n, and begins again with the first."""
+    """Connection n publishes to queue n, modulo this number."""
     one_by_one: bool = False
-    """Whether each message on its way is sent by somebody who has no other."""
+    """Whether each message in flight is a call of its own."""
     backlog: int = 0
     """Messages, in a workload that is sized by a backlog and not by time."""
 
@@ -44,33 +45,33 @@ class NotMeasured(Exception):
     """This broker cannot do the work, for the reason given; the others can."""
 
 
-class Publisher(Protocol):
+class PublisherLink(Protocol):
     """One connection that publishes to one queue."""
 
     acknowledged: Callable[[int], None]
-    """Hears how many messages were acknowledged since it last did."""
+    """Called with the number of newly acknowledged messages."""
     ended: asyncio.Future[None]
-    """Holds why the connection ended, if it did."""
+    """Holds the error that ended the connection."""
 
     def publish(self, count: int) -> None:
-        """Publish so many messages of the size it was opened for, in the way that costs least."""
+        """Publish `count` messages of the link's size, with the most efficient batching."""
 
     def send(self, bodies: Sequence[bytes]) -> None:
-        """Publish these messages, each as a program does that has no other at hand."""
+        """Publish each message with a call of its own."""
 
     async def close(self) -> None: ...
 
 
-class Consumer(Protocol):
-    """One connection that takes messages from one queue, and says itself when they are done."""
+class ConsumerLink(Protocol):
+    """One connection that consumes one queue, with explicit acknowledgements."""
 
     received: Callable[[list[bytes]], None]
-    """Hears the bodies that have come since it last did."""
+    """Called with the bodies of newly received messages."""
     ended: asyncio.Future[None]
-    """Holds why the connection ended, if it did."""
+    """Holds the error that ended the connection."""
 
     async def start(self) -> None:
-        """Take messages from now on; as many unsettled ones as serve this broker best."""
+        """Start consuming, with the prefetch that serves this broker best."""
 
     def settle(self, count: int) -> None:
         """Acknowledge the oldest `count` messages that were received and are not settled."""
@@ -81,24 +82,24 @@ class Consumer(Protocol):
     async def close(self) -> None: ...
 
 
-class Peer(ABC):
+class Driver(ABC):
     """One broker: three nodes on this machine, and a client that drives them.
 
-    `start`, then for each piece of work `prepare` and what it needs, then `stop`, which also ends what a
-    failed or interrupted `start` has left.
+    Call `start`, then `prepare` before each workload, then `stop`. `stop` also cleans up after a
+    failed or interrupted `start`.
     """
 
     name: ClassVar[str]
     durability: ClassVar[str]
     """What has happened to a message when it is acknowledged; printed beside each figure."""
     package: ClassVar[str | None] = None
-    """Debian's package of it; None: `fetching` installs it, if anything has to."""
+    """Its Debian package. With None, `install_command` installs it."""
     programs: ClassVar[tuple[str, ...]] = ()
-    """What has to be on the PATH."""
+    """Required on the PATH."""
     libraries: ClassVar[tuple[str, ...]] = ()
     """Modules of the extra `bench` that its driver needs."""
     drained_per_second: ClassVar[int] = 40_000
-    """Roughly, by one consumer: how large a backlog has to be to keep it busy for a second."""
+    """The approximate rate of one consumer, which sizes backlogs."""
     starts_quickly: ClassVar[bool] = False
     """Whether it is restarted with fresh data for each workload that asks for its own nodes."""
     needs_warm_up: ClassVar[bool] = False
@@ -106,7 +107,7 @@ class Peer(ABC):
     has_audit: ClassVar[bool] = False
 
     version: str = ""
-    """What the broker says it is, once it was started."""
+    """As the broker reports it after `start`."""
     has_run_workload: bool = False
     """Whether these nodes ran the current workload in an earlier round, which warmed them."""
 
@@ -116,8 +117,8 @@ class Peer(ABC):
         return [name for name in cls.programs if find_program(name) is None]
 
     @classmethod
-    def fetching(cls) -> tuple[str, ...]:
-        """The command that installs what is not in Debian, below `release_path`."""
+    def install_command(cls) -> tuple[str, ...]:
+        """Installs a release that is not in Debian, below `release_path`."""
         return ()
 
     @abstractmethod
@@ -133,36 +134,36 @@ class Peer(ABC):
 
     @abstractmethod
     async def prepare(self, queues: int = 1) -> None:
-        """Make so many empty queues with three replicas, in the place of those before."""
+        """Replace all earlier queues with `queues` empty ones, each with three replicas."""
 
     def shapes(self, _message_bytes: int) -> Sequence[tuple[int, int]]:
-        """Connections, and messages on their way on each: tried, to find how it publishes most."""
+        """The pairs of connections and messages in flight on each that `load.tune` tries."""
         return SHAPES
 
     @abstractmethod
-    async def connect(self, message_bytes: int, queue: int = 0) -> Publisher:
-        """A new connection that publishes, to the node that leads this queue now.
+    async def connect(self, message_bytes: int, queue: int = 0) -> PublisherLink:
+        """Connect a publisher to the queue's current leader.
 
         Raises: ConnectionFailed, OSError while there is none.
         """
 
     @abstractmethod
-    async def consume(self) -> Consumer:
-        """A new connection that takes messages from the first queue, once it is told to start.
+    async def consume(self) -> ConsumerLink:
+        """Connect a consumer of the first queue, without starting it.
 
         Raises: ConnectionFailed, OSError while there is no leader.
         """
 
-    async def publisher(self, work: Work, queue: int = 0) -> Publisher:
+    async def publisher(self, work: Work, queue: int = 0) -> PublisherLink:
         """As `connect`, for a client whose best settings depend on the work."""
         return await self.connect(work.message_bytes, queue)
 
-    async def shared_consumer(self) -> Consumer:
+    async def shared_consumer(self) -> ConsumerLink:
         """As `consume`, for one of several consumers that share the queue."""
         return await self.consume()
 
     def blocking_consumer(self) -> BlockingConsumer:
-        """What consumes the first queue with a blocking client, acknowledging each message."""
+        """A function that consumes the first queue with a blocking client, acknowledging each message."""
         raise NotMeasured("it has no blocking client with per-message acknowledgements")
 
     def require(self, _features: Features) -> None:
@@ -174,7 +175,7 @@ class Peer(ABC):
         raise NotMeasured(_NO_JOB_QUEUES)
 
     async def fresh_job_queue(self, name: str, features: Features) -> JobQueue:
-        """As `job_queue`, in the place of all earlier queues."""
+        """As `job_queue`, after deleting all earlier queues."""
         self.require(features)
         await self.prepare(0)
         return await self.job_queue(name, features)
@@ -203,10 +204,10 @@ class Peer(ABC):
 
     async def kill_leader(self) -> None:
         """SIGKILL the node that leads the first queue; `connect` and `consume` have to find the next."""
-        raise NotMeasured("it does not say which node leads a queue")
+        raise NotMeasured("it does not report which node leads a queue")
 
     async def count_syncs(self) -> int | None:
-        """How often all nodes together have synced so far; None: the broker does not say."""
+        """The syncs of all nodes so far. None if the broker does not report them."""
         return None
 
     @abstractmethod
@@ -215,18 +216,43 @@ class Peer(ABC):
 
     @abstractmethod
     def process_ids(self) -> list[int]:
-        """The nodes; each leads a session that holds whatever else it has started."""
+        """Of the nodes. Each leads a session, which includes any process that it has started."""
+
+    def costs(self) -> Costs:
+        """What the nodes have used so far."""
+        return costs_of(self.process_ids())
 
     def audit(self, _directory: Path) -> bool:
-        """After `stop`, judge the data that the nodes have left; False: there is no such audit.
-
-        Raises: Corrupted when it is not sound.
-        """
+        """After `stop`, verify the nodes' data. False: this driver cannot. Raises: Corrupted."""
         return False
 
 
+class ProcessDriver(Driver):
+    """A broker whose nodes are `Children`. `start` sets `children`."""
+
+    nodes: ClassVar[tuple[str, ...]]
+    """The names of the nodes."""
+    children: Children
+
+    def first_running(self) -> int:
+        """The position in `nodes` of the first running node."""
+        return [self.children.is_running(name) for name in self.nodes].index(True)
+
+    async def stop(self) -> None:
+        if hasattr(self, "children"):
+            self.children.kill_all()
+
+    def process_ids(self) -> list[int]:
+        return [self.children.process_id(name) for name in self.nodes]
+
+
+def queue_name(queue: int) -> str:
+    """The name of the queue with that number."""
+    return f"bench{queue}"
+
+
 def release_path(name: str) -> Path:
-    """Where a release is kept that is not in Debian."""
+    """The directory of a release that is not in Debian."""
     cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(cache, "raftq", "peers", name)
 
@@ -235,7 +261,7 @@ _SYSTEM_PATHS = ("/usr/sbin", "/usr/local/sbin")
 
 
 def find_program(name: str) -> str | None:
-    """Where a program is: on the PATH, or where servers are put, which is not on everybody's."""
+    """Search the PATH, and the directories of servers, which a user's PATH may lack."""
     return shutil.which(name) or shutil.which(name, path=":".join(_SYSTEM_PATHS))
 
 

@@ -1,0 +1,90 @@
+"""Runs the cases of a bench command, and reports them: a progress bar, then JSON lines or tables."""
+
+import os
+import signal
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+
+from raftq.bench.results import Row, append_rows
+from raftq.cli.bench.tables import print_results
+from raftq.cli.framework.output import print_json
+from raftq.cli.framework.tables import error_console
+from raftq.env import loop
+from raftq.env.signals import exit_after
+
+_CLEANUP_SECONDS: Final = 25.0
+
+
+class Reporter:
+    """Writes each row as soon as it is measured. `path` gets the rows appended."""
+
+    def __init__(self, progress: Progress, total: int, *, as_json: bool, path: Path | None) -> None:
+        self.rows: list[Row] = []
+        self._progress = progress
+        self._task = progress.add_task("", total=total)
+        self._as_json = as_json
+        self._path = path
+
+    def begin(self, step: str) -> None:
+        self._progress.update(self._task, description=step)
+
+    def add(self, row: Row) -> None:
+        self.rows.append(row)
+        self._progress.advance(self._task)
+        if self._path is not None:
+            append_rows(self._path, [row])
+        if self._as_json:
+            print_json(row)
+
+    def run(
+        self,
+        cases: Sequence[str],
+        rounds: int,
+        measure: Callable[[str], Row | Coroutine[Any, Any, Row]],
+    ) -> None:
+        """Measure each case once a round. A coroutine gets an event loop of its own."""
+        for number in range(rounds):
+            for case in cases:
+                self.begin(f"round {number + 1}: {case}")
+                row = measure(case)
+                self.add(
+                    {"case": case, "round": number}
+                    | (row if isinstance(row, dict) else loop.run(row))
+                )
+
+
+@contextmanager
+def reporting(total: int, *, as_json: bool, path: Path | None = None) -> Iterator[Reporter]:
+    """Report `total` rows. Without `as_json`, their tables are printed at the end of the block."""
+    if path is not None:
+        path.touch()  # Fail now, not after minutes.
+    columns = TextColumn("{task.description}"), TextColumn("{task.completed}/{task.total}")
+    progress = Progress(
+        SpinnerColumn(), *columns, TimeElapsedColumn(), console=error_console(), transient=True
+    )
+    with _interrupt_on_sigterm(), progress:
+        reporter = Reporter(progress, total, as_json=as_json, path=path)
+        yield reporter
+    if not as_json:
+        print_results(reporter.rows)
+
+
+@contextmanager
+def _interrupt_on_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, even where that is ignored, so that temporary data is removed."""
+
+    def end(*_: object) -> None:
+        exit_after(_CLEANUP_SECONDS)
+        if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        os.kill(os.getpid(), signal.SIGINT)
+
+    before = signal.signal(signal.SIGTERM, end)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)

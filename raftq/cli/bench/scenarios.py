@@ -1,0 +1,157 @@
+"""`raftq bench move`, `backup`, `standby` and `fair`: cases that run once and have their own options."""
+
+import shutil
+import tempfile
+from collections.abc import Callable, Coroutine
+from enum import StrEnum
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftq.bench import backups, fairness, moves
+from raftq.bench.brokers.job_queue import JOB_BYTES
+from raftq.bench.results import NODES, Row
+from raftq.cli.bench.reporter import reporting
+from raftq.cli.framework.options import SIZE, JsonOption
+from raftq.env import loop
+from raftq.limits import DEFAULT_MESSAGE_BYTES, DISK_PRESSED_BYTES, MAX_MESSAGE_BYTES
+
+_MESSAGE_BYTES_MIN: Final = 10
+
+MessageSize = Annotated[int, typer.Option(**SIZE, help="Bytes per message.")]
+
+
+def _report(case: str, measure: Callable[[], Coroutine[Any, Any, Row]], *, as_json: bool) -> None:
+    with reporting(1, as_json=as_json) as reporter:
+        reporter.begin(case)
+        reporter.add({"case": case} | loop.run(measure()))
+
+
+def move(
+    size: Annotated[
+        int, typer.Option(**SIZE, help="Bytes of messages in the partition.", show_default="2GB")
+    ] = 2_000_000_000,
+    message_size: MessageSize = 1_024,
+    as_json: JsonOption = False,
+) -> None:
+    """Measure moving a partition to another group under a running producer and consumer.
+
+    Three local nodes are started in the temporary directory, which needs room for six times --size.
+    The pause is a client's longest time without a completed request.
+
+        raftq bench move
+        raftq bench move --size 200MB --message-size 100 --json
+    """
+    _check_sizes(size, message_size, copies=2 * NODES)
+    _report("move", lambda: moves.measure(size, message_size), as_json=as_json)
+
+
+def backup(
+    size: Annotated[
+        int, typer.Option(**SIZE, help="Bytes of messages in the queue.", show_default="1GB")
+    ] = 1_000_000_000,
+    message_size: MessageSize = 1_024,
+    partitions: Annotated[int, typer.Option(min=1, max=64, help="Partitions of the queue.")] = 3,
+    as_json: JsonOption = False,
+) -> None:
+    """Measure the speed and memory of a backup and a restore, and a sender's p99 during the backup.
+
+    Three local nodes are started in the temporary directory, which needs room for seven times --size.
+    The sender sends 500 messages a second. Each command's time includes its start.
+
+        raftq bench backup
+        raftq bench backup --size 10GB --partitions 1 --json
+    """
+    _check_sizes(size, message_size, copies=2 * NODES + 1)
+    _report("backup", lambda: backups.measure(size, message_size, partitions), as_json=as_json)
+
+
+def standby(
+    seconds: Annotated[float, typer.Option(min=1, help="How long to measure.")] = 20,
+    rate: Annotated[int, typer.Option(min=1, help="Messages per second.")] = 5_000,
+    message_size: MessageSize = 1_024,
+    delayed: Annotated[int, typer.Option(min=0, help="Delayed messages in the queue.")] = 0,
+    as_json: JsonOption = False,
+) -> None:
+    """Measure a standby's lag under a running producer and consumer, and its promotion.
+
+    Two local clusters of three nodes are started in the temporary directory.
+
+        raftq bench standby
+        raftq bench standby --delayed 100000 --json
+    """
+    from raftq.bench.standby import measure  # noqa: PLC0415
+
+    if message_size > DEFAULT_MESSAGE_BYTES:
+        raise typer.BadParameter(f"--message-size is at most {DEFAULT_MESSAGE_BYTES} bytes")
+    _report("standby", lambda: measure(seconds, rate, message_size, delayed), as_json=as_json)
+
+
+class FairPart(StrEnum):
+    """The measurements that `--only` selects."""
+
+    QUIET = "quiet"
+    KEYS = "keys"
+    RATE = "rate"
+
+
+def fair(
+    messages: Annotated[int, typer.Option(min=100, help="Messages in a backlog.")] = 1_000_000,
+    keys: Annotated[
+        int | None,
+        typer.Option(min=1, help="Keys in that backlog.", show_default="a tenth of --messages"),
+    ] = None,
+    rate: Annotated[int, typer.Option(min=1, max=100_000, help="Deliveries per second.")] = 500,
+    seconds: Annotated[
+        int, typer.Option(min=1, max=3_600, help="How long the rate is measured.")
+    ] = 15,
+    only: Annotated[
+        list[FairPart] | None, typer.Option(help="Run only this measurement. Repeat for more.")
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Measure fair queues and delivery rates on three local nodes.
+
+    quiet: the position of one message in the next receive, behind a backlog of another key.
+    keys: the nodes' CPU and memory for a backlog of many keys, relative to a plain queue.
+    rate: the rate that 50 workers reach under a delivery_rate while the leader is killed.
+
+        raftq bench fair
+        raftq bench fair --messages 100000 --only keys --json
+    """
+    count, parts = keys or messages // 10, only or list(FairPart)
+    if count > messages:
+        raise typer.BadParameter("--keys is at most --messages")
+    _check_room(2 * NODES * JOB_BYTES * max(messages, rate * seconds), "--messages")
+
+    async def measure() -> Row:
+        row: Row = {"messages": messages, "keys": count, "rate": rate}
+        if FairPart.QUIET in parts:
+            row |= await fairness.quiet_key(messages)
+        if FairPart.KEYS in parts:
+            row |= await fairness.many_keys(messages, count)
+        if FairPart.RATE in parts:
+            row |= await fairness.limited_rate(rate, seconds)
+        return row
+
+    _report("fair", measure, as_json=as_json)
+
+
+def _check_sizes(size: int, message_size: int, *, copies: int) -> None:
+    """Raises: typer.BadParameter, also if the temporary directory cannot hold the copies."""
+    if not _MESSAGE_BYTES_MIN <= message_size <= min(size, MAX_MESSAGE_BYTES):
+        raise typer.BadParameter(
+            f"--message-size is {_MESSAGE_BYTES_MIN} to {MAX_MESSAGE_BYTES} bytes, and at most --size"
+        )
+    _check_room(copies * size, "--size")
+
+
+def _check_room(size: int, option: str) -> None:
+    """Raises: typer.BadParameter if the temporary directory cannot hold `size` bytes."""
+    directory = tempfile.gettempdir()
+    needed, free = size + DISK_PRESSED_BYTES, shutil.disk_usage(directory).free
+    if needed > free:
+        raise typer.BadParameter(
+            f"this needs {needed / 1e9:.1f} GB, and {directory} has {free / 1e9:.1f} GB free; "
+            f"lower {option} or set TMPDIR"
+        )
