@@ -6,17 +6,14 @@ from raftq.embedded.metrics import metrics_page
 from raftq.embedded.readiness import not_ready
 from raftq.embedded.security_metrics import SecurityCollector
 from raftq.observability.admin_port import AdminPort, health_pages
-from raftq.pending import small_port_limit
 from raftq.server import Node
 
 if TYPE_CHECKING:
     from raftq.embedded.tls import NodeTls
 
 
-def admin_port(node: Node, tls: "NodeTls | None") -> AdminPort:
+def admin_port(node: Node, tls: "NodeTls | None", connections_max: int) -> AdminPort:
     """The health checks and metrics of `node`, not yet listening."""
-    port = AdminPort(
-        health_pages(lambda: not_ready(node)), small_port_limit(node.config.open_files)
-    )
+    port = AdminPort(health_pages(lambda: not_ready(node)), connections_max)
     port.pages["/metrics"] = metrics_page(node, SecurityCollector(node, port, tls))
     return port

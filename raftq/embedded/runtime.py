@@ -291,7 +291,8 @@ class LoopRuntime:
             return
         from raftq.embedded.admin import admin_port  # noqa: PLC0415 - see `_preload`.
 
-        self._admin_port = admin_port(self.server, self._tls)
+        limit = small_port_limit(self.server.config.open_files)
+        self._admin_port = admin_port(self.server, self._tls, limit)
         address = self._admin_address
         network = self._tls.secure_admin(environment.network) if self._tls else environment.network
         self._admin_listener = await network.listen(address.host, address.port, self._admin_port)

@@ -89,9 +89,10 @@ def parameters(command):
 
 def outcome(process_value, context, value):
     try:
-        return repr(process_value(context, value))
+        result = process_value(context, value)
     except Exception as error:
         return repr(error)
+    return repr(list(result) if isinstance(result, tuple) else result)  # Typer takes either.
 
 
 @pytest.mark.slow
