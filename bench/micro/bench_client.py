@@ -53,10 +53,16 @@ class AckingConnection:
 def producer(partitions: int) -> Producer:
     """A producer whose batches are answered as soon as they are sent."""
     client = AsyncClient("raftq://nowhere")
-    router = client._router  # noqa: SLF001 - the network is left out here.
+    router: Any = client._router  # noqa: SLF001 - the network is left out here.
     connection = AckingConnection()
-    router.open_to = lambda _: connection  # type: ignore[method-assign,assignment,return-value]
     info = QueueInfo("q", QUEUE, (GroupId(1),) * partitions, {}, partitions)
+
+    async def look_up(*_: object, **_options: object) -> QueueInfo:
+        return info
+
+    router.open_to = lambda _group: connection
+    router.queue = look_up
+    router.refresh_soon = lambda _queue: None
     router._queues["q"] = info  # noqa: SLF001 - as above.
     return Producer(router, HybridClock(client._outside.clock), "q", seconds=30.0)  # noqa: SLF001
 

@@ -25,7 +25,7 @@ ROUNDS = 100
 class FakeConnection:
     """Collects the responses."""
 
-    def answer(self, frames: dict[int, bytes]) -> None:
+    def answer(self, frames: dict[int, bytes], **_options: object) -> None:
         assert len(frames) == 1
 
 
@@ -33,7 +33,7 @@ class FakeLeader:
     """The part of a node that coalesced publishes use. It leads the partition's group."""
 
     def __init__(self) -> None:
-        self.company: Any = None
+        self.coalesced: Any = None
         self.group = GROUP
         self.machine = QueueMachine()
         self.admission = self.machine.admission()
@@ -44,10 +44,14 @@ class FakeLeader:
             acks=lambda _queue: "quorum",
             group_of=lambda _queue, _partition: GROUP,
             is_limited=lambda _queue: False,
+            closed=(),
+            standbys=(),
         )
         node: Any = SimpleNamespace(
             metadata=metadata,
-            router=SimpleNamespace(leading=lambda _group: self),
+            router=SimpleNamespace(
+                leading=lambda _group: self, awaiting_move=SimpleNamespace(has=lambda *_: False)
+            ),
             stats=SimpleNamespace(published=lambda *_: None),
             now=lambda: NOON,
         )
@@ -55,12 +59,12 @@ class FakeLeader:
         self.connections: list[Any] = [FakeConnection() for _ in range(PUBLISHERS)]
         self.sequence = 0
 
-    def add_coalesced(self, company: CoalescedPublishes) -> bool:
-        self.company = company
+    def add_coalesced(self, coalesced: CoalescedPublishes) -> bool:
+        self.coalesced = coalesced
         return True
 
     def wake(self) -> None:
-        """There are enough of them."""
+        """Called when enough publishes have been coalesced."""
 
     def requests(self) -> list[memoryview]:
         """One message of each publisher."""
@@ -82,15 +86,15 @@ class FakeLeader:
     def apply(self) -> None:
         """Admit and apply the publishes, and respond to them."""
         self.index = Index(self.index + 1)
-        entry = self.company.enter(self.admission, self.index)
+        entry = self.coalesced.enter(self.admission, self.index)
         assert len(entry) == PUBLISHERS
         replies, _ = self.machine.apply_all(Meta(self.index, Term(1), NOON, 0), entry)
         self.admission.applied(self.index)
-        self.company.complete(replies, LogPosition(self.index, Term(1), bytes(16), NOON))
+        self.coalesced.complete(replies, LogPosition(self.index, Term(1), bytes(16), NOON))
 
 
 @pytest.mark.parametrize(
-    ("step", "budget"), [("take", 8_000), ("apply", 10_000)], ids=["taken", "judged to answered"]
+    ("step", "budget"), [("take", 8_000), ("apply", 10_000)], ids=["coalesce", "admit and respond"]
 )
 def test_coalesced_publishes(benchmark: BenchmarkFixture, step: str, budget: int) -> None:
     leader = FakeLeader()
@@ -98,7 +102,7 @@ def test_coalesced_publishes(benchmark: BenchmarkFixture, step: str, budget: int
     def setup() -> tuple[tuple[Any, ...], dict[str, object]]:
         bodies = leader.requests()
         if step == "take":
-            if leader.company is not None:
+            if leader.coalesced is not None:
                 leader.apply()
             return (bodies,), {}
         leader.take(bodies)

@@ -1,11 +1,15 @@
 """Goal: the report on hot functions says what got slower, and blames the machine for what is the machine's.
 
-Method: made-up reports of pytest-benchmark; nothing is measured.
+Method: made-up reports of pytest-benchmark, and one untimed run of the steps.
 """
 
 import json
+import subprocess
+import sys
 
-from bench.regressions import about, compare, last_of, summarise, table
+import pytest
+
+from bench.regressions import ROOT, about, compare, last_of, summarise, table
 
 
 def report(machine="Abacus", **seconds):
@@ -63,3 +67,13 @@ def test_only_results_of_such_a_machine_are_compared():
     assert last_of("Abacus, 2 cores", lines) == kept[1]
     assert last_of("Loom, 2 cores", lines) is None
     assert "No results of such a machine" in about(kept[0], None)
+
+
+@pytest.mark.slow
+def test_every_step_runs():
+    """The steps use fakes of internal classes, which a change to those classes can outdate."""
+    options = ["-q", "-o", "addopts=", "-p", "no:cacheprovider", "--benchmark-disable"]
+    files = sorted(ROOT.glob("bench/micro/bench_*.py"))
+    command = [sys.executable, "-m", "pytest", *options, *files]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout
