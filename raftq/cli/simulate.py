@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -16,6 +16,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 
 if TYPE_CHECKING:
+    from raftq.sim.progress.conditions import Conditions
     from raftq.sim.run import Result
 
 FAILED = 1
@@ -40,6 +41,50 @@ BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
 ]
+
+
+class _Campaign(NamedTuple):
+    """What the flags ask of every seed. `options` are those of a run with faults."""
+
+    options: dict[str, Any]
+    bug: str | None
+    backups: bool
+    progress: bool
+    conditions: "Conditions | None"
+
+    def check(self) -> None:
+        """Refuse the flags of a run with faults in the other modes."""
+        flags = _flags(self.options) + ["--bug"] * (self.bug is not None)
+        if flags and self.progress:
+            raise typer.BadParameter(f"--progress takes --conditions, but not {flags[0]}")
+        if flags and self.backups:
+            raise typer.BadParameter(f"--backups takes --progress, but not {flags[0]}")
+
+    def run(self, seed: int) -> "Result":
+        from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
+        from raftq.sim.bugs import run_bug  # noqa: PLC0415
+        from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
+        from raftq.sim.progress.run import run_progress  # noqa: PLC0415
+        from raftq.sim.run import simulate as run_with_faults  # noqa: PLC0415
+
+        if self.bug is not None:
+            return run_bug(self.bug, seed)
+        if self.progress:
+            run = run_backups if self.backups else run_progress
+            return run(seed, self.conditions or draw_conditions(seed), table=self.options["table"])
+        if self.backups:
+            return run_backups(seed, conditions_of(seed), table=self.options["table"])
+        return run_with_faults(seed, **self.options)
+
+    def command(self, seed: int) -> str:
+        """The command that repeats one run."""
+        command = f"raftq simulate --seed {seed}{' --backups' * self.backups}"
+        if self.bug is not None:
+            return f"{command} --bug {self.bug}"
+        if self.progress:
+            fixed = f' --conditions "{self.conditions}"' if self.conditions else ""
+            return f"{command} --progress{fixed} --table"
+        return " ".join([command, *_flags(self.options), "--table"])
 
 
 def simulate(
@@ -110,16 +155,18 @@ def simulate(
         "limits": limits,
         "table": table,
     }
-    options = _of_mode(options, bug, conditions, progress=progress, backups=backups)
+    progress = progress or conditions is not None
+    campaign = _Campaign(options, bug, backups, progress, _read_conditions(conditions))
+    campaign.check()
     if lasting is not None:
-        _soak(lasting, first, jobs, options, as_json=as_json)
+        _soak(lasting, first, jobs, campaign, as_json=as_json)
         return
     failed = []
-    for result in _results(range(first, first + seeds), jobs, options):
+    for result in _results(range(first, first + seeds), jobs, campaign):
         if not result.is_clean:
             failed.append(result.seed)
         _show(result, as_json=as_json)
-    _conclude(failed, seeds, options, as_json=as_json)
+    _conclude(failed, seeds, campaign, as_json=as_json)
 
 
 def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...], str | None]:
@@ -141,45 +188,13 @@ def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...],
     return kinds, bug
 
 
-def _of_mode(
-    options: dict[str, Any],
-    bug: str | None,
-    conditions: str | None,
-    *,
-    progress: bool,
-    backups: bool,
-) -> dict[str, Any]:
-    """The options of the chosen kind of run."""
-    if progress or conditions is not None:
-        return _progress_options(conditions, options, bug) | ({"backups": True} if backups else {})
-    if not backups:
-        return options if bug is None else {"bug": bug}
-    if flags := _flags(options) + ["--bug"] * (bug is not None):
-        raise typer.BadParameter(f"--backups takes --progress, but not {flags[0]}")
-    return {"backups": True, "table": options["table"]}
-
-
-def _progress_options(text: str | None, options: dict[str, Any], bug: str | None) -> dict[str, Any]:
+def _read_conditions(text: str | None) -> "Conditions | None":
     from raftq.sim.progress.conditions import Conditions  # noqa: PLC0415
 
-    if flags := _flags(options) + ["--bug"] * (bug is not None):
-        raise typer.BadParameter(f"--progress takes --conditions, but not {flags[0]}")
     try:
-        conditions = None if text is None else Conditions.parse(text)
+        return None if text is None else Conditions.parse(text)
     except InvalidArgument as error:
         raise typer.BadParameter(f"--conditions: {error}") from error
-    return {"conditions": conditions, "table": options["table"]}
-
-
-def _reproduction(seed: int, options: dict[str, Any]) -> str:
-    """The command that repeats one run."""
-    command = f"raftq simulate --seed {seed}{' --backups' * ('backups' in options)}"
-    if "bug" in options:
-        return f"{command} --bug {options['bug']}"
-    if "conditions" in options:
-        fixed = f' --conditions "{options["conditions"]}"' if options["conditions"] else ""
-        return f"{command} --progress{fixed} --table"
-    return " ".join([command, *(() if "backups" in options else _flags(options)), "--table"])
 
 
 def _flags(options: dict[str, Any]) -> list[str]:
@@ -192,11 +207,9 @@ def _flags(options: dict[str, Any]) -> list[str]:
     return flags + [f"--{name}" for name in ("moves", "limits") if options[name]]
 
 
-def _conclude(
-    failed: Collection[int], seeds: int, options: dict[str, Any], *, as_json: bool
-) -> None:
+def _conclude(failed: Collection[int], seeds: int, campaign: _Campaign, *, as_json: bool) -> None:
     if failed:
-        again = _reproduction(min(failed), options)
+        again = campaign.command(min(failed))
         print_error(
             "Violation", f"{len(failed)} of {seeds} seeds are not clean; to reproduce: {again}"
         )
@@ -205,17 +218,16 @@ def _conclude(
         print_text(f"{seeds} seeds are clean")
 
 
-def _results(seeds: range, jobs: int, options: dict[str, Any]) -> "Iterator[Result]":
+def _results(seeds: range, jobs: int, campaign: _Campaign) -> "Iterator[Result]":
     if jobs == 1 or len(seeds) == 1:
-        for seed in seeds:
-            yield _run((seed, options))
+        yield from map(campaign.run, seeds)
         return
     with ProcessPoolExecutor(jobs, initializer=exit_with_pool) as pool:
-        yield from pool.map(_run, [(seed, options) for seed in seeds])
+        yield from pool.map(campaign.run, seeds)
 
 
 def _results_until(
-    deadline: float, first: int, jobs: int, options: dict[str, Any]
+    deadline: float, first: int, jobs: int, campaign: _Campaign
 ) -> "Iterator[Result]":
     """Yield results as runs finish. No run starts after `deadline` (monotonic seconds)."""
     seeds = itertools.count(first)
@@ -223,7 +235,7 @@ def _results_until(
     with ProcessPoolExecutor(jobs, initializer=exit_with_pool) as pool:
         while True:
             while len(running) < jobs and time.monotonic() < deadline:
-                running.add(pool.submit(_run, (next(seeds), options)))
+                running.add(pool.submit(campaign.run, next(seeds)))
             if not running:
                 return
             done, running = wait(running, return_when=FIRST_COMPLETED)
@@ -231,13 +243,13 @@ def _results_until(
                 yield each.result()
 
 
-def _soak(seconds: float, first: int, jobs: int, options: dict[str, Any], *, as_json: bool) -> None:
+def _soak(seconds: float, first: int, jobs: int, campaign: _Campaign, *, as_json: bool) -> None:
     """Run seeds from `first` on for `seconds`. Print those that fail, and then the totals."""
     from raftq.sim.summary import Summary  # noqa: PLC0415
 
     summary = Summary()
     begun = time.monotonic()
-    for result in _results_until(begun + seconds, first, jobs, options):
+    for result in _results_until(begun + seconds, first, jobs, campaign):
         summary.add(result)
         if not result.is_clean:
             print_note(f"seed {result.seed}: {result.violations[0]}")
@@ -250,26 +262,7 @@ def _soak(seconds: float, first: int, jobs: int, options: dict[str, Any], *, as_
         rows = [(name.replace("_", " "), value) for name, value in totals.items()]
         print_table(("", "total"), rows)
         print_table(("fault", "times"), faults)
-    _conclude(summary.failed, summary.seeds, options, as_json=as_json)
-
-
-def _run(work: tuple[int, dict[str, Any]]) -> "Result":
-    from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
-    from raftq.sim.bugs import run_bug  # noqa: PLC0415
-    from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
-    from raftq.sim.progress.run import run_progress  # noqa: PLC0415
-    from raftq.sim.run import simulate as run  # noqa: PLC0415
-
-    seed, options = work
-    if "bug" in options:
-        return run_bug(options["bug"], seed)
-    if "backups" in options:
-        is_slow = "conditions" in options
-        slow = (options["conditions"] or draw_conditions(seed)) if is_slow else conditions_of(seed)
-        return run_backups(seed, slow, table=options["table"])
-    if "conditions" in options:
-        return run_progress(seed, **options)
-    return run(seed, **options)
+    _conclude(summary.failed, summary.seeds, campaign, as_json=as_json)
 
 
 def _show(result: "Result", *, as_json: bool) -> None:

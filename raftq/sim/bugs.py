@@ -5,6 +5,7 @@ Most need several events in a particular order, which the scenario arranges; the
 timing. A bug that takes slow for dead needs no scenario, only the conditions of a progress run.
 """
 
+from functools import partial
 from typing import Final, NamedTuple
 
 from raftq.host.identity import group_directory
@@ -15,41 +16,16 @@ from raftq.sim.backups.run import run_backups
 from raftq.sim.faults.mutations import planted
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
-from raftq.sim.run import MESSAGE_BYTES, TERMS_PER_SCENARIO, Plan, Result, run_plan
-from raftq.sim.scenario import Scenario, ScenarioDriver
+from raftq.sim.run import Plan, Result, run_plan
+from raftq.sim.scenario import ScenarioDriver
 from raftq.storage.sizes import Sizes
 
-NODES = 3
-SECONDS = 20
-OPERATIONS = 600
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
 
 
-class SeededBug(NamedTuple):
-    """A mutation, with the scenario and the run settings that expose it."""
+class BackupPlan(NamedTuple):
+    """The operations of a run of backups in which nothing fails."""
 
-    mutation: str
-    scenario: Scenario
-    message_bytes: int = MESSAGE_BYTES
-    operations: int = OPERATIONS
-    nodes: int = NODES
-    terms: int = TERMS_PER_SCENARIO
-    tuning: Tuning | None = None
-    moves: bool = False
-    limits: bool = False
-
-
-class ProgressBug(NamedTuple):
-    """A mutation, with the lasting conditions that expose it."""
-
-    mutation: str
-    conditions: str
-
-
-class BackupBug(NamedTuple):
-    """A mutation, with the operations of a run of backups that expose it. Nothing fails in that run."""
-
-    mutation: str
     operations: tuple[str, ...]
     is_busy: bool = False
     """See `run_backups`."""
@@ -308,95 +284,62 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
     await driver.pause(8.0, 10.0)
 
 
-BUGS: Final[dict[str, SeededBug | ProgressBug | BackupBug]] = {
-    "ack-before-fsync": SeededBug("ack_before_fsync", power_fails_everywhere),
-    "vote-not-synced": SeededBug("vote_unsynced", voter_forgets),
-    "recovered-tail-not-synced": SeededBug(
-        "recovered_tail_unsynced",
-        power_fails_after_recovery,
-        message_bytes=4_000,
-        terms=60,
+_plan = partial(Plan, nodes=3, seconds=20, operations=600)
+
+BUGS: Final[dict[str, Plan | Conditions | BackupPlan]] = {
+    "ack-before-fsync": _plan(scenario=power_fails_everywhere),
+    "vote-not-synced": _plan(scenario=voter_forgets),
+    "recovered-tail-not-synced": _plan(
+        scenario=power_fails_after_recovery, message_bytes=4_000, terms=60
     ),
-    "completion-by-index": SeededBug(
-        "completion_by_index",
-        tail_is_replaced_while_syncing,
-        operations=2_000,
+    "completion-by-index": _plan(scenario=tail_is_replaced_while_syncing, operations=2_000),
+    "completion-for-other-file": _plan(
+        scenario=power_fails_while_rolling, message_bytes=10_000, tuning=SMALL_SEGMENTS
     ),
-    "completion-for-other-file": SeededBug(
-        "completion_for_other_file",
-        power_fails_while_rolling,
-        message_bytes=10_000,
-        tuning=SMALL_SEGMENTS,
+    "heartbeat-commit-unchecked": _plan(scenario=deposed_leader_returns, operations=1_500),
+    "duplicate-answered-early": _plan(scenario=client_repeats_to_deposed_leader),
+    "no-dedup": _plan(scenario=responses_are_lost),
+    "failed-sync-repeated": _plan(scenario=sync_fails_before_power),
+    "truncates-what-agrees": _plan(
+        scenario=link_breaks_while_disk_is_slow, message_bytes=100_000, operations=1_500
     ),
-    "heartbeat-commit-unchecked": SeededBug(
-        "heartbeat_commit_unchecked", deposed_leader_returns, operations=1_500
-    ),
-    "duplicate-answered-early": SeededBug(
-        "duplicate_answered_early", client_repeats_to_deposed_leader
-    ),
-    "no-dedup": SeededBug("no_dedup", responses_are_lost),
-    "failed-sync-repeated": SeededBug("failed_sync_repeated", sync_fails_before_power),
-    "truncates-what-agrees": SeededBug(
-        "truncates_what_agrees",
-        link_breaks_while_disk_is_slow,
-        message_bytes=100_000,
-        operations=1_500,
-    ),
-    "older-replies-counted": SeededBug(
-        "older_replies_counted",
-        reply_outlives_its_term,
-        nodes=5,
-        terms=60,
-    ),
-    "change-before-no-op": SeededBug(
-        "change_before_noop", leaders_change_while_members_do, terms=60
-    ),
-    "no-pre-vote": SeededBug("no_pre_vote", deaf_node_campaigns),
-    "unfence-on-timeout": SeededBug("unfence_on_timeout", decision_is_slow, moves=True),
-    "last-batches-skipped": SeededBug(
-        "last_batches_skipped", copying_is_slow, operations=2_000, moves=True
-    ),
-    "refill-on-election": SeededBug(
-        "refill_on_election", leaders_take_turns, operations=2_000, limits=True
-    ),
-    "slot-not-counted": SeededBug("slot_not_counted", nothing_fails, limits=True),
-    "fixed-silence-limit": ProgressBug("fixed_silence_limit", "client_round_trip=700ms"),
-    "upload-not-reported": ProgressBug("upload_not_reported", "client_mbit=4 message=400KB"),
-    "fixed-attempt-limit": ProgressBug("fixed_attempt_limit", "client_mbit=4 message=4MB"),
-    "last-copy-pruned": BackupBug("last_copy_pruned", ("back_up", "back_up", "promote")),
-    "prune-needs-space": BackupBug("prune_needs_space", ("back_up",) * 3),
-    "churn-fails-backup": BackupBug("churn_fails_backup", ("back_up",) * 4, is_busy=True),
-    "churn-stalls-standby": BackupBug("churn_stalls_standby", ("back_up",) * 4, is_busy=True),
-    "copy-shares-dead-letters": BackupBug("copy_shares_dead_letters", ("back_up", "drill") * 2),
-    "restore-takes-sends": BackupBug("restore_takes_sends", ("back_up", *("restore",) * 4)),
-    "transfer-without-evidence": ProgressBug("transfer_without_evidence", "sync=500ms onset=1"),
-    "fixed-election-timeout": ProgressBug("fixed_election_timeout", "cpu=0.1 cpu_period=1 onset=1"),
-    "arrival-is-silence": ProgressBug("arrival_is_silence", "mbit=4 message=1MB onset=1"),
+    "older-replies-counted": _plan(scenario=reply_outlives_its_term, nodes=5, terms=60),
+    "change-before-no-op": _plan(scenario=leaders_change_while_members_do, terms=60),
+    "no-pre-vote": _plan(scenario=deaf_node_campaigns),
+    "unfence-on-timeout": _plan(scenario=decision_is_slow, moves=True),
+    "last-batches-skipped": _plan(scenario=copying_is_slow, operations=2_000, moves=True),
+    "refill-on-election": _plan(scenario=leaders_take_turns, operations=2_000, limits=True),
+    "slot-not-counted": _plan(scenario=nothing_fails, limits=True),
+    "fixed-silence-limit": Conditions.parse("groups=1 client_round_trip=700ms"),
+    "upload-not-reported": Conditions.parse("groups=1 client_mbit=4 message=400KB"),
+    "fixed-attempt-limit": Conditions.parse("groups=1 client_mbit=4 message=4MB"),
+    "last-copy-pruned": BackupPlan(("back_up", "back_up", "promote")),
+    "prune-needs-space": BackupPlan(("back_up",) * 3),
+    "churn-fails-backup": BackupPlan(("back_up",) * 4, is_busy=True),
+    "churn-stalls-standby": BackupPlan(("back_up",) * 4, is_busy=True),
+    "copy-shares-dead-letters": BackupPlan(("back_up", "drill") * 2),
+    "restore-takes-sends": BackupPlan(("back_up", *("restore",) * 4)),
+    "transfer-without-evidence": Conditions.parse("groups=1 sync=500ms onset=1"),
+    "fixed-election-timeout": Conditions.parse("groups=1 cpu=0.1 cpu_period=1 onset=1"),
+    "arrival-is-silence": Conditions.parse("groups=1 mbit=4 message=1MB onset=1"),
+}
+"""The run that exposes each bug. Its mutation has the same name, with underscores."""
+
+_OTHER_MUTATION_NAMES: Final = {
+    "vote-not-synced": "vote_unsynced",
+    "recovered-tail-not-synced": "recovered_tail_unsynced",
+    "change-before-no-op": "change_before_noop",
 }
 
 
 def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -> Result:
     """Run a bug's scenario. With `inject=False` the bug is left out, and the run must be clean."""
-    bug = BUGS[name]
-    with planted(bug.mutation) if inject else planted():
-        if isinstance(bug, ProgressBug):
-            return run_progress(seed, Conditions.parse(f"groups=1 {bug.conditions}"), table=table)
-        if isinstance(bug, BackupBug):
+    run, mutation = BUGS[name], _OTHER_MUTATION_NAMES.get(name, name.replace("-", "_"))
+    with planted(mutation) if inject else planted():
+        if isinstance(run, Conditions):
+            return run_progress(seed, run, table=table)
+        if isinstance(run, BackupPlan):
             return run_backups(
-                seed, operations=bug.operations, is_busy=bug.is_busy, faults=0, table=table
+                seed, operations=run.operations, is_busy=run.is_busy, faults=0, table=table
             )
-        return run_plan(seed, _plan_of(bug), table=table)
-
-
-def _plan_of(bug: SeededBug) -> Plan:
-    return Plan(
-        nodes=bug.nodes,
-        seconds=SECONDS,
-        operations=bug.operations,
-        scenario=bug.scenario,
-        message_bytes=bug.message_bytes,
-        terms=bug.terms,
-        tuning=bug.tuning,
-        moves=bug.moves,
-        limits=bug.limits,
-    )
+        return run_plan(seed, run, table=table)

@@ -7,13 +7,12 @@ arguments determine the whole run; identical runs have the same `trace_hash`.
 """
 
 import asyncio
-import collections
 import contextlib
 import logging
 import traceback
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Self
 
 from raftq.client.client import AsyncClient
 from raftq.env import Environment
@@ -27,7 +26,14 @@ from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
 from raftq.sim.environment.process import PROCESS
 from raftq.sim.environment.trace import Trace, TraceEvent
 from raftq.sim.faults.nemesis import Nemesis
-from raftq.sim.faults.plan import JUMP_ALL, QUIET_SHARE, SCALING_KINDS, Fault, draw_plan
+from raftq.sim.faults.plan import (
+    JUMP_ALL,
+    QUIET_SHARE,
+    SCALING_KINDS,
+    Fault,
+    count_faults,
+    draw_plan,
+)
 from raftq.sim.final import compare, has_converged, is_scrubbed, scrub
 from raftq.sim.operators.mistake_run import MistakeRun, is_mistake_run
 from raftq.sim.operators.moving import PartitionShuffler
@@ -82,6 +88,14 @@ class Result:
     counters: dict[str, int]
     events: list[TraceEvent] = field(default_factory=list, repr=False)
 
+    @classmethod
+    def of(
+        cls, loop: SimLoop, seed: int, nodes: int, violations: list[str], counters: dict[str, int]
+    ) -> Self:
+        """The result of the run that has just ended on this loop."""
+        counters = counters | {"callbacks": loop.callbacks, "milliseconds": loop.now // 1_000}
+        return cls(seed, nodes, loop.trace.digest(), tuple(violations), counters, loop.trace.events)
+
     @property
     def is_clean(self) -> bool:
         return not self.violations
@@ -130,24 +144,35 @@ def simulate(
 
 
 def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
-    trace = Trace(keeps_events=table)
-    violations: list[str] = []
-    with simulation(seed, trace) as loop:
+    with simulation(seed, table=table) as loop:
         run: _Run | MistakeRun
         if is_mistake_run(plan.kinds):
             run = MistakeRun(loop, seed, nodes=plan.nodes, count=plan.faults, kinds=plan.kinds)
+            violations = violations_of(loop, run.execute)
         else:
             run = _Run(loop, seed, plan)
-        try:
-            run.execute()
-        except (SimulationError, ViolationError) as error:
-            recorded = run.cluster.monitor.violations if isinstance(run, _Run) else []
-            violations += recorded or [describe(error)]
-        counters = run.counters()
-        trace.event(loop.now, "", "; ".join(violations) or "clean")
-    return Result(
-        seed, run.initial_nodes, trace.digest(), tuple(violations), counters, trace.events
-    )
+            violations = violations_of(loop, run.execute, run.cluster.monitor.violations)
+        return Result.of(loop, seed, run.initial_nodes, violations, run.counters())
+
+
+def violations_of(
+    loop: SimLoop,
+    work: Callable[[], object],
+    recorded: Sequence[str] = (),
+    conditions: object = None,
+) -> list[str]:
+    """Do a run's work up to its first violation, and end the trace with the verdict.
+
+    The violations that a monitor has `recorded` by then replace the error. Each names `conditions`.
+    """
+    violations = []
+    try:
+        work()
+    except (SimulationError, ViolationError) as error:
+        suffix = f'; conditions "{conditions}"' if conditions else ""
+        violations = [text + suffix for text in recorded or [_describe(error)]]
+    loop.record("; ".join(violations) or "clean")
+    return violations
 
 
 class _Run:
@@ -203,7 +228,7 @@ class _Run:
         cluster.start()
         self._spawn("c1", self._create_queues)
         self._wait("the queues to be created", START_SECONDS_MAX, lambda: self._are_queues_created)
-        cluster.kill_client("c1")
+        cluster.machine("c1").kill()
         workload.begin()
         for host in HOSTS:
             self._start_client(host)
@@ -214,7 +239,7 @@ class _Run:
         else:
             self._inject_faults()
         self.availability.healed(loop.now)
-        loop.trace.event(loop.now, "", "healed")
+        loop.record("healed")
         loop.run_for(self.quiet)
         self._check_terms()
         self._wait("enough operations", FINISH_SECONDS_MAX, lambda: workload.is_enough)
@@ -225,7 +250,7 @@ class _Run:
         self.availability.finish(loop.now)
         workload.names.check()
         for host in HOSTS:
-            cluster.kill_client(host)
+            cluster.machine(host).kill()
         if cluster.corrupter.corruptions:
             scrub(cluster)
             self._wait(
@@ -247,7 +272,7 @@ class _Run:
         self.nemesis.start(faults)
         self._plan_client_crashes()
         for node, after in self._upgrades.items():
-            self.loop.call_at_micros(Micros(self.loop.now + after), self.cluster.upgrade, node)
+            self.loop.call_after(after, self.cluster.upgrade, node)
         self.loop.run_for(Micros(self.duration - self.quiet))
         self.nemesis.heal()
         self.cluster.end_stalls()
@@ -283,15 +308,12 @@ class _Run:
             "operations": self.workload.operations,
             "acknowledged": ledger.acknowledged_count,
             "delivered": ledger.delivered_count,
-            "faults": len(self.nemesis.begun),
             "upgrades": len(self._upgrades),
             "elections": monitor.elections.elections,
             "terms": max(monitor.highest_term.values(), default=0),
             "entries applied": monitor.entries_applied,
-            "callbacks": self.loop.callbacks,
-            "milliseconds": self.loop.now // 1_000,
             "unavailable milliseconds": self.availability.waited // 1_000,
-            **_counted("fault", (fault.kind for fault in self.nemesis.begun)),
+            **count_faults([fault.kind for fault in self.nemesis.begun]),
             **dict(sorted(self.scaler.counters.items())),
             **dict(sorted(self.shuffler.counters.items())),
             **dict(sorted(self.workload.outcomes.items())),
@@ -300,7 +322,7 @@ class _Run:
     # --- Clients -------------------------------------------------------------------------------
 
     def _spawn(self, host: str, work: Callable[[Environment], Coroutine[Any, Any, None]]) -> None:
-        process, environment = self.cluster.start_client(host)
+        process, environment = self.cluster.machine(host).start()
         process.spawn(work(environment))
 
     async def _create_queues(self, environment: Environment) -> None:
@@ -333,18 +355,14 @@ class _Run:
     def _plan_client_crashes(self) -> None:
         end = self.duration - self.quiet
         for _ in range(self.choose.randint(1, CLIENT_CRASHES_MAX)):
-            at = Micros(self.loop.now + self.choose.randrange(end))
-            self.loop.call_at_micros(at, self._crash_client, self.choose.choice(CRASHING))
+            delay = self.choose.randrange(end)
+            self.loop.call_after(delay, self._crash_client, self.choose.choice(CRASHING))
 
     def _crash_client(self, host: str) -> None:
-        self.loop.trace.event(self.loop.now, "", f"client {host} crashes")
-        self.cluster.kill_client(host)
+        self.loop.record(f"client {host} crashes")
+        self.cluster.machine(host).kill()
         self.workload.producing[host] = 0
         self._start_client(host)
-
-
-def _counted(what: str, kinds: Iterable[str]) -> dict[str, int]:
-    return {f"{what} {kind}": count for kind, count in sorted(collections.Counter(kinds).items())}
 
 
 def _terms_of(fault: Fault) -> int:
@@ -356,7 +374,7 @@ def _terms_of(fault: Fault) -> int:
     return TERMS_PER_COMBINATION if fault.kind in COMBINED else TERMS_PER_FAULT
 
 
-def describe(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     """Return the violation's text, or an unhandled exception with its source location."""
     cause = error.__cause__ or error
     if isinstance(cause, ViolationError) or cause is error:
@@ -401,8 +419,9 @@ def _logs_into(loop: SimLoop) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def simulation(seed: int, trace: Trace) -> Iterator[SimLoop]:
-    """The loop of one run, with raftq's log in its trace."""
+def simulation(seed: int, *, table: bool) -> Iterator[SimLoop]:
+    """The loop of one run, with raftq's log in its trace. With `table`, the trace keeps events."""
+    trace = Trace(keeps_events=table)
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.
     loop = SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
     with loop, _logs_into(loop):

@@ -21,7 +21,7 @@ POLL_SECONDS = 0.01
 FORCE_SECONDS = 0.001
 COMMAND_SECONDS = 0.01
 SYNC_POLL_SECONDS = 0.001
-SYNC_POLLS_MAX = 1_000
+SYNC_SECONDS_MAX = 1
 FENCE_POLLS_MAX = 3_000
 REPLACE_POLL_SECONDS = 0.1
 REPLACE_POLLS_MAX = 200
@@ -38,13 +38,11 @@ class ScenarioDriver:
         self.choose = choose
         self._down: dict[str, bool] = {}
         self._commands = 0
+        self._record = cluster.loop.record
 
     @property
     def nodes(self) -> list[str]:
         return list(self.cluster.nodes)
-
-    def record(self, text: str, node: str = "") -> None:
-        self.cluster.loop.trace.event(self.cluster.loop.now, node, text)
 
     async def pause(self, low: float, high: float) -> None:
         """Sleep for a random time between `low` and `high` seconds."""
@@ -52,31 +50,19 @@ class ScenarioDriver:
 
     async def leader(self, group: GroupId | None = None) -> str:
         """Wait for a leader (of `group`) and return it; the first node if none is elected in time."""
-        for _ in range(int(LEADER_SECONDS_MAX / POLL_SECONDS)):
-            leader = self.cluster.leader(group)
-            if leader is not None:
-                return leader
-            await asyncio.sleep(POLL_SECONDS)
-        return self.nodes[0]
+        await _poll(lambda: self.cluster.leader(group), LEADER_SECONDS_MAX)
+        return self.cluster.leader(group) or self.nodes[0]
 
     async def new_leader(
         self, old: str, *, seconds: float, group: GroupId | None = None
     ) -> str | None:
         """Wait for a leader other than `old`; None if there is none within `seconds`."""
-        for _ in range(int(seconds / POLL_SECONDS)):
-            leader = self.cluster.leader(group)
-            if leader not in {None, old}:
-                return leader
-            await asyncio.sleep(POLL_SECONDS)
-        return None
+        is_found = await _poll(lambda: self.cluster.leader(group) not in {None, old}, seconds)
+        return self.cluster.leader(group) if is_found else None
 
     async def leads(self, node: str, group: GroupId, *, seconds: float) -> bool:
         """Wait up to `seconds` for the node to lead the group; return whether it does."""
-        for _ in range(int(seconds / POLL_SECONDS)):
-            if self.cluster.leader(group) == node:
-                return True
-            await asyncio.sleep(POLL_SECONDS)
-        return False
+        return await _poll(lambda: self.cluster.leader(group) == node, seconds)
 
     async def just_elected(self, node: str, group: GroupId) -> None:
         """Wait, briefly, until the node has won an election and its no-op is still in flight."""
@@ -88,10 +74,7 @@ class ScenarioDriver:
     async def just_synced(self, node: str) -> None:
         """Wait, briefly, until one of the node's replicas has just completed a sync."""
         before = self._persisted(node)
-        for _ in range(SYNC_POLLS_MAX):
-            await asyncio.sleep(SYNC_POLL_SECONDS)
-            if self._persisted(node) != before:
-                return
+        await _poll(lambda: self._persisted(node) != before, SYNC_SECONDS_MAX, SYNC_POLL_SECONDS)
 
     async def just_fenced(self) -> None:
         """Wait, briefly, until a move has fenced a partition."""
@@ -115,25 +98,23 @@ class ScenarioDriver:
     def cut(self, one: str, others: Iterable[str]) -> None:
         """Block the links between one host and some others, in both directions."""
         others = list(others)
-        self.record(f"cut {one} | {'+'.join(others)}")
-        for other in others:
-            self.cluster.block(one, other)
-            self.cluster.block(other, one)
+        self._record(f"cut {one} | {'+'.join(others)}")
+        self.cluster.fabric.partition([one], others)
 
     def block(self, source: str, target: str) -> None:
         """Block the link from `source` to `target` only."""
-        self.record(f"block {source} > {target}")
-        self.cluster.block(source, target)
+        self._record(f"block {source} > {target}")
+        self.cluster.fabric.block(source, target)
 
     def reset(self, one: str, others: Iterable[str]) -> None:
         """Reset all connections between one host and some others."""
         for other in others:
-            self.cluster.reset_connections(one, other)
+            self.cluster.fabric.reset_connections(one, other)
 
     def reconnect(self, one: str, other: str) -> None:
-        self.record(f"join {one} {other}")
-        self.cluster.unblock(one, other)
-        self.cluster.unblock(other, one)
+        self._record(f"join {one} {other}")
+        self.cluster.fabric.unblock(one, other)
+        self.cluster.fabric.unblock(other, one)
 
     async def command(self, node: str, times: int) -> None:
         """Send the node `times` requests that each append a command to group 0, if it leads."""
@@ -144,34 +125,34 @@ class ScenarioDriver:
 
     def transfer(self, old: str, new: str) -> None:
         """Transfer the leadership of every group that `old` leads to `new`."""
-        self.record(f"hands over to {new}", old)
+        self._record(f"hands over to {new}", old)
         for replica in self.cluster.servers[old].host.groups.values():
             if replica.leading:
                 replica.transfer(new)
 
     def block_inbound(self, node: str) -> None:
         """Block the links from all other nodes to this one."""
-        self.record("does not hear", node)
+        self._record("does not hear", node)
         for other in self.others(node):
-            self.cluster.block(other, node)
+            self.cluster.fabric.block(other, node)
 
     def block_outbound(self, node: str) -> None:
         """Block the links from this node to all others."""
-        self.record("is not heard", node)
+        self._record("is not heard", node)
         for other in self.others(node):
-            self.cluster.block(node, other)
+            self.cluster.fabric.block(node, other)
 
     def stall(
         self, node: str, seconds: float, *, times: int = STALLED_SYNCS, where: str = ""
     ) -> None:
         """Delay the node's next `times` syncs of files whose path contains `where`."""
-        self.record(f"stall {seconds:.3f} s", node)
+        self._record(f"stall {seconds:.3f} s", node)
         disk = self.cluster.machine(node).disk
         disk.stall(Micros(int(seconds * MICROS)), times=times, path_contains=where)
 
     def fail_next_sync(self, node: str) -> None:
         """Fail the node's next sync. A power loss then drops the writes that it covered."""
-        self.record("a sync will fail", node)
+        self._record("a sync will fail", node)
         self.cluster.fail_next_sync(node)
 
     async def force_changes(self, *, seconds: float) -> None:
@@ -183,32 +164,32 @@ class ScenarioDriver:
 
     def kill(self, *nodes: str) -> None:
         for node in nodes:
-            self.record("kill", node)
+            self._record("kill", node)
             self._down[node] = True
             self.cluster.kill(node)
 
     def stop(self, node: str) -> None:
         """Begin a graceful shutdown. Call `restart` after the process has ended."""
-        self.record("planned stop", node)
+        self._record("planned stop", node)
         self._down[node] = True
         self.cluster.stop(node)
 
     def power_loss(self, *nodes: str) -> None:
         for node in nodes:
-            self.record("power loss", node)
+            self._record("power loss", node)
             self._down[node] = True
             self.cluster.machine(node).disk.end_stalls()
             self.cluster.power_loss(node)
 
     def lose_disk(self, node: str) -> None:
-        self.record("loses its disk", node)
+        self._record("loses its disk", node)
         self.cluster.lose_disk(node)
 
     # --- Healing -------------------------------------------------------------------------------
 
     def restart(self, *nodes: str) -> None:
         for node in nodes:
-            self.record("restart", node)
+            self._record("restart", node)
             del self._down[node]
             self.cluster.restart(node)
 
@@ -239,6 +220,17 @@ class ScenarioDriver:
                 self._down.pop(node, None)
                 self.cluster.heal_syncs(node)
         self.restart(*tuple(self._down))
+
+
+async def _poll(
+    condition: Callable[[], object], seconds: float, every: float = POLL_SECONDS
+) -> bool:
+    """Wait up to `seconds` for the condition; return whether it holds."""
+    for _ in range(int(seconds / every)):
+        if condition():
+            return True
+        await asyncio.sleep(every)
+    return False
 
 
 Scenario = Callable[[ScenarioDriver], Coroutine[Any, Any, None]]

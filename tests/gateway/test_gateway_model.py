@@ -279,7 +279,7 @@ def check(seed, suffix, steps):
     with SimLoop(seed=seed) as loop:
         cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=1)
         cluster.start()
-        process, environment = cluster.start_client("c1")
+        process, environment = cluster.machine("c1").start()
         results = []
 
         async def main():
@@ -293,7 +293,7 @@ def check(seed, suffix, steps):
 
         process.spawn(main())
         loop.run_until_true(lambda: bool(results), limit=(steps + 10) * STEP * SECOND)
-        cluster.kill_client("c1")
+        cluster.machine("c1").kill()
         return results[0]
 
 

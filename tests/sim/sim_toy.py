@@ -10,7 +10,7 @@ import sys
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric, Latency
+from raftq.sim.environment.network import Fabric
 from raftq.sim.environment.trace import Trace
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import KINDS, draw_plan
@@ -140,20 +140,8 @@ class Toy:
     def resume(self, name):
         self.machines[name].resume()
 
-    def block(self, source, target):
-        self.fabric.block(source, target)
-
-    def unblock(self, source, target):
-        self.fabric.unblock(source, target)
-
-    def reset_connections(self, one, other):
-        self.fabric.reset_connections(one, other)
-
     def stall_syncs(self, name, duration):
         self.machines[name].disk.stall(duration)
-
-    def slow_network(self, latency):
-        self.fabric.set_latency(latency or Latency())
 
     def jump_wall(self, name, by):
         self.machines[name].clock.jump_wall(by)

@@ -7,9 +7,10 @@ import re
 
 import pytest
 
-from raftq.sim.bugs import BUGS, ProgressBug, run_bug
+from raftq.sim.bugs import BUGS, run_bug
 from raftq.sim.checks.replication import Durability
 from raftq.sim.faults.mutations import MUTATIONS, planted
+from raftq.sim.progress.conditions import Conditions
 
 SEEDS_MAX = 30
 """The weakest scenarios find their bug with about one seed in three."""
@@ -32,7 +33,7 @@ def test_a_planted_bug_is_found(name):
     assert first_failing_seed(name) is not None
 
 
-@pytest.mark.parametrize("name", [name for name in BUGS if isinstance(BUGS[name], ProgressBug)])
+@pytest.mark.parametrize("name", [name for name in BUGS if isinstance(BUGS[name], Conditions)])
 def test_the_conditions_of_a_progress_bug_are_clean_without_it(name):
     assert run_bug(name, 1, inject=False).violations == ()
 

@@ -26,7 +26,7 @@ def cluster():
 
 def run(cluster, work, host="c1"):
     """Runs `work(connect)` in a client process, where `connect()` makes a client."""
-    process, environment = cluster.start_client(host)
+    process, environment = cluster.machine(host).start()
     results = []
 
     async def main():
@@ -34,7 +34,7 @@ def run(cluster, work, host="c1"):
 
     process.spawn(main())
     cluster.loop.run_until_true(lambda: bool(results), limit=60 * SECOND)
-    cluster.kill_client(host)
+    cluster.machine(host).kill()
     return results[0]
 
 
@@ -156,14 +156,14 @@ def test_short_lived_clients_and_an_evicted_one_all_publish(crowded, timestamp):
 
 def test_a_retry_after_eviction_has_an_unknown_outcome_and_is_stored_once(crowded):
     errors = []
-    process, environment = crowded.start_client("c2")
+    process, environment = crowded.machine("c2").start()
 
     async def loses_its_response():
         async with AsyncClient(crowded.url, outside=environment) as client:
             await client.receive("q")  # Connects to the leader.
             async with client.producer("q") as producer:
                 for node in crowded.nodes:
-                    crowded.block(node, "c2")
+                    crowded.fabric.block(node, "c2")
                 (error,) = await asyncio.gather(producer.send(b"once"), return_exceptions=True)
                 await producer.send(b"next")
         errors.append(error)
@@ -172,8 +172,8 @@ def test_a_retry_after_eviction_has_an_unknown_outcome_and_is_stored_once(crowde
     crowded.loop.run_for(2 * SECOND)
     run(crowded, one_client_each)
     for node in crowded.nodes:
-        crowded.reset_connections(node, "c2")
-        crowded.unblock(node, "c2")
+        crowded.fabric.reset_connections(node, "c2")
+        crowded.fabric.unblock(node, "c2")
     crowded.loop.run_until_true(lambda: bool(errors), limit=30 * SECOND)
     assert (type(errors[0]), errors[0].outcome) == (SessionExpired, "unknown")
     assert run(crowded, bodies) == [b"once", *[b"request"] * 8, b"next"]

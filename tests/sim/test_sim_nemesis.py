@@ -19,6 +19,7 @@ class Recorder:
     clients = ("c1", "c2")
 
     def __init__(self):
+        self.fabric = self
         self.acts = []
         self.state = dict.fromkeys(self.nodes, "up")
         self.blocked = set()
@@ -102,7 +103,7 @@ class Recorder:
         self.full.remove(node)
         self._note("empty", node)
 
-    def slow_network(self, latency):
+    def set_latency(self, latency):
         self.latency = latency
         self._note("slow", latency)
 
@@ -139,7 +140,7 @@ def test_a_plan_happens_and_everything_heals(seed):
     plan, nemesis, cluster = run(seed)
     assert len(plan) == len(nemesis.begun) == 12
     assert all(fault.at >= SETTLE_MICROS for fault in plan)
-    assert nemesis.healed_at <= 30 * SECOND * 3 // 4
+    assert all(fault.at + fault.duration <= 30 * SECOND * 3 // 4 for fault in plan)
     assert cluster.is_whole()
     assert cluster.acts
 
@@ -175,7 +176,6 @@ def test_heal_ends_what_has_begun_and_prevents_the_rest(seed):
         loop.run_until(10 * SECOND)
         nemesis.heal()
         assert cluster.is_whole()
-        assert nemesis.healed_at == 10 * SECOND
         count = len(cluster.acts)
         loop.run_until(60 * SECOND)
         assert len(cluster.acts) == count

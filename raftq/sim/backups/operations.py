@@ -74,7 +74,7 @@ class BackupOperator:
         self._copies = itertools.count(1)
 
     async def perform(self, operation: str) -> None:
-        self._sites.record(operation)
+        self._sites.loop.record(operation)
         self.counters[f"operation {operation}"] += 1
         await getattr(self, operation)()
 

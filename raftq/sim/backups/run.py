@@ -8,8 +8,8 @@ A run has either the faults of the nemesis, or the lasting `Conditions` of the p
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 from raftq.client.client import AsyncClient
@@ -23,16 +23,14 @@ from raftq.sim.backups.twin import QUEUES, Twin, Window
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster, draw_tuning
 from raftq.sim.environment.entropy import generator
-from raftq.sim.environment.line import Line
-from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
+from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.throttle import CpuThrottle
-from raftq.sim.environment.trace import Trace
 from raftq.sim.faults.nemesis import Nemesis
-from raftq.sim.faults.plan import QUIET_SHARE, draw_plan
-from raftq.sim.progress.conditions import Conditions, Cost, bytes_per_second, draw_conditions
+from raftq.sim.faults.plan import QUIET_SHARE, count_faults, draw_plan
+from raftq.sim.progress.conditions import Conditions, Cost, draw_conditions
 from raftq.sim.progress.phases import FAILURE_SECONDS
-from raftq.sim.progress.testbed import SimTestbed
-from raftq.sim.run import UNAVAILABLE_SECONDS_MAX, Result, describe, simulation
+from raftq.sim.progress.testbed import SimTestbed, set_client_link
+from raftq.sim.run import UNAVAILABLE_SECONDS_MAX, Result, simulation, violations_of
 
 Outcome = TypeVar("Outcome")
 
@@ -79,21 +77,13 @@ def run_backups(
 
     With `is_busy`, queues come and go during most cuts and nothing moves, so no cut may be lost.
     """
-    trace = Trace(keeps_events=table)
-    violations: list[str] = []
-    with simulation(seed, trace) as loop:
+    with simulation(seed, table=table) as loop:
         run = _Run(loop, seed, conditions, is_busy=is_busy)
-        try:
-            loop.run_until_complete(run.execute(operations, 0 if conditions else faults))
-        except (SimulationError, ViolationError) as error:
-            found = run.sites.east.monitor.violations or [describe(error)]
-            violations = [
-                f'{text}; conditions "{conditions}"' if conditions else text for text in found
-            ]
-        trace.event(loop.now, "", "; ".join(violations) or "clean")
-        counters = run.counters()
-    nodes = len(run.sites.east.nodes)
-    return Result(seed, nodes, trace.digest(), tuple(violations), counters, trace.events)
+        work = partial(
+            loop.run_until_complete, run.execute(operations, 0 if conditions else faults)
+        )
+        violations = violations_of(loop, work, run.sites.east.monitor.violations, conditions)
+        return Result.of(loop, seed, len(run.sites.east.nodes), violations, run.counters())
 
 
 class _Run:
@@ -163,18 +153,9 @@ class _Run:
             machine = self.sites.west.machine(WEST)
             delay = Micros(round(conditions.sync * MICROS))
             machine.disk.slow_down(delay, CpuThrottle(self._loop, machine).block)
-        mbit, round_trip = conditions.client_mbit, conditions.client_round_trip
-        for host in (OPERATOR, MIRROR) if self._testbed or round_trip else ():
-            up, down = (
-                Line(
-                    delay_micros=round(round_trip * MICROS / 2),
-                    bytes_per_second=bytes_per_second(mbit),
-                    buffer_bytes=conditions.buffer_bytes(mbit, round_trip),
-                )
-                for _ in range(2)
-            )
-            for node in (*east.nodes, WEST):
-                east.fabric.lines[host, node], east.fabric.lines[node, host] = up, down
+        if self._testbed or conditions.client_round_trip:
+            for host in (OPERATOR, MIRROR):
+                set_client_link(east.fabric, conditions, host, (*east.nodes, WEST))
 
     async def _disturb(self, operations: Sequence[str], faults: int) -> None:
         """Perform the operations beside the faults, and wait until neither has a lasting effect."""
@@ -213,7 +194,7 @@ class _Run:
     def _heal(self) -> None:
         self._nemesis.heal()
         self.sites.east.end_stalls()
-        self.sites.record("healed")
+        self._loop.record("healed")
 
     def _is_healthy(self) -> bool:
         east = self.sites.east
@@ -292,15 +273,11 @@ class _Run:
             raise ViolationError(f"the mirror has lost a cut to queues that came and went: {error}")
 
     def counters(self) -> dict[str, int]:
-        load, faults = self._load.counters, Counter(each.kind for each in self._nemesis.begun)
-        faults.update(self._failures)
+        load = self._load.counters
         return {
             "operations": load.total(),
             "acknowledged": load["sends"],
-            "faults": faults.total(),
-            "callbacks": self._loop.callbacks,
-            "milliseconds": self._loop.now // 1_000,
-            **{f"fault {kind}": count for kind, count in sorted(faults.items())},
+            **count_faults([each.kind for each in self._nemesis.begun] + self._failures),
             **{f"milliseconds for {what}": round(1_000 * s) for what, s in self._seconds.items()},
             **dict(sorted((load + self._operator.counters).items())),
         }

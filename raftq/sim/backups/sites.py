@@ -36,13 +36,10 @@ class Sites:
         self.mirror: StandbyMirror | None = None
         self.mirroring: asyncio.Future[None] | None = None
 
-    def record(self, text: str) -> None:
-        self.loop.trace.event(self.loop.now, "", text)
-
     def spawn(self, host: str, work: Work[Result]) -> "asyncio.Future[Result]":
         """Start a process on the host, which kills the one before it."""
         self.kill(host)
-        process, outside = self.east.start_client(host)
+        process, outside = self.east.machine(host).start()
 
         async def main() -> Result:
             # The clients end with their process.
@@ -53,7 +50,7 @@ class Sites:
 
     def kill(self, host: str) -> None:
         if self.east.machine(host).is_up:
-            self.east.kill_client(host)
+            self.east.machine(host).kill()
 
     def start_mirror(self) -> None:
         """A service manager restarts it if a cluster is unavailable. Any other exit fails the run."""

@@ -36,8 +36,7 @@ from raftq.sim.environment.disk import UNLIMITED_BYTES
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric, Latency
-from raftq.sim.environment.process import Process
+from raftq.sim.environment.network import Fabric
 from raftq.sim.faults.clock_jumps import CONFIRM_MICROS
 from raftq.sim.faults.corruption import Corrupter
 from raftq.storage.sizes import Sizes
@@ -137,7 +136,7 @@ class SimCluster:
     def add_node(self) -> str:
         """Start a new node that joins the cluster."""
         name = f"n{len(self.nodes) + 1}"
-        self.loop.trace.event(self.loop.now, name, "joins")
+        self.loop.record("joins", name)
         self.nodes = (*self.nodes, name)
         self.joining.add(name)
         self._joiners.add(name)
@@ -216,15 +215,13 @@ class SimCluster:
 
         def stop() -> None:
             if self._machines[name].process is process:
-                self.loop.trace.event(self.loop.now, name, f"stops: {error}")
+                self.loop.record(f"stops: {error}", name)
                 self.kill(name)
                 if name not in self._failing:
                     self._stopped[name] = True
-                    again = Micros(self.loop.now + START_PAUSE_MICROS)
                     # Use a fresh context: callbacks of the killed process never run.
-                    self.loop.call_at_micros(
-                        again, self._start_again, name, context=contextvars.Context()
-                    )
+                    fresh = contextvars.Context()
+                    self.loop.call_after(START_PAUSE_MICROS, self._start_again, name, context=fresh)
 
         self.loop.call_at_micros(self.loop.now, stop)
 
@@ -242,13 +239,13 @@ class SimCluster:
 
     def upgrade(self, node: str) -> None:
         """The node reconnects with support for every level. No restart, so it fits any other fault."""
-        self.loop.trace.event(self.loop.now, node, "is upgraded")
+        self.loop.record("is upgraded", node)
         self.held_back.discard(node)
         if node in self.servers:
             self.servers[node].host.links.supported_level = FEATURE_LEVEL
         for other in self.nodes:
             if other != node:
-                self.reset_connections(node, other)
+                self.fabric.reset_connections(node, other)
 
     @property
     def is_upgraded(self) -> bool:
@@ -343,24 +340,7 @@ class SimCluster:
         ]
         return max(leading)[-1] if leading else None
 
-    # --- Clients -------------------------------------------------------------------------------
-
-    def start_client(self, host: str) -> tuple[Process, Environment]:
-        return self._machines[host].start()
-
-    def kill_client(self, host: str) -> None:
-        self._machines[host].kill()
-
-    # --- Links, disks, clocks ------------------------------------------------------------------
-
-    def block(self, source: str, target: str) -> None:
-        self.fabric.block(source, target)
-
-    def unblock(self, source: str, target: str) -> None:
-        self.fabric.unblock(source, target)
-
-    def reset_connections(self, one: str, other: str) -> None:
-        self.fabric.reset_connections(one, other)
+    # --- Disks and clocks ----------------------------------------------------------------------
 
     def stall_syncs(self, node: str, duration: Micros) -> None:
         self._machines[node].disk.stall(duration)
@@ -395,9 +375,6 @@ class SimCluster:
     def empty_disk(self, node: str) -> None:
         del self._full[node]
         self._machines[node].disk.capacity_bytes = UNLIMITED_BYTES
-
-    def slow_network(self, latency: Latency | None) -> None:
-        self.fabric.set_latency(latency or Latency())
 
     def end_stalls(self) -> None:
         for machine in self._machines.values():

@@ -7,11 +7,10 @@ recorded, in case a caller swallows the exception.
 Rules
 
 1. The monitor never changes a node's state.
-2. State machine digests are taken at multiples of `digest_every`, and compared across nodes.
+2. State machine digests are taken at multiples of `DIGEST_EVERY`, and compared across nodes.
 """
 
 from collections.abc import Sequence
-from types import TracebackType
 
 from raftq.client.message import BaseMessage
 from raftq.host import Group
@@ -44,7 +43,7 @@ DIGEST_EVERY = 64
 class Monitor:
     """The `GroupHooks` of all groups of one simulated cluster."""
 
-    def __init__(self, loop: SimLoop, *, digest_every: int = DIGEST_EVERY) -> None:
+    def __init__(self, loop: SimLoop) -> None:
         self.elections = ElectionSafety()
         self.agreement = LogAgreement()
         self.completeness = LeaderCompleteness()
@@ -63,7 +62,6 @@ class Monitor:
         self.handed_over: dict[tuple[GroupId, Term], bool] = {}
         """The terms whose leaders told a successor to campaign."""
         self._loop = loop
-        self._digest_every = digest_every
         self._recorder = _ViolationRecorder(self)
         self._checked_index: dict[GroupId, Index] = {}
         """The last index that each group's queue model has checked."""
@@ -104,7 +102,7 @@ class Monitor:
             self.agreement.committed(node, number, entry.index, entry.chain)
             if group.raft.role is Role.LEADER:
                 self.completeness.committed(number, entry.index, entry.chain, group.raft.term)
-            if entry.index % self._digest_every == 0:
+            if entry.index % DIGEST_EVERY == 0:
                 self.agreement.digest(node, number, entry.index, group.machine.digest())
             is_modelled = self.has_queue_models and number != METADATA_GROUP
             if is_modelled and entry.index > self._checked_index.get(number, 0):
@@ -213,7 +211,7 @@ class Monitor:
     def _elected(self, node: str, group: Group) -> None:
         raft = group.raft
         name = group.nodes[group.replica]
-        self._loop.trace.event(self._loop.now, name, f"leads {group.group} term {raft.term}")
+        self._loop.record(f"leads {group.group} term {raft.term}", name)
         self.elections.leader_elected(node, group.group, raft.term)
         self.completeness.leader_elected(
             node, group.group, raft.term, last_index=raft.last_index, chain_at=raft.log.chain
@@ -240,12 +238,7 @@ class _ViolationRecorder:
     def __enter__(self) -> None:
         pass
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, ViolationError):
             self._monitor.record(error)
 

@@ -38,7 +38,7 @@ class Operator:
 
     def replace(self, node: str) -> None:
         """Keep requesting the node's replacement until the cluster accepts it."""
-        self._cluster.loop.trace.event(self._cluster.loop.now, node, "shall be replaced")
+        self._cluster.loop.record("shall be replaced", node)
         if node not in self._pending:
             self._pending[node] = True
             self._request(node, [])
@@ -50,12 +50,11 @@ class Operator:
         is_member = server is not None and server.host.identity.state == "active"
         if [FrameKind.CONTROLLED] in responses or is_member:
             del self._pending[node]
-            cluster.loop.trace.event(cluster.loop.now, node, "is being replaced")
+            cluster.loop.record("is being replaced", node)
             return
         peers = [name for name in cluster.serving() if name != node]
         responses = [cluster.control(name, do="replace_node", name=node) for name in peers]
-        again = Micros(cluster.loop.now + RETRY_MICROS)
-        cluster.loop.call_at_micros(again, self._request, node, responses)
+        cluster.loop.call_after(RETRY_MICROS, self._request, node, responses)
 
     def is_pending(self, node: str) -> bool:
         """Whether the node's replacement is requested but not yet accepted."""

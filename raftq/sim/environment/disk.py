@@ -44,29 +44,25 @@ class SimulatedCrash(BaseException):
 class SimFile:
     """An open file. It becomes unusable when its process dies."""
 
-    __slots__ = ("_closed", "_disk", "_epoch", "_inode", "_path", "_syncing")
+    __slots__ = ("_closed", "_disk", "_epoch", "_inode", "_syncing", "path")
 
     def __init__(self, disk: "SimDisk", path: str, inode: Inode, epoch: int) -> None:
         self._disk = disk
-        self._path = path
+        self.path = path
         self._inode = inode
         self._epoch = epoch
         self._syncing = False
         self._closed = False
 
-    @property
-    def path(self) -> str:
-        return self._path
-
     def _check(self) -> None:
-        assert not self._closed, f"{self._path} is used after close"
-        assert self._epoch == self._disk.epoch, f"{self._path} was opened before the crash"
+        assert not self._closed, f"{self.path} is used after close"
+        assert self._epoch == self._disk.epoch, f"{self.path} was opened before the crash"
 
     def write(self, position: int, vectors: Sequence[Buffer]) -> None:
         self._check()
         length = sum(map(len, vectors))
         disk, inode = self._disk, self._inode
-        if disk.step("write", self._path):
+        if disk.step("write", self.path):
             self._write_part(position, vectors, disk.entropy.below(length + 1) if length else 0)
             raise SimulatedCrash
         growth = position + length - inode.size
@@ -74,7 +70,7 @@ class SimFile:
             room = disk.free_bytes()
             if growth > room:
                 self._write_part(position, vectors, max(0, length - growth + room))
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
             disk.used_bytes += growth
         if length:
             inode.put(position, vectors, length)
@@ -89,29 +85,29 @@ class SimFile:
         self._check()
         assert not self._syncing, "at most one sync may be outstanding per file"
         disk, inode = self._disk, self._inode
-        disk.cut("sync", self._path)
+        disk.cut("sync", self.path)
         self._syncing = True
         covered = list(inode.writes)
 
         def complete() -> None:
             if self._epoch != disk.epoch:
                 return
-            disk.cut("synced", self._path)
+            disk.cut("synced", self.path)
             self._syncing = False
             disk.syncs += 1
-            error = disk.sync_error(self._path)
+            error = disk.sync_error(self.path)
             finish_sync(inode, covered, error)
             done(error)
 
-        disk.call_later(disk.sync_delay_of(self._path), complete)
+        disk.call_later(disk.sync_delay_of(self.path), complete)
 
     def sync_now(self) -> None:
         self._check()
         assert not self._syncing, "of two concurrent syncs, only one may report the error"
-        self._disk.cut("sync_now", self._path)
+        self._disk.cut("sync_now", self.path)
         self._disk.syncs += 1
         self._disk.block()
-        error = self._disk.sync_error(self._path)
+        error = self._disk.sync_error(self.path)
         finish_sync(self._inode, list(self._inode.writes), error)
         if error is not None:
             raise error
@@ -119,8 +115,8 @@ class SimFile:
     def read(self, position: int, length: int) -> bytes:
         self._check()
         inode = self._inode
-        if self._disk.unreadable and any(part in self._path for part in self._disk.unreadable):
-            raise OSError(errno.EIO, os.strerror(errno.EIO), self._path)
+        if self._disk.unreadable and any(part in self.path for part in self._disk.unreadable):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), self.path)
         stop = min(position + length, inode.size)
         if stop <= position:
             return b""
@@ -203,10 +199,7 @@ class SimDisk:
             self._check_parent(path)
             self.cut("create", path)
             self._create(path)
-        inode = self._names.get(path)
-        if inode is None:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        return SimFile(self, path, inode, self.epoch)
+        return SimFile(self, path, self._inode(path), self.epoch)
 
     def prepare(self, path: str, size: int, done: Done, *, written: bool) -> None:
         """`written` is ignored: the file reads as zeros either way, and size costs no time here."""

@@ -7,8 +7,6 @@ Rules
 2. One machine's random draws do not affect another's.
 """
 
-from collections.abc import Callable
-
 from raftq.env import Environment
 from raftq.ids import Micros
 from raftq.sim.environment.clock import RATE_ONE, SimClock
@@ -43,7 +41,7 @@ class Hardware:
             rate=RATE_ONE + choose.randint(-RATE_ERROR_MAX, RATE_ERROR_MAX),
         )
         self.disk = SimDisk(
-            self._call_later,
+            loop.call_after,
             SimEntropy(seed, "disk", name),
             sync_delay=Micros(choose.randint(SYNC_MICROS_MIN, SYNC_MICROS_MAX)),
         )
@@ -99,6 +97,3 @@ class Hardware:
         self.process = None
         process.kill()
         return process
-
-    def _call_later(self, delay: Micros, callback: Callable[[], None]) -> object:
-        return self._loop.call_at_micros(Micros(self._loop.now + delay), callback)

@@ -160,6 +160,16 @@ class SimLoop(asyncio.AbstractEventLoop):
             heapq.heappush(self._timers, (deadline, self._sequence, handle))
         return handle
 
+    def call_after(
+        self,
+        micros: int,
+        callback: Callable[..., object],
+        *args: object,
+        context: contextvars.Context | None = None,
+    ) -> SimHandle:
+        """Like `call_later`, with the delay in microseconds."""
+        return self.call_at_micros(Micros(self.now + micros), callback, *args, context=context)
+
     def create_future(self) -> "asyncio.Future[Any]":
         return asyncio.Future(loop=self)
 
@@ -195,6 +205,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         """There is no executor."""
 
     # --- Running -------------------------------------------------------------------------------
+
+    def record(self, text: str, node: str = "") -> None:
+        """Add an event of a node, or else of the whole cluster, to the trace."""
+        self.trace.event(self.now, node, text)
 
     def run_until(self, deadline: Micros) -> None:
         """Run all callbacks up to and including the time `deadline`."""

@@ -17,7 +17,6 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from raftq.env import Buffer, Listener, ProtocolFactory
-from raftq.ids import Micros
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import MICROS, SimLoop
@@ -50,7 +49,7 @@ class Fabric:
         self.random: random.Random = generator(seed, "network")
         self.lines: dict[tuple[str, str], Line] = {}
         """The slow links, by source and target. A line may be replaced, but not removed."""
-        self._latency = latency or Latency()
+        self._latency = self._usual_latency = latency or Latency()
         self._draw = self.random.random
         self._serials = 0
         self._blocked: dict[tuple[str, str], bool] = {}
@@ -67,8 +66,9 @@ class Fabric:
 
     # --- Faults --------------------------------------------------------------------------------
 
-    def set_latency(self, latency: Latency) -> None:
-        self._latency = latency
+    def set_latency(self, latency: Latency | None) -> None:
+        """Set the latency of the whole network; None restores the usual one."""
+        self._latency = latency or self._usual_latency
 
     def block(self, source: str, target: str) -> None:
         """Block traffic from `source` to `target`. The reverse direction is unchanged."""
@@ -96,9 +96,7 @@ class Fabric:
         """Reset all connections between two hosts, as a middlebox would. Return the endpoint count."""
         ends = self._ends_between(one, other)
         for end in ends:
-            self.loop.call_at_micros(
-                Micros(self.loop.now + self.latency()), end.reset, context=end.context
-            )
+            self.loop.call_after(self.latency(), end.reset, context=end.context)
         return len(ends)
 
     def process_killed(self, process: Process) -> None:
@@ -231,16 +229,12 @@ class SimListener:
     ) -> None:
         self.process = process
         self._fabric = fabric
-        self._address = address
+        self.address = address
         self._factory = factory
-
-    @property
-    def address(self) -> tuple[str, int]:
-        return self._address
 
     def accept(self, end: SimTransport) -> None:
         """Accept a connection from the kernel. It may already be broken."""
-        if self._fabric.listener(*self._address) is not self:
+        if self._fabric.listener(*self.address) is not self:
             end.abort()
         elif not end.is_lost:
             end.begin(self._factory())

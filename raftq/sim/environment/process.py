@@ -50,10 +50,6 @@ class Process:
         self._loop = loop
 
     @property
-    def is_dead(self) -> bool:
-        return self.state == DEAD
-
-    @property
     def is_paused(self) -> bool:
         return self.state == PAUSED
 

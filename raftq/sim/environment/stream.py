@@ -30,17 +30,17 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
+from raftq.env import Buffer
 from raftq.ids import Micros
 from raftq.sim.environment.handle import SimHandle
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.process import Process
 
-Buffer = bytes | bytearray | memoryview
-
 WINDOW_BYTES = 256 * 1_024
 CHUNK_BYTES_MAX = 64 * 1_024
 WRITE_BUFFER_HIGH_BYTES = 256 * 1_024
+WRITE_BUFFER_LOW_BYTES = WRITE_BUFFER_HIGH_BYTES // 4
 
 SPLIT_ONE_IN = 8
 """One write in this many is split at a random byte: readers must not rely on whole frames."""
@@ -115,8 +115,6 @@ class SimTransport(asyncio.Transport):
         self._end_received = False
         self._reading_paused = False
         self._writing_paused = False
-        self._high_bytes = WRITE_BUFFER_HIGH_BYTES
-        self._low_bytes = WRITE_BUFFER_HIGH_BYTES // 4
         self._silence_timer: SimHandle | None = None
 
     # --- The transport, as its process sees it -------------------------------------------------
@@ -134,18 +132,13 @@ class SimTransport(asyncio.Transport):
         self._pending.append(memoryview(data))
         self._pending_bytes += len(data)
         self._pump()
-        if self._pending_bytes > self._high_bytes and not self._writing_paused:
+        if self._pending_bytes > WRITE_BUFFER_HIGH_BYTES and not self._writing_paused:
             self._writing_paused = True
             assert self._protocol is not None, "written before connection_made"
             self._protocol.pause_writing()
 
     def get_write_buffer_size(self) -> int:
         return self._pending_bytes
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._high_bytes = WRITE_BUFFER_HIGH_BYTES if high is None else high
-        self._low_bytes = self._high_bytes // 4 if low is None else low
-        assert 0 <= self._low_bytes <= self._high_bytes, "low must be between 0 and high"
 
     def close(self) -> None:
         """Send what is pending, then end the stream. Nothing more is read."""
@@ -163,12 +156,6 @@ class SimTransport(asyncio.Transport):
     def is_closing(self) -> bool:
         return self._is_closing or self.is_lost
 
-    def can_write_eof(self) -> bool:
-        return False
-
-    def is_reading(self) -> bool:
-        return not self._reading_paused and not self.is_closing()
-
     def pause_reading(self) -> None:
         self._reading_paused = True
 
@@ -176,14 +163,6 @@ class SimTransport(asyncio.Transport):
         if self._reading_paused:
             self._reading_paused = False
             self._sim_loop.call_soon(self._take, context=self.context)
-
-    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        assert isinstance(protocol, asyncio.BufferedProtocol), "connections deliver to buffers"
-        self._protocol = protocol
-
-    def get_protocol(self) -> asyncio.BaseProtocol:
-        assert self._protocol is not None, "called before connection_made"
-        return self._protocol
 
     # --- Connection events from the network ----------------------------------------------------
 
@@ -264,8 +243,7 @@ class SimTransport(asyncio.Transport):
         self._send(end)
 
     def _later(self, delay: int, function: Any) -> SimHandle:
-        when = Micros(self._sim_loop.now + delay)
-        return self._sim_loop.call_at_micros(when, function, context=self.context)
+        return self._sim_loop.call_after(delay, function, context=self.context)
 
     # --- Sending -------------------------------------------------------------------------------
 
@@ -285,7 +263,7 @@ class SimTransport(asyncio.Transport):
             self._pending_bytes -= length
             self._in_window += length
             self._send(data, length)
-        if self._writing_paused and self._pending_bytes <= self._low_bytes:
+        if self._writing_paused and self._pending_bytes <= WRITE_BUFFER_LOW_BYTES:
             self._writing_paused = False
             assert self._protocol is not None, "paused before connection_made"
             self._sim_loop.call_soon(self._protocol.resume_writing, context=self.context)

@@ -13,9 +13,8 @@ from typing import NamedTuple
 
 import xxhash
 
+from raftq.env import Buffer
 from raftq.ids import Micros
-
-Buffer = bytes | bytearray | memoryview
 
 ROWS_MAX = 100_000
 """The table keeps only this many first rows."""
@@ -38,7 +37,7 @@ class Trace:
 
     def __init__(self, *, keeps_events: bool = False) -> None:
         self.events: list[TraceEvent] = []
-        self._keeps_events = keeps_events
+        self.keeps_events = keeps_events
         self._hash = xxhash.xxh3_64()
 
     def mix(self, now: Micros, subject: int, number: int, data: Buffer = b"") -> None:
@@ -50,17 +49,12 @@ class Trace:
     def event(self, now: Micros, node: str, text: str) -> None:
         """Add an event to the hash and the table."""
         self._hash.update(f"{now} {node} {text}\n".encode())
-        if self._keeps_events and len(self.events) < ROWS_MAX:
-            self.events.append(TraceEvent(now, node, text))
+        self.note(now, node, text)
 
     def note(self, now: Micros, node: str, text: str) -> None:
         """Add a row to the table only, so that keeping a table does not change the hash."""
-        if self._keeps_events and len(self.events) < ROWS_MAX:
+        if self.keeps_events and len(self.events) < ROWS_MAX:
             self.events.append(TraceEvent(now, node, text))
-
-    @property
-    def keeps_events(self) -> bool:
-        return self._keeps_events
 
     def digest(self) -> str:
         return self._hash.hexdigest()

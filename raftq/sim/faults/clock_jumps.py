@@ -37,7 +37,7 @@ def jump_all_clocks(
     assert jump in JUMPS
     size = choose.choice(SIZES_MICROS) * (1 if jump.startswith("forward") else -1)
     nodes, is_brief = list(cluster.nodes), jump.endswith("briefly")
-    loop.trace.event(loop.now, "", f"all clocks jump {jump}: {size // MICROS:+} s")
+    loop.record(f"all clocks jump {jump}: {size // MICROS:+} s")
     for node in nodes:
         cluster.jump_wall(node, Micros(size))
 
@@ -46,5 +46,5 @@ def jump_all_clocks(
             cluster.jump_wall(nodes.pop(), Micros(-size))
 
     if is_brief:
-        loop.call_at_micros(Micros(loop.now + choose.randint(1, BRIEF_MICROS_MAX)), end)
+        loop.call_after(choose.randint(1, BRIEF_MICROS_MAX), end)
     return end

@@ -11,7 +11,6 @@ import collections
 import random
 from collections.abc import Callable, Iterable, Sequence
 
-from raftq.ids import Micros
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Latency
 from raftq.sim.faults.plan import Fault
@@ -42,23 +41,20 @@ class LinkFaults:
     def are_healed(self) -> bool:
         return not +self._blocks
 
-    def _record(self, text: str) -> None:
-        self._loop.trace.event(self._loop.now, "", text)
-
     def _cut(self, pairs: Iterable[tuple[str, str]], text: str) -> Callable[[], None]:
         cut = tuple(pairs)
-        self._record(text)
+        self._loop.record(text)
         for pair in cut:
             self._blocks[pair] += 1
             if self._blocks[pair] == 1:
-                self._cluster.block(*pair)
+                self._cluster.fabric.block(*pair)
 
         def end() -> None:
-            self._record(f"healed: {text}")
+            self._loop.record(f"healed: {text}")
             for pair in cut:
                 self._blocks[pair] -= 1
                 if self._blocks[pair] == 0:
-                    self._cluster.unblock(*pair)
+                    self._cluster.fabric.unblock(*pair)
 
         return end
 
@@ -118,7 +114,7 @@ class LinkFaults:
                 ending.append(self._cut([(one, other), (other, one)], f"flap {one} {other}"))
             if self._loop.now < until:
                 pause = self._choose.randint(FLAP_MICROS_MIN, FLAP_MICROS_MAX)
-                self._loop.call_at_micros(Micros(self._loop.now + pause), toggle)
+                self._loop.call_after(pause, toggle)
 
         def end() -> None:
             nonlocal until
@@ -142,19 +138,19 @@ class LinkFaults:
         one = self._choose.choice(self._cluster.nodes)
         others = [host for host in (*self._cluster.nodes, *self._cluster.clients) if host != one]
         other = self._choose.choice(others)
-        self._record(f"reset {one} {other}")
-        self._cluster.reset_connections(one, other)
+        self._loop.record(f"reset {one} {other}")
+        self._cluster.fabric.reset_connections(one, other)
 
     def slow_network(self, _fault: Fault) -> Callable[[], None]:
         kind = self._choose.choice(tuple(SLOW_NETWORKS))
-        self._record(f"{kind} network")
+        self._loop.record(f"{kind} network")
         self._slow += 1
-        self._cluster.slow_network(SLOW_NETWORKS[kind])
+        self._cluster.fabric.set_latency(SLOW_NETWORKS[kind])
 
         def end() -> None:
             self._slow -= 1
             if not self._slow:
-                self._record("network as usual")
-                self._cluster.slow_network(None)
+                self._loop.record("network as usual")
+                self._cluster.fabric.set_latency(None)
 
         return end

@@ -44,12 +44,14 @@ LEADER_ONE_IN = 2
 """One fault in this many targets the leader; the others target a random node."""
 
 
+class _NoFreeNodeError(Exception):
+    """Every node already has a fault that excludes this one."""
+
+
 class Nemesis:
     """Executes a fault plan on a cluster."""
 
     def __init__(self, loop: SimLoop, cluster: FaultTarget, choose: random.Random) -> None:
-        self.healed_at = Micros(0)
-        """When the last fault ended or will end."""
         self.begun: list[Fault] = []
         self.scale: Callable[[str], None] | None = None
         """Begins a fault of `SCALING_KINDS`."""
@@ -69,10 +71,8 @@ class Nemesis:
         """Schedule the plan's faults. Their times are relative to now."""
         needs_no_link = all(fault.kind in {*SCALING_KINDS, JUMP_ALL} for fault in plan)
         assert needs_no_link or len(self._cluster.nodes) > 1, "links need two nodes"
-        now = self._loop.now
         for fault in plan:
-            self.healed_at = max(self.healed_at, Micros(now + fault.at + fault.duration))
-            self._loop.call_at_micros(Micros(now + fault.at), self._begin, fault)
+            self._loop.call_after(fault.at, self._begin, fault)
 
     def heal(self) -> None:
         """End all active faults in the order they began, and begin no more."""
@@ -81,7 +81,6 @@ class Nemesis:
             self._end(number)
         assert not self._occupied, "a node is still faulty"
         assert self._links.are_healed, "a link is still blocked"
-        self.healed_at = self._loop.now
 
     def _begin(self, fault: Fault) -> None:
         if self._is_over:
@@ -105,8 +104,7 @@ class Nemesis:
         self._number += 1
         if ending is not None:
             self._ending[self._number] = ending
-            when = Micros(self._loop.now + fault.duration)
-            self._loop.call_at_micros(when, self._end, self._number)
+            self._loop.call_after(fault.duration, self._end, self._number)
 
     def _act(self, kind: str, fault: Fault) -> Ending | None:
         if kind in SCALING_KINDS:
@@ -116,24 +114,26 @@ class Nemesis:
         act: Callable[[Fault], Ending | None] = getattr(self._links, kind, None) or getattr(
             self, f"_{kind}"
         )
-        return act(fault)
+        try:
+            return act(fault)
+        except _NoFreeNodeError:
+            self._links.reset(fault)
+            return None
 
     def _end(self, number: int) -> None:
         ending = self._ending.pop(number, None)
         if ending is not None:
             ending()
 
-    def _record(self, text: str, node: str = "") -> None:
-        self._loop.trace.event(self._loop.now, node, text)
-
     # --- Processes -----------------------------------------------------------------------------
 
-    def _victim(self, fault: Fault) -> str | None:
-        """Choose a node without a process fault, favouring the leader. If none, reset connections."""
-        free = [node for node in self._cluster.nodes if node not in self._occupied]
-        if not free:
-            self._links.reset(fault)
-            return None
+    def _free(self) -> list[str]:
+        return [node for node in self._cluster.nodes if node not in self._occupied]
+
+    def _victim(self) -> str:
+        """Choose a node without a process fault, favouring the leader."""
+        if not (free := self._free()):
+            raise _NoFreeNodeError
         leader = self._cluster.leader()
         if leader in free and self._choose.randrange(LEADER_ONE_IN) == 0:
             return leader
@@ -141,30 +141,26 @@ class Nemesis:
 
     def _take(self, node: str, fault: Fault) -> None:
         self._occupied[node] = fault.kind
-        self._record(f"{fault.kind} {fault.duration // 1_000} ms", node)
+        self._loop.record(f"{fault.kind} {fault.duration // 1_000} ms", node)
 
     def _release(self, node: str, text: str) -> None:
         del self._occupied[node]
-        self._record(text, node)
+        self._loop.record(text, node)
 
-    def _kill(self, fault: Fault) -> Ending | None:
-        node = self._victim(fault)
-        if node is None:
-            return None
+    def _kill(self, fault: Fault) -> Ending:
+        node = self._victim()
         self._take(node, fault)
         self._cluster.kill(node)
         return lambda: self._restart(node)
 
-    def _power_loss(self, fault: Fault) -> Ending | None:
-        node = self._victim(fault)
-        if node is None:
-            return None
+    def _power_loss(self, fault: Fault) -> Ending:
+        node = self._victim()
         self._take(node, fault)
         self._cluster.power_loss(node)
         return lambda: self._restart(node)
 
-    def _power_loss_of_all(self, fault: Fault) -> Ending | None:
-        nodes = [node for node in self._cluster.nodes if node not in self._occupied]
+    def _power_loss_of_all(self, fault: Fault) -> Ending:
+        nodes = self._free()
         for node in nodes:
             self._take(node, fault)
             self._cluster.power_loss(node)
@@ -180,10 +176,8 @@ class Nemesis:
         self._release(node, "restart")
         self._cluster.restart(node)
 
-    def _pause(self, fault: Fault) -> Ending | None:
-        node = self._victim(fault)
-        if node is None:
-            return None
+    def _pause(self, fault: Fault) -> Ending:
+        node = self._victim()
         self._take(node, fault)
         self._cluster.pause(node)
 
@@ -193,11 +187,9 @@ class Nemesis:
 
         return end
 
-    def _crash_loop(self, fault: Fault) -> Ending | None:
+    def _crash_loop(self, fault: Fault) -> Ending:
         """Kill and restart a node repeatedly, also during its recovery."""
-        node = self._victim(fault)
-        if node is None:
-            return None
+        node = self._victim()
         self._take(node, fault)
         self._cluster.kill(node)
         is_down, is_over = True, False
@@ -211,7 +203,7 @@ class Nemesis:
             else:
                 self._cluster.kill(node)
             is_down = not is_down
-            self._loop.call_at_micros(Micros(self._loop.now + self._crash_pause()), step)
+            self._loop.call_after(self._crash_pause(), step)
 
         def end() -> None:
             nonlocal is_over
@@ -220,15 +212,13 @@ class Nemesis:
             if is_down:
                 self._cluster.restart(node)
 
-        self._loop.call_at_micros(Micros(self._loop.now + self._crash_pause()), step)
+        self._loop.call_after(self._crash_pause(), step)
         return end
 
-    def _lose_disk(self, fault: Fault) -> Ending | None:
+    def _lose_disk(self, fault: Fault) -> Ending:
         """Wipe a node's disk and replace the node, usually with another fault during the change."""
-        node = self._victim(fault)
-        if node is None:
-            return None
-        self._record("loses its disk", node)
+        node = self._victim()
+        self._loop.record("loses its disk", node)
         self._cluster.replace_disk(node)
         other = self._choose.choice(DURING_CHANGES)
         endings: list[Ending | None] = []
@@ -241,13 +231,10 @@ class Nemesis:
         def end() -> None:
             nonlocal is_over
             is_over = True
-            for ending in endings:
-                if ending is not None:
-                    ending()
+            _end_all(endings)
 
         if other:
-            when = self._loop.now + self._choose.randrange(fault.duration)
-            self._loop.call_at_micros(Micros(when), fail)
+            self._loop.call_after(self._choose.randrange(fault.duration), fail)
         return end
 
     def _crash_pause(self) -> int:
@@ -255,27 +242,18 @@ class Nemesis:
 
     def _combination(self, fault: Fault) -> Ending:
         """Pause one node, cut another's power and partition the network, all at once."""
-        endings = [self._pause(fault), self._power_loss(fault), self._links.partition(fault)]
-
-        def end() -> None:
-            for ending in endings:
-                if ending is not None:
-                    ending()
-
-        return end
+        endings = [self._act(kind, fault) for kind in ("pause", "power_loss", "partition")]
+        return lambda: _end_all(endings)
 
     # --- Disks and clocks ----------------------------------------------------------------------
 
     def _stall(self, fault: Fault) -> None:
-        node = self._victim(fault)
-        if node is not None:
-            self._record(f"stall {fault.duration // 1_000} ms", node)
-            self._cluster.stall_syncs(node, fault.duration)
+        node = self._victim()
+        self._loop.record(f"stall {fault.duration // 1_000} ms", node)
+        self._cluster.stall_syncs(node, fault.duration)
 
-    def _sync_error(self, fault: Fault) -> Ending | None:
-        node = self._victim(fault)
-        if node is None:
-            return None
+    def _sync_error(self, fault: Fault) -> Ending:
+        node = self._victim()
         self._take(node, fault)
         self._cluster.fail_syncs(node)
 
@@ -287,7 +265,7 @@ class Nemesis:
 
     def _sync_error_of_all(self, fault: Fault) -> Ending:
         """Fail one sync on every free node, and cut their power soon afterwards."""
-        nodes = [node for node in self._cluster.nodes if node not in self._occupied]
+        nodes = self._free()
         for node in nodes:
             self._take(node, fault)
             self._cluster.fail_next_sync(node)
@@ -308,36 +286,32 @@ class Nemesis:
                 self._cluster.heal_syncs(node)
 
         delay = self._choose.randrange(POWER_AFTER_SYNC_MICROS_MAX)
-        self._loop.call_at_micros(Micros(self._loop.now + delay), power_loss)
+        self._loop.call_after(delay, power_loss)
         return end
 
-    def _one_without(self, having: dict[str, bool], fault: Fault) -> str | None:
-        """Choose a node that is not in `having`, and add it. If there is none, reset connections."""
-        free = [node for node in self._cluster.nodes if node not in having]
-        if not free:
-            self._links.reset(fault)
-            return None
+    def _one_without(self, having: dict[str, bool]) -> str:
+        """Choose a node that is not in `having`, and add it."""
+        if not (free := [node for node in self._cluster.nodes if node not in having]):
+            raise _NoFreeNodeError
         node = self._choose.choice(free)
         having[node] = True
         return node
 
-    def _disk_full(self, fault: Fault) -> Ending | None:
-        node = self._one_without(self._full, fault)
-        if node is None:
-            return None
-        self._record("disk full", node)
+    def _disk_full(self, _fault: Fault) -> Ending:
+        node = self._one_without(self._full)
+        self._loop.record("disk full", node)
         self._cluster.fill_disk(node)
 
         def end() -> None:
             del self._full[node]
-            self._record("disk has room", node)
+            self._loop.record("disk has room", node)
             self._cluster.empty_disk(node)
 
         return end
 
     def _rot(self, _fault: Fault) -> None:
         node = self._choose.choice(self._cluster.nodes)
-        self._record(self._cluster.corrupt(node, self._choose), node)
+        self._loop.record(self._cluster.corrupt(node, self._choose), node)
 
     def _one_with_wrong_wall(self) -> str:
         """The node whose wall clock jumps. It is always the same, so a quorum of clocks stays right."""
@@ -349,7 +323,7 @@ class Nemesis:
         node = self._one_with_wrong_wall()
         scale = self._choose.choice((1_000, MICROS, 3_600 * MICROS, JUMP_MICROS_MAX))
         by = Micros(self._choose.randint(-scale, scale))
-        self._record(f"wall {by // 1_000:+} ms", node)
+        self._loop.record(f"wall {by // 1_000:+} ms", node)
         self._cluster.jump_wall(node, by)
 
     def _jump_all(self, _fault: Fault) -> Ending:
@@ -358,34 +332,37 @@ class Nemesis:
     def _leap(self, _fault: Fault) -> Ending:
         """Repeatedly set one node's wall clock back by a second."""
         node = self._one_with_wrong_wall()
-        self._record("leaps back", node)
+        self._loop.record("leaps back", node)
         is_over = False
 
         def step() -> None:
             if not is_over:
                 self._cluster.jump_wall(node, Micros(-LEAP_MICROS))
                 pause = self._choose.randrange(1, LEAP_PAUSE_MICROS_MAX)
-                self._loop.call_at_micros(Micros(self._loop.now + pause), step)
+                self._loop.call_after(pause, step)
 
         def end() -> None:
             nonlocal is_over
             is_over = True
-            self._record("leaps no more", node)
+            self._loop.record("leaps no more", node)
 
         step()
         return end
 
-    def _rate(self, fault: Fault) -> Ending | None:
-        node = self._one_without(self._rates, fault)
-        if node is None:
-            return None
+    def _rate(self, _fault: Fault) -> Ending:
+        node = self._one_without(self._rates)
         rate = self._choose.randint(*self._choose.choice(RATES))
-        self._record(f"clock rate {rate}", node)
+        self._loop.record(f"clock rate {rate}", node)
         self._cluster.set_clock_rate(node, rate)
 
         def end() -> None:
             del self._rates[node]
-            self._record("clock rate ok", node)
+            self._loop.record("clock rate ok", node)
             self._cluster.set_clock_rate(node, MICROS)
 
         return end
+
+
+def _end_all(endings: Sequence[Ending | None]) -> None:
+    for ending in filter(None, endings):
+        ending()

@@ -4,7 +4,7 @@ A plan gives each fault's start time, kind and duration. `nemesis.py` implements
 """
 
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from raftq.ids import Micros
@@ -100,3 +100,8 @@ def draw_plan(
         at = choose.randint(SETTLE_MICROS, end - length)
         plan.append(Fault(Micros(at), Micros(length), name))
     return sorted(plan)
+
+
+def count_faults(kinds: Sequence[str]) -> dict[str, int]:
+    """A result's counters for the faults that began: their total, and the number of each kind."""
+    return {"faults": len(kinds)} | {f"fault {kind}": kinds.count(kind) for kind in sorted(kinds)}

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from raftq.ids import Micros
-from raftq.sim.environment.network import Latency
+from raftq.sim.environment.network import Fabric
 
 
 class FaultTarget(Protocol):
@@ -18,6 +18,9 @@ class FaultTarget(Protocol):
     @property
     def clients(self) -> Sequence[str]:
         """The client hosts. The nemesis cuts them off, but never kills them."""
+
+    @property
+    def fabric(self) -> Fabric: ...
 
     def leader(self) -> str | None:
         """The leader of some group, if there is one."""
@@ -34,12 +37,6 @@ class FaultTarget(Protocol):
 
     def resume(self, node: str) -> None: ...
 
-    def block(self, source: str, target: str) -> None: ...
-
-    def unblock(self, source: str, target: str) -> None: ...
-
-    def reset_connections(self, one: str, other: str) -> None: ...
-
     def stall_syncs(self, node: str, duration: Micros) -> None:
         """Delay the next sync of the node's disk by `duration`."""
 
@@ -55,9 +52,6 @@ class FaultTarget(Protocol):
     def fill_disk(self, node: str) -> None: ...
 
     def empty_disk(self, node: str) -> None: ...
-
-    def slow_network(self, latency: Latency | None) -> None:
-        """Set the latency of the whole network; None restores the default."""
 
     def replace_disk(self, node: str) -> None:
         """Restart the node with an empty disk, and request its replacement under the same name."""

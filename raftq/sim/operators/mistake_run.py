@@ -1,6 +1,5 @@
 """One run of operator mistakes, on a cluster of 1 to 5 nodes."""
 
-import collections
 from collections.abc import Sequence
 from typing import Final
 
@@ -9,7 +8,7 @@ from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import draw_tuning
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop
-from raftq.sim.faults.plan import ALL_KINDS
+from raftq.sim.faults.plan import ALL_KINDS, count_faults
 from raftq.sim.operators.mistakes import MISTAKES, Mistakes
 from raftq.sim.operators.site import Site
 from raftq.sim.operators.site_load import SiteLoad
@@ -37,7 +36,7 @@ class MistakeRun:
         self._load = SiteLoad(self._site)
         self._mistakes = Mistakes(self._site, self._load, choose)
         self._plan = choose.choices([each for each in MISTAKES if each in kinds], k=count)
-        self._begun: collections.Counter[str] = collections.Counter()
+        self._begun: list[str] = []
 
     def execute(self) -> None:
         """Raises: ViolationError, SimulationError."""
@@ -61,8 +60,8 @@ class MistakeRun:
         for kind in self._plan:
             await self._mistakes.settle()
             await load.progress()
-            site.record(f"mistake: {kind}")
-            self._begun[kind] += 1
+            site.loop.record(f"mistake: {kind}")
+            self._begun.append(kind)
             await getattr(self._mistakes, kind)()
         await self._mistakes.settle()
         await load.progress()
@@ -75,12 +74,5 @@ class MistakeRun:
                     raise ViolationError(f"group {group.group} on {host} cannot vote in the end")
 
     def counters(self) -> dict[str, int]:
-        loop, acknowledged = self._site.loop, len(self._load.acknowledged)
-        return {
-            "operations": acknowledged,
-            "acknowledged": acknowledged,
-            "faults": self._begun.total(),
-            "callbacks": loop.callbacks,
-            "milliseconds": loop.now // 1_000,
-            **{f"fault {kind}": count for kind, count in sorted(self._begun.items())},
-        }
+        sends = len(self._load.acknowledged)
+        return {"operations": sends, "acknowledged": sends, **count_faults(self._begun)}

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, UnsupportedVersion
-from raftq.ids import METADATA_GROUP, Micros
+from raftq.ids import METADATA_GROUP
 from raftq.queue.machine import QueueMachine
 from raftq.server import Node
 from raftq.sim.deployment.cluster import SimCluster
@@ -97,8 +97,7 @@ class PartitionShuffler:
             if is_drawn and self._crash(name):
                 self.counters["crashes in moves"] += 1
         if self._is_busy:
-            loop = self._cluster.loop
-            loop.call_at_micros(Micros(loop.now + POLL_MICROS), self._poll_steps)
+            self._cluster.loop.call_after(POLL_MICROS, self._poll_steps)
 
 
 def _stages(server: Node) -> object:

@@ -49,8 +49,6 @@ class RecoveryReport(NamedTuple):
 
     is_whole: bool
     """Whether group 0 was recovered. The cluster then has a new id, and needs new clients."""
-    recovered: dict[GroupId, str]
-    """The node on which the operator recovered each group."""
     abandoned: list[ops.AbandonedGroup]
     """The `groups` of `ClusterAdmin.abandon`."""
 
@@ -75,26 +73,26 @@ async def recover_cluster(
     _start(cluster, survivors)
     await asyncio.sleep(SETTLE_SECONDS)
     is_whole = METADATA_GROUP not in _led(cluster, survivors)
-    recovered = await _recover_whole(cluster, survivors, lost) if is_whole else {}
-    first = recovered.get(METADATA_GROUP)
+    sources = await _recover_whole(cluster, survivors, lost) if is_whole else {}
+    first = sources.get(METADATA_GROUP)
     replaced = [name for name in (*survivors, *lost) if name != first] if is_whole else lost
     call = partial(_call, cluster, operator)
     if not is_whole and not replace_first:
-        recovered = await _recover_groups(cluster, survivors)
+        await _recover_groups(cluster, survivors)
     _start(cluster, (*survivors, *lost))
     for name in replaced:
         while not _is_member(cluster, name, peer=first or survivors[0]):
-            await call(partial(_replace, name))
+            await call(partial(AsyncClient.replace_node, name=name))
             await asyncio.sleep(POLL_SECONDS)
     await asyncio.sleep(SETTLE_SECONDS)
     if is_whole or replace_first:
-        recovered |= await _recover_groups(cluster, survivors)
+        await _recover_groups(cluster, survivors)
     abandoned: list[ops.AbandonedGroup] = []
     while not _is_settled(cluster, (*survivors, *lost)):
         result = await call(lambda client: client.cluster.abandon(all_lost=True))
         abandoned += result["groups"] if result else []
         await asyncio.sleep(10 * POLL_SECONDS)
-    return RecoveryReport(is_whole, recovered, abandoned)
+    return RecoveryReport(is_whole, abandoned)
 
 
 async def offline(machine: Hardware, work: Callable[[Environment], _Result]) -> _Result:
@@ -140,28 +138,20 @@ async def _recover_whole(
     return sources
 
 
-async def _recover_groups(
-    cluster: RecoverableCluster, survivors: Sequence[str]
-) -> dict[GroupId, str]:
+async def _recover_groups(cluster: RecoverableCluster, survivors: Sequence[str]) -> None:
     """Recover each group without a leader on its first survivor; the cluster finds a better one."""
-    recovered: dict[GroupId, str] = {}
     stopped = {group for name in survivors for group in _held(cluster, name)}
     stopped -= {METADATA_GROUP, *_led(cluster, list(cluster.servers))}
     for name in survivors:
-        if groups := sorted(stopped.intersection(_held(cluster, name)).difference(recovered)):
+        if groups := sorted(stopped.intersection(_held(cluster, name))):
             cluster.kill(name)
             machine = cluster.machine(name)
             usable = (await offline(machine, report)).positions
             if groups := [group for group in groups if group in usable]:
                 await offline(machine, partial(recover_groups, groups=groups, rejoins=False))
-            recovered |= dict.fromkeys(groups, name)
+            stopped.difference_update(groups)
             cluster.restart(name)
             await asyncio.sleep(SETTLE_SECONDS)
-    return recovered
-
-
-async def _replace(name: str, client: AsyncClient) -> list[int]:
-    return await client.replace_node(name)
 
 
 async def _call(

@@ -8,7 +8,7 @@ from functools import partial
 
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, MoveFailed, RaftqError, UnsupportedVersion
-from raftq.ids import METADATA_GROUP, Micros
+from raftq.ids import METADATA_GROUP
 from raftq.server import Node
 from raftq.server.routing.leaders import voter_nodes
 from raftq.sim.checks.replication import ViolationError
@@ -84,7 +84,7 @@ class Scaler:
         name = self._choose.choice(
             [n for n in self._staying() if not cluster.operator.is_pending(n)]
         )
-        cluster.loop.trace.event(cluster.loop.now, name, kind)
+        cluster.loop.record(kind, name)
         if kind == "remove":
             cluster.removing.add(name)
         act = client.cluster.remove if kind == "remove" else client.cluster.drain
@@ -109,8 +109,7 @@ class Scaler:
                 self._crashes_left -= 1
                 self.counters[f"crashes at {steps[0]}"] += 1
         if self._is_busy:
-            loop = self._cluster.loop
-            loop.call_at_micros(Micros(loop.now + POLL_MICROS), self._poll_steps)
+            self._cluster.loop.call_after(POLL_MICROS, self._poll_steps)
 
     def check(self) -> None:
         """Raises: ViolationError unless each group has the right number of voters, all members."""

@@ -73,9 +73,6 @@ class Site:
     def url_of(self, hosts: Sequence[str]) -> str:
         return "raftq://" + ",".join(f"{host}:{CLIENT_PORT}" for host in hosts or self.nodes)
 
-    def record(self, text: str, host: str = "") -> None:
-        self.loop.trace.event(self.loop.now, host, text)
-
     def bootstrap(
         self, hosts: Sequence[str], joiners: Sequence[str] = (), *, groups: int = 0
     ) -> None:
@@ -133,7 +130,7 @@ class Site:
 
     def start(self, *hosts: str) -> None:
         for host in hosts:
-            self.record("start", host)
+            self.loop.record("start", host)
             self.exits.pop(host, None)
             process, environment = self.machine(host).start()
             process.spawn(self._run(host, environment))
@@ -170,7 +167,7 @@ class Site:
 
         def end() -> None:
             if self.machine(host).process is process:
-                self.record(f"exits: {error}", host)
+                self.loop.record(f"exits: {error}", host)
                 server = self.servers.get(host)
                 self.kill(host)
                 self.exits[host] = str(error)
@@ -183,11 +180,11 @@ class Site:
         for host in hosts:
             self.servers.pop(host, None)
             if self.machine(host).is_up:
-                self.record("kill", host)
+                self.loop.record("kill", host)
                 self.machine(host).kill()
 
     def power_loss(self, host: str) -> None:
-        self.record("power loss", host)
+        self.loop.record("power loss", host)
         self.servers.pop(host, None)
         self.machine(host).power_loss()
 
@@ -206,13 +203,13 @@ class Site:
 
     def copy(self, host: str) -> Files:
         """A file system snapshot; the node may be running."""
-        self.record("is copied", host)
+        self.loop.record("is copied", host)
         disk = self.machine(host).disk
         return {path: disk.contents(path) for path in disk.paths()}
 
     def restore(self, host: str, files: Files) -> None:
         """Replace the contents of a stopped node's disk. An empty `files` wipes it."""
-        self.record("gets a copy" if files else "is wiped", host)
+        self.loop.record("gets a copy" if files else "is wiped", host)
         disk = self.machine(host).disk
         disk.lose_all()
         for path, data in files.items():

@@ -7,21 +7,19 @@ A test sets exact conditions, and reads the calls' durations and the elections f
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
-from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.entropy import generator
-from raftq.sim.environment.loop import SimulationError
-from raftq.sim.environment.trace import Trace
 from raftq.sim.final import compare, has_converged
 from raftq.sim.progress.calls import CallHistory, EndedCall
 from raftq.sim.progress.conditions import Conditions, draw_conditions
 from raftq.sim.progress.exercises import EXERCISES, Exercise
 from raftq.sim.progress.phases import Phases, until
 from raftq.sim.progress.testbed import SimTestbed
-from raftq.sim.run import Result, describe, simulation
+from raftq.sim.run import Result, simulation, violations_of
 
 CONVERGE_SECONDS_MAX: Final = 30
 
@@ -52,17 +50,11 @@ def run_progress(
 ) -> ProgressResult:
     """Run one seed, which draws the conditions unless they are given."""
     conditions = conditions or draw_conditions(seed)
-    trace = Trace(keeps_events=table)
-    violations: list[str] = []
-    with simulation(seed, trace) as loop:
+    with simulation(seed, table=table) as loop:
         testbed, calls = SimTestbed(loop, seed, conditions), CallHistory(conditions, loop.time)
         phases = Phases(testbed, calls, generator(seed, "progress"), exercises)
-        try:
-            loop.run_until_complete(_run(phases, testbed.cluster, calls))
-        except (SimulationError, ViolationError) as error:
-            found = testbed.cluster.monitor.violations or [describe(error)]
-            violations = [f'{text}; conditions "{conditions}"' for text in found]
-        trace.event(loop.now, "", "; ".join(violations) or "clean")
+        work = partial(loop.run_until_complete, _run(phases, testbed.cluster, calls))
+        violations = violations_of(loop, work, testbed.cluster.monitor.violations, conditions)
         ended, (elections, transfers) = tuple(calls.ended), phases.worst
         counters = {
             "operations": len(ended),
@@ -71,15 +63,10 @@ def run_progress(
             "faults": int(conditions.ending != "none"),
             "elections": elections,
             "transfers": transfers,
-            "callbacks": loop.callbacks,
-            "milliseconds": loop.now // 1_000,
         }
-    return ProgressResult(
-        *(seed, conditions.nodes, trace.digest(), tuple(violations), counters, trace.events),
-        conditions=conditions,
-        calls=ended,
-        elections=elections,
-        transfers=transfers,
+        result = ProgressResult.of(loop, seed, conditions.nodes, violations, counters)
+    return replace(
+        result, conditions=conditions, calls=ended, elections=elections, transfers=transfers
     )
 
 
@@ -89,6 +76,6 @@ async def _run(phases: Phases, cluster: SimCluster, calls: CallHistory) -> None:
 
     await phases.run(calls.conditions.fast())
     for host in cluster.clients:
-        cluster.kill_client(host)
+        cluster.machine(host).kill()
     await until("equal replicas", CONVERGE_SECONDS_MAX, are_equal)
     compare(cluster, calls.ledger, calls.queues)

@@ -3,7 +3,7 @@
 import asyncio
 import collections
 import itertools
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable
 from typing import Any
 
 from raftq.client.client import AsyncClient
@@ -12,6 +12,7 @@ from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import MICROS, SimLoop
+from raftq.sim.environment.network import Fabric
 from raftq.sim.environment.throttle import CpuThrottle
 from raftq.sim.progress.conditions import Conditions, bytes_per_second
 from raftq.sim.progress.phases import FAILURE_SECONDS, Outcome, Terms
@@ -29,7 +30,7 @@ class SimTestbed:
         self._conditions = conditions
         self._choose = generator(seed, "slowness")
         self._throttles = {node: CpuThrottle(loop, cluster.machine(node)) for node in cluster.nodes}
-        self._hosts = {host: cluster.start_client(host) for host in cluster.clients}
+        self._hosts = {host: cluster.machine(host).start() for host in cluster.clients}
 
     def start(self) -> None:
         self.cluster.start()
@@ -57,7 +58,7 @@ class SimTestbed:
 
     def fail(self, node: str, failure: str) -> None:
         cluster, micros = self.cluster, Micros(FAILURE_SECONDS * MICROS)
-        cluster.loop.trace.event(cluster.loop.now, node, failure)
+        cluster.loop.record(failure, node)
         if failure == "kill":
             cluster.kill(node)
         elif failure == "freeze":
@@ -76,7 +77,7 @@ class SimTestbed:
 
     def slow_down(self) -> None:
         cluster, nodes, conditions = self.cluster, self.cluster.nodes, self._conditions
-        cluster.loop.trace.event(cluster.loop.now, "", f"slow: {conditions}")
+        cluster.loop.record(f"slow: {conditions}")
         self._set_lines(conditions)
         if conditions.sync:
             for node in nodes[: conditions.slow_disks or None]:
@@ -93,7 +94,7 @@ class SimTestbed:
 
     def speed_up(self) -> None:
         cluster = self.cluster
-        cluster.loop.trace.event(cluster.loop.now, "", "fast again")
+        cluster.loop.record("fast again")
         self._set_lines(Conditions())
         for node, throttle in self._throttles.items():
             cluster.machine(node).disk.slow_down(Micros(0), throttle.block)
@@ -101,20 +102,26 @@ class SimTestbed:
 
     def _set_lines(self, conditions: Conditions) -> None:
         """Each pair of nodes has a link of its own. A client has one for all nodes."""
-        nodes, lines = self.cluster.nodes, self.cluster.fabric.lines
-
-        def line(mbit: float, round_trip: float) -> Line:
-            return Line(
-                delay_micros=round(round_trip * MICROS / 2),
-                bytes_per_second=bytes_per_second(mbit),
-                buffer_bytes=conditions.buffer_bytes(mbit, round_trip),
-            )
-
+        nodes, fabric = self.cluster.nodes, self.cluster.fabric
         for source, target in itertools.permutations(nodes, 2):
-            lines[source, target] = line(conditions.mbit, conditions.round_trip)
+            fabric.lines[source, target] = _line(conditions, conditions.mbit, conditions.round_trip)
         for client in self.cluster.clients:
-            up, down = (
-                line(conditions.client_mbit, conditions.client_round_trip) for _ in range(2)
-            )
-            for node in nodes:
-                lines[client, node], lines[node, client] = up, down
+            set_client_link(fabric, conditions, client, nodes)
+
+
+def set_client_link(
+    fabric: Fabric, conditions: Conditions, host: str, nodes: Iterable[str]
+) -> None:
+    """Give a client host one line in each direction, which it uses for all these nodes."""
+    mbit, round_trip = conditions.client_mbit, conditions.client_round_trip
+    up, down = _line(conditions, mbit, round_trip), _line(conditions, mbit, round_trip)
+    for node in nodes:
+        fabric.lines[host, node], fabric.lines[node, host] = up, down
+
+
+def _line(conditions: Conditions, mbit: float, round_trip: float) -> Line:
+    return Line(
+        delay_micros=round(round_trip * MICROS / 2),
+        bytes_per_second=bytes_per_second(mbit),
+        buffer_bytes=conditions.buffer_bytes(mbit, round_trip),
+    )

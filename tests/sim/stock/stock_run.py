@@ -168,18 +168,6 @@ class Cluster:
     def resume(self, node):
         self._machines[node].resume()
 
-    def block(self, source, target):
-        self.fabric.block(source, target)
-
-    def unblock(self, source, target):
-        self.fabric.unblock(source, target)
-
-    def reset_connections(self, one, other):
-        self.fabric.reset_connections(one, other)
-
-    def slow_network(self, latency):
-        self.fabric.set_latency(latency or self.mode.latency)
-
     # --- The end -------------------------------------------------------------------------------
 
     def in_step(self):
