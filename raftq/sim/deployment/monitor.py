@@ -73,7 +73,11 @@ class Monitor:
 
     def restored(self, group: Group) -> None:
         node = _replica_name(group)
-        self._replicas.setdefault(group.group, {})[group.replica] = group
+        replicas = self._replicas.setdefault(group.group, {})
+        if (before := replicas.get(group.replica, group)) is not group:
+            # A sync releases acknowledgements without a Ready, so the last one may be unreported.
+            self.durability.synced(_replica_name(before), group.group, before.persisted)
+        replicas[group.replica] = group
         self.log_time.started(group.nodes[group.replica])
         self.agreement.restored(node, group.group, group.applied_index)
         is_intact = group.log.condition is Condition.OK

@@ -1,0 +1,30 @@
+"""What the monitor tells the checkers about a replica that restarts."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftq.sim.deployment.monitor import Monitor
+from raftq.sim.environment.loop import SimLoop
+from raftq.storage.group_log import Condition
+
+NAME = "n1 as replica 7"
+
+
+def replica(last_index):
+    log = SimpleNamespace(condition=Condition.OK, last_index=last_index)
+    return SimpleNamespace(
+        group=1, replica=7, nodes={7: "n1"}, applied_index=0, persisted=0, log=log
+    )
+
+
+@pytest.mark.parametrize(("persisted", "promised"), [(2, 0), (3, 5)])
+def test_an_acknowledgement_outlives_a_crash_once_its_write_is_synced(persisted, promised):
+    """The sync sends it, and no Ready follows before the crash. The leader still counts it."""
+    with SimLoop() as loop:
+        monitor = Monitor(loop)
+        monitor.restored(crashed := replica(last_index=4))
+        monitor.durability.acknowledged(NAME, 1, 5, after=3)
+        crashed.persisted = persisted
+        monitor.restored(replica(last_index=5))
+        assert monitor.durability.promised(NAME, 1, synced=0) == promised
