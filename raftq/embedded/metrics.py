@@ -217,16 +217,13 @@ class NodeCollector(Collector):
         )
 
     def _groups(self) -> Iterator[Metric]:
-        gauges = {
-            name: GaugeMetricFamily(name, text, labels=["group"])
-            for name, text in _GROUP_GAUGES.items()
-        }
-        counters = {
-            name: CounterMetricFamily(name, text, labels=["group"])
-            for name, text in _GROUP_COUNTERS.items()
+        kinds = ((GaugeMetricFamily, _GROUP_GAUGES), (CounterMetricFamily, _GROUP_COUNTERS))
+        families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
+            name: kind(name, text, labels=["group"])
+            for kind, texts in kinds
+            for name, text in texts.items()
         }
         for group in self._node.host.groups.values():
-            label = [str(group.group)]
             values: dict[str, float] = {
                 "raftq_group_term": group.raft.term,
                 "raftq_group_commit_index": group.raft.commit_index,
@@ -242,23 +239,16 @@ class NodeCollector(Collector):
                 ),
                 "raftq_group_is_quarantined": group.quarantined is not None,
                 "raftq_group_under_replicated": is_under_replicated(self._node.context, group),
+                "raftq_group_syncs": group.log.syncs,
+                "raftq_group_repaired_entries": group.log.patches.repaired_entries,
+                "raftq_group_scrubbed_bytes": group.repair.scrubber.scrubbed_bytes,
+                "raftq_group_written_bytes": group.log.bytes_written,
+                "raftq_group_failed_snapshots": group.snapshotter.failures,
+                "raftq_group_log_time_alarms": group.log_time_alarm.count,
             }
             for name, value in values.items():
-                gauges[name].add_metric(label, value)
-            counters["raftq_group_repaired_entries"].add_metric(
-                label, group.log.patches.repaired_entries
-            )
-            counters["raftq_group_scrubbed_bytes"].add_metric(
-                label, group.repair.scrubber.scrubbed_bytes
-            )
-            counters["raftq_group_syncs"].add_metric(label, group.log.syncs)
-            alarms = group.log_time_alarm.count
-            counters["raftq_group_log_time_alarms"].add_metric(label, alarms)
-            failed = group.snapshotter.failures
-            counters["raftq_group_failed_snapshots"].add_metric(label, failed)
-            counters["raftq_group_written_bytes"].add_metric(label, group.log.bytes_written)
-        yield from gauges.values()
-        yield from counters.values()
+                families[name].add_metric([str(group.group)], value)
+        yield from families.values()
 
 
 def _histogram(name: str, text: str, histogram: Histogram) -> Metric:

@@ -7,7 +7,6 @@ nothing.
 import asyncio
 from collections.abc import Collection
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from raftq.embedded.outside import environment_of
@@ -54,12 +53,7 @@ class QuorumRecovery:
             raise
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._disk.unlock()
 
     def pending(self) -> Decision | None:
