@@ -5,6 +5,7 @@ from functools import partial
 from raftq import batch
 from raftq.errors import CrossGroupTransaction, InvalidArgument
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.queue.config import QueueConfig
@@ -32,7 +33,7 @@ class Controls:
             if self.cluster.group_of[header.queue, header.partition] != wanted.group:
                 raise CrossGroupTransaction("as a real node would say")
             rest.append((batch.encode_stamp(header.queue, header.partition, 0, header.count), data))
-        command = encode_commit(*by, items, [stamp for stamp, _ in rest])
+        command = encode_commit(by, items, [stamp for stamp, _ in rest])
         reply = self.apply(self.group(wanted.group), command, rest=rest)
         batches = tuple(map(transactions.Placed._make, reply.published))
         committed = transactions.Committed(1, reply.index, bytes(16), batches)
@@ -202,7 +203,7 @@ class Controls:
         queue = self.cluster.queue(wanted["name"])
         only = wanted.get("partition")
         return [
-            self.apply(self.group(group), make(0, 0, 0, 0, queue=queue.id, partition=partition))
+            self.apply(self.group(group), make(SESSIONLESS, queue=queue.id, partition=partition))
             for partition, group in enumerate(queue.groups)
             if only in (None, partition)
         ]

@@ -248,12 +248,12 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
         by = (settle.session, settle.attachment, settle.number, settle.wanted)
         items = [(settle.queue, p, settle.subscription, d, a, b) for p, d, a, b in settle.items]
         if settle.action == requests.ACK:
-            header = commands.encode_ack(*by, items)
+            header = commands.encode_ack(by, items)
         elif settle.action == requests.START:
-            header = commands.encode_start(*by, items)
+            header = commands.encode_start(by, items)
         elif settle.action == requests.NACK:
             header = commands.encode_nack(
-                *by,
+                by,
                 items,
                 delay_us=settle.time_us,
                 reason=settle.reason,
@@ -261,7 +261,7 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
                 reject=settle.reject,
             )
         else:
-            header = commands.encode_extend(*by, items, visibility_us=settle.time_us)
+            header = commands.encode_extend(by, items, visibility_us=settle.time_us)
         self.cluster.settles.append(settle)
         reply = self.apply(self.group(settle.group), header)
         stale = tuple(requests.Item(*item) for _, *item in reply.stale)

@@ -5,6 +5,7 @@ from fake_server import run
 
 from raftq.client.options import MessageOptions, check_names
 from raftq.errors import InvalidArgument, InvalidQueueName
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.core import encode_subscribe
 
 
@@ -87,7 +88,7 @@ def test_a_misspelt_subscription_is_no_queue_without_work():
     async def scenario(cluster):
         queue = cluster.create_queue("orders", partitions=2)
         subscribe = encode_subscribe(
-            0, 0, 0, 0, queue=queue.id, partition=1, subscription="billing", start="earliest"
+            SESSIONLESS, queue=queue.id, partition=1, subscription="billing", start="earliest"
         )
         cluster.groups[2].apply(subscribe)
         async with cluster.client() as client:

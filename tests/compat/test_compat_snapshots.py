@@ -42,10 +42,10 @@ def failed_backlog(level, **options):
         items = [
             (1, 0, "default", delivery.delivery, at, at + 1) for at in range(base, base + BATCH)
         ]
-        apply(commands.encode_ack(session, 0, len(log), len(log), items[::3]))
+        apply(commands.encode_ack((session, 0, len(log), len(log)), items[::3]))
         for third, how in (1, {"delay_us": HOUR}), (2, {"reject": True}):
             by = (session, 0, len(log), len(log))
-            assert not apply(commands.encode_nack(*by, items[third::3], reason="down", **how)).stale
+            assert not apply(commands.encode_nack(by, items[third::3], reason="down", **how)).stale
     return log
 
 

@@ -11,6 +11,7 @@ from queue_world import QUEUE, SECOND, Client, World, offsets
 
 from raftq.batch import dedup_hash
 from raftq.errors import QueueFull, RaftqError
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_cancel
 
 LIMIT, VISIBILITY, DEDUP = 3, 10 * SECOND, 30 * SECOND
@@ -259,7 +260,7 @@ class Judge:
         message = self.messages[-1 - which % min(len(self.messages), 12)]
         waits = message.state == "delayed" and not message.tried
         reply = self.world.apply(
-            encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=[message.offset])
+            encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[message.offset])
         )
         # Who asks again is told the same.
         assert reply.count == (waits or message.offset in self.cancelled)

@@ -6,6 +6,7 @@ from queue_random import RandomRun
 from queue_world import QUEUE, SECOND, Client, World
 
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.offsets import encode_cancel
 
@@ -83,7 +84,7 @@ class KeyedRun(RandomRun):
     def cancel(self):
         start = self.random.randrange(self.world.partition().next_offset + 1)
         where = {"queue": QUEUE, "partition": 0, "offsets": range(start, start + 4)}
-        self.world.apply(encode_cancel(0, 0, 0, 0, **where))
+        self.world.apply(encode_cancel(SESSIONLESS, **where))
 
 
 def keyed_log(seed, level, steps, kind=World):

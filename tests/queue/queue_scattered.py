@@ -12,6 +12,7 @@ from xxhash import xxh3_64
 from raftq.batch import encode
 from raftq.machine import Meta
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 
@@ -39,7 +40,7 @@ class ScatteredRun:
         for partition in range(self.partitions):
             self.apply(commands.encode_configure(1, partition, 1, config))
             where = {"queue": 1, "partition": partition, "subscription": self.subscriptions[-1]}
-            self.apply(commands.encode_subscribe(0, 0, 0, 0, **where))
+            self.apply(commands.encode_subscribe(SESSIONLESS, **where))
         self.session = self.apply(commands.encode_open_session()).session
 
     def note(self, value):
@@ -98,9 +99,9 @@ class ScatteredRun:
             *where, start, stop = draw.choice(items)
             items = [(*where, start, stop + 2), *items]
         if draw.random() < 0.85:
-            header = commands.encode_ack(*self.by(), items)
+            header = commands.encode_ack(self.by(), items)
         else:
-            header = commands.encode_nack(*self.by(), items[:20], reject=draw.random() < 0.3)
+            header = commands.encode_nack(self.by(), items[:20], reject=draw.random() < 0.3)
         self.note(self.apply(header).stale)
 
     def tick(self):
@@ -109,7 +110,7 @@ class ScatteredRun:
 
     def operate(self):
         encoder = self.draw.choice([commands.encode_purge, commands.encode_redrive])
-        self.apply(encoder(0, 0, 0, 0, queue=1, partition=0, subscription="default"))
+        self.apply(encoder(SESSIONLESS, queue=1, partition=0, subscription="default"))
 
     def snapshot(self):
         data = b"".join(self.machine.snapshot())

@@ -148,7 +148,7 @@ class Site:
     def settle(self, encoder, client, number, delivery, ranges, **options):
         def header(session):
             return encoder(
-                *self._by(client, session, number), self._items(delivery, ranges), **options
+                self._by(client, session, number), self._items(delivery, ranges), **options
             )
 
         home = self._home(client, delivery.queue)
@@ -165,7 +165,7 @@ class Site:
         if not group.machine.knows_number(session, number):
             group, session = self.group, self._serving(client, delivery.queue, number)
         header = encode_commit(
-            *self._by(client, session, number), self._items(delivery, ranges), stamps
+            self._by(client, session, number), self._items(delivery, ranges), stamps
         )
         reply = group.send(header, b"", rest)
         return [each[2:] for each in reply.published] if isinstance(reply, Committed) else reply

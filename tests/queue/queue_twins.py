@@ -17,7 +17,7 @@ from raftq.errors import Busy, RaftqError
 from raftq.machine import Bound
 from raftq.queue import commands
 from raftq.queue.administration import operations, tick
-from raftq.queue.commands import leases, move, sweep
+from raftq.queue.commands import SESSIONLESS, leases, move, sweep
 from raftq.queue.commands.forward import Shipment, encode_forward
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
@@ -144,7 +144,7 @@ class Twins:
 
     def _operate(self, queue, encoder, **options):
         def request(site):
-            return site.send(encoder(0, 0, 0, 0, queue=site.queues[queue], partition=0, **options))
+            return site.send(encoder(SESSIONLESS, queue=site.queues[queue], partition=0, **options))
 
         return self.both(request)
 

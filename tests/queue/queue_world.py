@@ -11,6 +11,7 @@ from raftq.batch import encode, encode_stamp
 from raftq.errors import RaftqError
 from raftq.machine import Admitted, Bound, Meta
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.config import QueueConfig
 from raftq.queue.effects import Available
@@ -73,7 +74,7 @@ class Client:
 
     def settle(self, encoder, delivery, ranges, by, options):
         items = items_of(delivery if ranges is None else (delivery, *ranges))
-        return self.world.apply(encoder(*by, items, **options))
+        return self.world.apply(encoder(by, items, **options))
 
     def ack(self, delivery, *ranges, number=None, wanted=None):
         by = self.by(number=number, wanted=wanted)
@@ -156,7 +157,7 @@ class World:
         index = self.index + 1 if index is None else index
         stamps = [encode_stamp(QUEUE, 0, 0, 1)] * len(publishes)
         rest = [(b"\x01", body) for body in publishes]
-        return self.admission.admit(encode_commit(*by, items, stamps), b"", index, self.now, rest)
+        return self.admission.admit(encode_commit(by, items, stamps), b"", index, self.now, rest)
 
     def commit(self, by, items, publishes=()):
         """The reply of a transaction, or why nothing of it entered the log."""
@@ -171,7 +172,7 @@ class World:
     def operate(self, encoder, *, queue=QUEUE, partition=0, subscription=DEFAULT, **options):
         """A command without a session on one subscription."""
         where = {"queue": queue, "partition": partition, "subscription": subscription}
-        return self.apply(encoder(0, 0, 0, 0, **where, **options))
+        return self.apply(encoder(SESSIONLESS, **where, **options))
 
     def subscribe(self, subscription, start="earliest"):
         return self.operate(commands.encode_subscribe, subscription=subscription, start=start)

@@ -91,14 +91,14 @@ HEADERS = {
         4, commands.core.encode_add_partition(7, 3, 2, LIMITED, {"a": 0})
     ),
     "drop": commands.encode_drop(7, 3, force=True),
-    "subscribe_earliest": commands.encode_subscribe(*BY, **WHERE),
-    "subscribe_latest": commands.encode_subscribe(*BY, **WHERE, start="latest"),
-    "subscribe_offset": commands.encode_subscribe(*BY, **WHERE, start=2**40),
-    "subscribe_expires": commands.encode_subscribe(*BY, **WHERE, expires_us=2**40),
-    "cancel": encode_cancel(*BY, queue=7, partition=3, offsets=[5, 2**40, 6]),
-    "set_cursor": encode_set_cursor(*BY, queue=7, partition=3, cursor="audit", offset=2**40),
-    "drop_cursor": encode_set_cursor(*BY, queue=7, partition=3, cursor="audit", offset=None),
-    "unsubscribe": commands.encode_unsubscribe(*BY, **WHERE),
+    "subscribe_earliest": commands.encode_subscribe(BY, **WHERE),
+    "subscribe_latest": commands.encode_subscribe(BY, **WHERE, start="latest"),
+    "subscribe_offset": commands.encode_subscribe(BY, **WHERE, start=2**40),
+    "subscribe_expires": commands.encode_subscribe(BY, **WHERE, expires_us=2**40),
+    "cancel": encode_cancel(BY, queue=7, partition=3, offsets=[5, 2**40, 6]),
+    "set_cursor": encode_set_cursor(BY, queue=7, partition=3, cursor="audit", offset=2**40),
+    "drop_cursor": encode_set_cursor(BY, queue=7, partition=3, cursor="audit", offset=None),
+    "unsubscribe": commands.encode_unsubscribe(BY, **WHERE),
     "open_session": commands.encode_open_session(),
     "attach": commands.encode_attach(2**40, 3, 2**33),
     "release": commands.encode_release(2**40, 3, goodbye=True),
@@ -107,15 +107,15 @@ HEADERS = {
         7, 3, 5, epoch=6, opener=11, min_sequence=2**40
     ),
     "deliver": commands.encode_deliver(TAKERS),
-    "ack": commands.encode_ack(*BY, ITEMS),
-    "nack": commands.encode_nack(*BY, ITEMS, delay_us=5_000_000, reason="näh", count=False),
-    "nack_reject": commands.encode_nack(*BY, ITEMS[:1], reject=True),
-    "extend": commands.encode_extend(*BY, ITEMS, visibility_us=60_000_000),
-    "purge": commands.encode_purge(*BY, **WHERE),
-    "purge_dead": commands.encode_purge(*BY, **WHERE, dead=True),
-    "redrive": commands.encode_redrive(*BY, **WHERE),
+    "ack": commands.encode_ack(BY, ITEMS),
+    "nack": commands.encode_nack(BY, ITEMS, delay_us=5_000_000, reason="näh", count=False),
+    "nack_reject": commands.encode_nack(BY, ITEMS[:1], reject=True),
+    "extend": commands.encode_extend(BY, ITEMS, visibility_us=60_000_000),
+    "purge": commands.encode_purge(BY, **WHERE),
+    "purge_dead": commands.encode_purge(BY, **WHERE, dead=True),
+    "redrive": commands.encode_redrive(BY, **WHERE),
     "redrive_filtered": commands.encode_redrive(
-        *BY, **WHERE, reason="delivery_limit", ranges=[(5, 6), (1, 3)], limit=10, dry_run=True
+        BY, **WHERE, reason="delivery_limit", ranges=[(5, 6), (1, 3)], limit=10, dry_run=True
     ),
     "release_history": encode_release_history(RELEASE),
     "lease": leases.encode_take(LEASE),
@@ -129,9 +129,9 @@ HEADERS = {
     "open_as": encode_open_as(Tenant(5, 2**40, (3, 4)), commands.encode_open_session()),
     "claim": encode_claim(5, 9, 7, 1),
     "activate_level": encode_activate_level(2),
-    "start": commands.encode_start(*BY, ITEMS),
+    "start": commands.encode_start(BY, ITEMS),
     "expire": encode_expire(BOUNDS),
-    "commit": encode_commit(*BY, ITEMS, [encode_stamp(*stamp) for stamp in STAMPS]),
+    "commit": encode_commit(BY, ITEMS, [encode_stamp(*stamp) for stamp in STAMPS]),
     "forward": encode_forward(7, 3, "billing", SHIPMENT, [(5, 7), (2**40, 2**41)]),
 }
 MEANINGS = {
@@ -280,7 +280,7 @@ WORLDS = [busy_world()]
 )
 def test_ranges_that_mean_nothing_are_refused(items):
     with pytest.raises((InvalidArgument, ProtocolError)):
-        decode(commands.encode_ack(*BY, items))
+        decode(commands.encode_ack(BY, items))
 
 
 def test_a_count_larger_than_the_header_is_refused_before_it_is_read():
@@ -316,19 +316,19 @@ def test_a_release_that_claims_more_than_it_holds_is_refused(at):
 
 def test_wanting_more_than_was_asked_is_refused():
     with pytest.raises(InvalidArgument):
-        decode(commands.encode_ack(1, 0, 5, 6, ITEMS))
+        decode(commands.encode_ack((1, 0, 5, 6), ITEMS))
 
 
 @pytest.mark.parametrize("delay", [-1, 2**62])
 def test_a_delay_is_in_its_range(delay):
     with pytest.raises(InvalidArgument):
-        decode(commands.encode_nack(*BY, ITEMS, delay_us=delay))
+        decode(commands.encode_nack(BY, ITEMS, delay_us=delay))
 
 
 @pytest.mark.parametrize("visibility", [0, -1, VISIBILITY_MICROS_MAX + 1, 2**62])
 def test_a_visibility_is_in_its_range(visibility):
     with pytest.raises(InvalidArgument):
-        decode(commands.encode_extend(*BY, ITEMS, visibility_us=visibility))
+        decode(commands.encode_extend(BY, ITEMS, visibility_us=visibility))
 
 
 def test_what_a_receive_exaggerates_is_cut_to_its_bound():
@@ -345,17 +345,17 @@ def test_what_a_receive_exaggerates_is_cut_to_its_bound():
 
 def test_numbers_that_do_not_fit_are_refused_when_encoding():
     with pytest.raises(InvalidArgument):
-        commands.encode_ack(-1, 0, 1, 1, ITEMS)
+        commands.encode_ack((-1, 0, 1, 1), ITEMS)
     with pytest.raises(InvalidArgument):
-        commands.encode_subscribe(*BY, **WHERE, start="sometime")
+        commands.encode_subscribe(BY, **WHERE, start="sometime")
     with pytest.raises(InvalidArgument):
-        commands.encode_unsubscribe(*BY, **WHERE | {"subscription": "x" * 256})
+        commands.encode_unsubscribe(BY, **WHERE | {"subscription": "x" * 256})
 
 
 def test_a_long_reason_is_cut_and_still_read():
-    command = decode(commands.encode_nack(*BY, ITEMS, reason="ä" * 2_000))
+    command = decode(commands.encode_nack(BY, ITEMS, reason="ä" * 2_000))
     assert command.reason == "ä" * 512
-    command = decode(commands.encode_nack(*BY, ITEMS, reason="x" + "ä" * 2_000))
+    command = decode(commands.encode_nack(BY, ITEMS, reason="x" + "ä" * 2_000))
     assert command.reason == "x" + "ä" * 511 + "\N{REPLACEMENT CHARACTER}"
 
 

@@ -12,6 +12,7 @@ from raftq.errors import Busy, InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.machine import Meta
 from raftq.queue import commands
 from raftq.queue.administration import compat, operations
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.sweep import (
     CLOSE,
@@ -282,7 +283,7 @@ def test_a_sweep_ends_like_the_single_command(seed):
         action = (PURGE, REDRIVE, PURGE_DEAD)[request % 3]
         options = {} if action == REDRIVE else {"dead": action == PURGE_DEAD}
         encoder = commands.encode_redrive if action == REDRIVE else commands.encode_purge
-        header = encoder(0, 0, 0, 0, queue=QUEUE, **where, **options)
+        header = encoder(SESSIONLESS, queue=QUEUE, **where, **options)
         expected = replay(twin, Meta(1, 1, world.now, 0), header, b"").reply
         while not isinstance(reply := sweep(world, action, request=request, **where), Exception):
             if reply.is_done:

@@ -23,7 +23,7 @@ def hold(world, offset, name="mirror"):
 def consume(world):
     client = Client(world)
     items = items_of(client.take(100))
-    world.apply(commands.encode_ack(*client.by(), items))
+    world.apply(commands.encode_ack(client.by(), items))
 
 
 def page(world):

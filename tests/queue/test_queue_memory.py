@@ -12,6 +12,7 @@ from queue_world import NOON, QUEUE
 from raftq.batch import encode, encode_stamp
 from raftq.machine import Meta
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 
@@ -80,7 +81,7 @@ def test_all_messages_enter_and_leave_a_subscription_together_however_their_prio
 
     def subscribe(_):
         where = {"queue": QUEUE, "partition": 0, "subscription": next(names)}
-        bare.apply(commands.encode_subscribe(0, 0, 0, 0, **where))
+        bare.apply(commands.encode_subscribe(SESSIONLESS, **where))
 
     assert cost(subscribe, 1) < bare.offset
     line = bare.machine._state.partitions[QUEUE, 0].subscriptions["second"].ready_queue

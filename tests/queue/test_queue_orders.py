@@ -12,6 +12,7 @@ from queue_judge import Judge
 from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, offsets, replay
 
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_cancel
 from raftq.queue.effects import Available
 
@@ -110,7 +111,7 @@ def free_by_expiry(world, client, delivery):
 def free_by_cancelling(world, client, delivery):
     client.ack(delivery)
     assert not world.machine.has_ready(QUEUE, DEFAULT)
-    world.apply(encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=[1]))
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[1]))
 
 
 def free_by_forgetting(world, client, delivery):

@@ -17,6 +17,7 @@ from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World, offsets
 from raftq.batch import dedup_hash, encode
 from raftq.errors import InvalidArgument, QueueFull
 from raftq.queue import commands, config
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.forward import Shipment, encode_forward
 from raftq.queue.commands.offsets import encode_cancel
 from raftq.queue_options import OPTIONS
@@ -245,7 +246,7 @@ def test_what_is_cancelled_is_cancelled_for_all():
     world = World()
     world.subscribe("billing")
     world.publish(1, due=[later(world, 9)])
-    world.apply(encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=[0]))
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[0]))
     assert [world.stats(subscription=name).discarded for name in ("default", "billing")] == [1, 1]
 
 
@@ -255,7 +256,7 @@ def test_an_id_is_known_whatever_became_of_its_message():
     client = Client(world)
     ids = [dedup_hash(name) for name in (b"cancelled", b"settled", b"dead")]
     world.publish(3, dedup_hashes=ids, due=[later(world, 9), 0, 0])
-    world.apply(encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=[0]))
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[0]))
     delivery = client.take()
     client.ack(delivery, (1, 2))
     client.nack(delivery, (2, 3), reject=True)

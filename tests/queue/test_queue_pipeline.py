@@ -14,6 +14,7 @@ from raftq.batch import encode, encode_stamp
 from raftq.errors import RaftqError
 from raftq.machine import Admitted, Later, Meta
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.replies import Delivered
 
@@ -145,11 +146,11 @@ class Pipeline:
     def settle(self):
         items, by = self.some_held(), self.draw.choice(self.clients).by()
         if self.draw.random() < 0.5:
-            self.propose(commands.encode_ack(*by, items))
+            self.propose(commands.encode_ack(by, items))
         else:
             delay, reject = self.draw.choice([0, SECOND]), self.draw.random() < 0.2
             self.propose(
-                commands.encode_nack(*by, items, delay_us=0 if reject else delay, reject=reject)
+                commands.encode_nack(by, items, delay_us=0 if reject else delay, reject=reject)
             )
 
     def commit(self):
@@ -159,7 +160,7 @@ class Pipeline:
             for _ in range(draw.randrange(3))
         ]
         stamps = [encode_stamp(QUEUE, 0, 0, 1)] * len(batches)
-        header = encode_commit(*draw.choice(self.clients).by(), self.some_held(), stamps)
+        header = encode_commit(draw.choice(self.clients).by(), self.some_held(), stamps)
         self.propose(header, b"", [(b"\x01", batch) for batch in batches])
 
     def operate(self):
@@ -171,8 +172,8 @@ class Pipeline:
                     commands.encode_tick(),
                     commands.encode_tick(),
                     commands.encode_release(client.session, client.attachment, goodbye=False),
-                    commands.encode_redrive(0, 0, 0, 0, **where),
-                    commands.encode_purge(0, 0, 0, 0, **where),
+                    commands.encode_redrive(SESSIONLESS, **where),
+                    commands.encode_purge(SESSIONLESS, **where),
                 ]
             )
         )

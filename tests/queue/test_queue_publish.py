@@ -18,6 +18,7 @@ from raftq.errors import (
 from raftq.limits import PRODUCER_EXPIRES_MICROS, UNNAMED_PRODUCER_EXPIRES_MICROS
 from raftq.machine import Admitted, DuplicateOf, Later, Meta
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.config import QueueConfig
 from raftq.queue.effects import Available
 from raftq.queue.replies import ProducerOpened, Published
@@ -321,8 +322,8 @@ def test_a_tick_in_flight_that_forgets_the_producer_does_not_spoil_an_admitted_s
     [
         commands.encode_configure(QUEUE, 0, 2, QueueConfig.from_user({"max_messages": 1})),
         commands.encode_drop(QUEUE, 0, force=True),
-        commands.encode_redrive(0, 0, 0, 0, queue=QUEUE, partition=0),
-        commands.encode_subscribe(0, 0, 0, 0, queue=QUEUE, partition=0, subscription="billing"),
+        commands.encode_redrive(SESSIONLESS, queue=QUEUE, partition=0),
+        commands.encode_subscribe(SESSIONLESS, queue=QUEUE, partition=0, subscription="billing"),
         opening(5),
     ],
 )
@@ -365,8 +366,8 @@ def test_commands_that_only_make_room_stop_nothing():
     client = Client(world)
     world.publish(2)
     delivery = client.take()
-    ack = commands.encode_ack(*client.by(), [(QUEUE, 0, "default", delivery.delivery, 0, 2)])
-    purge = commands.encode_purge(*client.by(), queue=QUEUE, partition=0, subscription="default")
+    ack = commands.encode_ack(client.by(), [(QUEUE, 0, "default", delivery.delivery, 0, 2)])
+    purge = commands.encode_purge(client.by(), queue=QUEUE, partition=0, subscription="default")
     for header in (ack, purge, commands.encode_tick(), commands.encode_open_session()):
         assert world.admission.admit(header, b"", 50, NOON) == Admitted(header)
     assert isinstance(world.admit(batch(), index=50), Admitted)

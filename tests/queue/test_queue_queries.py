@@ -2,6 +2,7 @@
 
 from queue_world import NOON, QUEUE, SECOND, Client, World
 
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_set_cursor
 
 
@@ -60,7 +61,7 @@ def test_a_cursor_moves_on_alone_until_it_is_dropped():
 
     def after(offset):
         where = {"queue": QUEUE, "partition": 0, "cursor": "audit"}
-        world.apply(encode_set_cursor(0, 0, 0, 0, **where, offset=offset))
+        world.apply(encode_set_cursor(SESSIONLESS, **where, offset=offset))
         return world.machine.cursors(QUEUE, 0)
 
     assert [after(offset) for offset in (5, 2, 7)] == [{"audit": 5}, {"audit": 5}, {"audit": 7}]

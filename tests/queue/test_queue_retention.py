@@ -10,6 +10,7 @@ from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueFull
 from raftq.limits import AUDIT_BYTES_PER_PARTITION
 from raftq.machine import Admitted, Bound, Kept, Meta, Retaining
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_cancel
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.retention import OutcomeCount, encode_release_history
@@ -235,7 +236,7 @@ def test_a_later_subscription_of_a_log_is_not_given_what_nobody_was_to_get():
     world = World(retain="log", dedup_window=60, message_ttl=50)
     one, other = dedup_hash(b"one"), dedup_hash(b"other")
     world.publish(3, dedup_hashes=[one, one, other], delay_us=10 * SECOND)
-    cancel = encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=[1, 2])
+    cancel = encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[1, 2])
     assert world.apply(cancel).count == 1
     world.subscribe("before")
     world.tick(20)

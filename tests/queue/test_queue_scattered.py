@@ -217,7 +217,7 @@ def test_ranges_are_added_and_measured_in_bulk_as_one_by_one(seed):
 def test_many_items_are_decoded_and_checked_like_few(odd):
     items = [(1, 0, "a", 7, at, at + 1) for at in range(40)]
     items[33] = odd
-    header = encode_ack(1, 0, 1, 1, items)
+    header = encode_ack((1, 0, 1, 1), items)
     if odd[4] < odd[5] <= 1 << 62:
         assert decode(header).items == items
     else:

@@ -68,9 +68,9 @@ def test_a_refusal_is_remembered_as_any_reply():
     world, client = opened(World())
     wanted = {"queue": QUEUE, "partition": 0, "subscription": "nobody"}
     by = client.by()
-    first = world.apply(commands.encode_purge(*by, **wanted))
+    first = world.apply(commands.encode_purge(by, **wanted))
     world.subscribe("nobody")
-    again = world.apply(commands.encode_purge(*by, **wanted))
+    again = world.apply(commands.encode_purge(by, **wanted))
     assert isinstance(again, InvalidArgument)
     assert str(first) == str(again)
 

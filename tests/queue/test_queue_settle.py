@@ -53,7 +53,7 @@ def test_a_forged_receipt_changes_nothing():
         (QUEUE, 0, DEFAULT, 2**64 - 1),
     ]
     items = [(*where, 0, 2**62) for where in forged]
-    reply = world.apply(commands.encode_ack(*client.by(), items))
+    reply = world.apply(commands.encode_ack(client.by(), items))
     assert [row[:3] for row in reply.stale] == [(*where[:2], where[3]) for where in forged]
     assert before == partitions_of(world)
 
@@ -67,7 +67,7 @@ def test_many_ranges_of_many_deliveries_in_one_ack():
         (QUEUE, 0, DEFAULT, found.delivery, found.ranges[0].start, found.ranges[0].stop)
         for found in reversed(deliveries)
     ]
-    assert world.apply(commands.encode_ack(*client.by(), items)) == FINE
+    assert world.apply(commands.encode_ack(client.by(), items)) == FINE
     assert world.partition().first_offset == 100
 
 

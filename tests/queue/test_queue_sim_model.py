@@ -12,6 +12,7 @@ from queue_world import NOON, QUEUE, SECOND, Client, World
 from raftq.batch import dedup_hash
 from raftq.machine import Meta
 from raftq.queue.administration import tick
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import encode_redrive, encode_tick
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
@@ -245,11 +246,11 @@ def test_a_cancelled_message_that_comes_and_a_wrong_sum_are_seen():
     world.publish(2, delay_us=SECOND)
     world.lie = lambda reply: reply._replace(count=0)
     with pytest.raises(ViolationError, match="were cancelled"):
-        world.apply(encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=[0]))
+        world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[0]))
     world = Watched()
     client = Client(world)
     world.publish(2, delay_us=SECOND)
-    world.apply(encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=[0]))
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[0]))
     world.tick(2)
     world.lie = handing_out((0, 1, 1))
     with pytest.raises(ViolationError, match="it is cancelled"):
@@ -257,7 +258,7 @@ def test_a_cancelled_message_that_comes_and_a_wrong_sum_are_seen():
 
 
 def cancel(world, *offsets):
-    return world.apply(encode_cancel(0, 0, 0, 0, queue=QUEUE, partition=0, offsets=list(offsets)))
+    return world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=list(offsets)))
 
 
 @pytest.fixture
@@ -326,7 +327,7 @@ def test_too_many_messages_and_a_needless_refusal_are_seen():
 def test_a_cursor_that_falls_back_is_seen():
     world = Watched()
     world.publish(3)
-    world.apply(encode_set_cursor(0, 0, 0, 0, queue=QUEUE, partition=0, cursor="reader", offset=2))
+    world.apply(encode_set_cursor(SESSIONLESS, queue=QUEUE, partition=0, cursor="reader", offset=2))
     back = SimpleNamespace(cursors=lambda *_: {"reader": 1})
     world.model._moved[QUEUE, 0] = True
     with pytest.raises(ViolationError, match="moved back from 2 to 1"):

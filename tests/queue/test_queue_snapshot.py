@@ -11,6 +11,7 @@ from queue_world import NOON, QUEUE, Client, World, all_bytes, copy_of, replay
 from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.machine import Meta
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.forward import Shipment, encode_forward
 from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.config import QueueConfig
@@ -169,7 +170,7 @@ def featured(world, queue, **options):
     for delivery in client.receive(2, queue=queue):
         client.nack(delivery, delay_us=7_000_000)
     cursor = {"queue": queue, "partition": 0, "cursor": "audit", "offset": 2}
-    world.apply(encode_set_cursor(0, 0, 0, 0, **cursor))
+    world.apply(encode_set_cursor(SESSIONLESS, **cursor))
 
 
 def test_the_bytes_of_a_snapshot_never_change():

@@ -18,6 +18,7 @@ from raftq.errors import (
 )
 from raftq.machine import Admitted, DuplicateOf, Later
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.replies import Committed, Published
 
@@ -174,11 +175,11 @@ def test_the_session_makes_it_safe_to_repeat_and_nothing_else(client, delivery, 
 
 
 def test_a_commit_enters_with_all_its_publishes_or_not_at_all(world, client, delivery):
-    header = encode_commit(*client.by(), items_of(delivery), [encode_stamp(QUEUE, 0, 0, 1)])
+    header = encode_commit(client.by(), items_of(delivery), [encode_stamp(QUEUE, 0, 0, 1)])
     for rest in ((), [(b"\x01", batch())] * 2, [(b"\x02", batch())], [(b"\x01", b"no batch")]):
         verdict = world.admission.admit(header, b"", world.index + 1, world.now, rest)
         assert isinstance(verdict, Exception)
-    nothing = encode_commit(*client.by(), [], [])
+    nothing = encode_commit(client.by(), [], [])
     assert isinstance(world.admission.admit(nothing, b"", 99, world.now), ProtocolError)
 
 
@@ -194,7 +195,7 @@ def in_flight(world, client, delivery, header):
 
 
 def settle(encoder, delivery, *ranges, **options):
-    return encoder(1, 0, 1, 1, items_of((delivery, *ranges)), **options)
+    return encoder((1, 0, 1, 1), items_of((delivery, *ranges)), **options)
 
 
 ENDING = {
@@ -204,7 +205,7 @@ ENDING = {
     "the end of their session": lambda _, c: commands.encode_release(c.session, 0, goodbye=False),
     "a drop": lambda *_: commands.encode_drop(QUEUE, 0, force=False),
     "the end of a subscription": lambda *_: commands.encode_unsubscribe(
-        0, 0, 0, 0, queue=QUEUE, partition=0, subscription="default"
+        SESSIONLESS, queue=QUEUE, partition=0, subscription="default"
     ),
 }
 HARMLESS = {
@@ -216,7 +217,7 @@ HARMLESS = {
     ),
     "a tick before their deadline": lambda *_: commands.encode_tick(),
     "a session": lambda *_: commands.encode_open_session(),
-    "a purge": lambda *_: commands.encode_purge(0, 0, 0, 0, queue=QUEUE, partition=0),
+    "a purge": lambda *_: commands.encode_purge(SESSIONLESS, queue=QUEUE, partition=0),
     "an ack that apply will refuse": lambda d, _: settle(commands.encode_ack, d, (5, 5)),
 }
 
@@ -305,8 +306,8 @@ class Late:
             commands.encode_deliver([commands.Taker(*by, QUEUE, "default", 8)]): 5,
             commands.encode_tick(): 1,
             commands.encode_release(client.session, 0, goodbye=False): 1,
-            commands.encode_ack(*by, items): bool(items),
-            commands.encode_nack(*by, items, count=False): bool(items),
+            commands.encode_ack(by, items): bool(items),
+            commands.encode_nack(by, items, count=False): bool(items),
             b"commit": 9,
         }
         (header,) = self.random.choices(list(choices), weights=list(choices.values()))
@@ -315,7 +316,7 @@ class Late:
         elif header == b"commit":
             publishes = [(b"\x01", batch(2, partition=partition))] * self.random.randrange(3)
             stamps = [encode_stamp(QUEUE, 0, 0, 1)] * len(publishes)
-            verdict = self.propose(encode_commit(*by, items, stamps), rest=publishes)
+            verdict = self.propose(encode_commit(by, items, stamps), rest=publishes)
             self.verdicts[type(verdict)] += 1
         else:
             self.propose(header)

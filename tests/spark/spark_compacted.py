@@ -6,6 +6,7 @@ from raftq.batch import read_stamp
 from raftq.ids import Index, ReplicaId, Term
 from raftq.machine import Bound, Meta
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import COMMANDS, Command
@@ -66,7 +67,7 @@ class Leader(Author):
     def settle(self, partition=0):
         """All that was published there is done with."""
         return self.add(
-            Command(commands.encode_purge(0, 0, 0, 0, queue=QUEUE, partition=partition))
+            Command(commands.encode_purge(SESSIONLESS, queue=QUEUE, partition=partition))
         )
 
     def release(self, through):

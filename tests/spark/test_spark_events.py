@@ -235,7 +235,7 @@ def test_a_state_machine_that_delivers_twice_is_found(tmp_path, monkeypatch):
 
 def test_a_state_machine_that_accepts_any_ack_is_found(tmp_path, monkeypatch):
     leader, session = with_deliveries()
-    leader.add(Command(commands.encode_ack(session, 0, 3, 1, [(QUEUE, 0, "default", 1, 5, 6)])))
+    leader.add(Command(commands.encode_ack((session, 0, 3, 1), [(QUEUE, 0, "default", 1, 5, 6)])))
     write_replica(tmp_path, leader.entries)
     assert violations(tmp_path) == [], "a refused ack settles nothing"
     monkeypatch.setattr(settle, "cut", lambda _, start, stop: [Span(start, stop, 1, 0, ())])
@@ -246,7 +246,7 @@ def test_a_transaction_without_one_of_its_publishes_is_found(tmp_path):
     leader, session = with_deliveries()
     first = leader.command([b"stored"])
     stamps = [first.header, encode_stamp(QUEUE, 0, 7, 1)]
-    commit = encode_commit(session, 0, 3, 1, [(QUEUE, 0, "default", 1, 0, 2)], stamps)
+    commit = encode_commit((session, 0, 3, 1), [(QUEUE, 0, "default", 1, 0, 2)], stamps)
     leader.add(Command(commit), first)
     write_replica(tmp_path, leader.entries)
     assert [each[:2] for each in violations(tmp_path)] == [("transactions", 7)]
@@ -255,7 +255,7 @@ def test_a_transaction_without_one_of_its_publishes_is_found(tmp_path):
 def test_a_log_that_cannot_be_replayed_passes_no_audit(tmp_path):
     leader, session = with_deliveries()
     Author.add(
-        leader, Command(encode_commit(session, 0, 3, 1, [(QUEUE, 0, "default", 9, 5, 6)], []))
+        leader, Command(encode_commit((session, 0, 3, 1), [(QUEUE, 0, "default", 9, 5, 6)], []))
     )
     write_replica(tmp_path, leader.entries)
     assert tuple(each[0] for each in violations(tmp_path)) == NAMES
@@ -268,7 +268,7 @@ def test_a_delivery_from_compacted_history_can_be_acked(tmp_path):
     leader, session = with_deliveries()
     for number in range(40):
         leader.settle() if number == 30 else leader.send()
-    leader.add(Command(commands.encode_ack(session, 0, 3, 1, [(QUEUE, 0, "default", 1, 0, 2)])))
+    leader.add(Command(commands.encode_ack((session, 0, 3, 1), [(QUEUE, 0, "default", 1, 0, 2)])))
     Replica(tmp_path, leader).pack().end()
     outcome = audit_group(plan([tmp_path]))
     assert (outcome.violations.total(), outcome.checked["settled"]) == (0, 2)

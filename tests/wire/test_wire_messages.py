@@ -347,7 +347,7 @@ def test_the_largest_transaction_fits_an_entry():
     )
     assert transactions.too_large(commit) is None
     stamp = encode_stamp(1, 0, 0, 1)
-    header = encode_commit(1, 0, 1, 1, items, [stamp] * batches)
+    header = encode_commit((1, 0, 1, 1), items, [stamp] * batches)
     commands = [entry.Command(header), *(entry.Command(stamp, body) for body in commit.batches)]
     # Building it checks that it fits.
     facts = {"index": 1, "term": 1, "kind": entry.COMMANDS, "log_time": 1}

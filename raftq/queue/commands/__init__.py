@@ -6,10 +6,8 @@ other modules define the commands and their encoders.
 
 from raftq.queue.commands.core import EARLIEST as EARLIEST
 from raftq.queue.commands.core import LATEST as LATEST
-from raftq.queue.commands.core import NO_SESSION as NO_SESSION
 from raftq.queue.commands.core import Ack as Ack
 from raftq.queue.commands.core import Attach as Attach
-from raftq.queue.commands.core import Command as Command
 from raftq.queue.commands.core import Configure as Configure
 from raftq.queue.commands.core import Deliver as Deliver
 from raftq.queue.commands.core import Drop as Drop
@@ -43,4 +41,6 @@ from raftq.queue.commands.core import encode_start as encode_start
 from raftq.queue.commands.core import encode_subscribe as encode_subscribe
 from raftq.queue.commands.core import encode_tick as encode_tick
 from raftq.queue.commands.core import encode_unsubscribe as encode_unsubscribe
+from raftq.queue.commands.origin import NO_SESSION as NO_SESSION
+from raftq.queue.commands.origin import SESSIONLESS as SESSIONLESS
 from raftq.queue.commands.origin import By as By

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from raftq.batch import STAMP_BYTES, Stamp
-from raftq.ids import SessionId
 from raftq.queue.commands import layout
 from raftq.queue.commands.core import Item, encode_ack
 from raftq.queue.commands.origin import By
@@ -24,16 +23,9 @@ class Commit(NamedTuple):
     stamps: tuple[Stamp, ...]
 
 
-def encode_commit(
-    session: SessionId,
-    attachment: int,
-    number: int,
-    wanted: int,
-    items: Iterable[Item],
-    stamps: Iterable[bytes],
-) -> bytes:
+def encode_commit(by: By, items: Iterable[Item], stamps: Iterable[bytes]) -> bytes:
     """The header of a proposal. Its stamps are placeholders until admission assigns offsets."""
-    acks = encode_ack(session, attachment, number, wanted, items)
+    acks = encode_ack(by, items)
     return b"".join((bytes((layout.COMMIT,)), acks[1:], *stamps))
 
 

@@ -13,21 +13,11 @@ from raftq.errors import InvalidArgument
 from raftq.ids import Partition, ProducerId, QueueId, SessionId
 from raftq.limits import FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTES
 from raftq.queue.commands import layout
-from raftq.queue.commands.activate import ActivateLevel
-from raftq.queue.commands.claim import Claim
-from raftq.queue.commands.forward import Forward, SetMissingTarget
-from raftq.queue.commands.holds import SetHold
-from raftq.queue.commands.lead import SetLead
-from raftq.queue.commands.offsets import Cancel, SetCursor
-from raftq.queue.commands.origin import By
-from raftq.queue.commands.packing import Names, packed, packed_items
-from raftq.queue.commands.retention import Expire, ReleaseHistory
-from raftq.queue.commands.sweep import Sweep
+from raftq.queue.commands.origin import By, encode_named, session_prefix
+from raftq.queue.commands.packing import Names, packed, packed_items, packed_ranges
 from raftq.queue.commands.tenant import Tenant
 from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 
-NO_SESSION: Final = SessionId(0)
-"""Marks an operator's command that is not deduplicated. A receive always has a session."""
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"
 
@@ -208,38 +198,6 @@ class Redrive(NamedTuple):
     dry_run: bool
 
 
-Command = (
-    Tick
-    | Configure
-    | Drop
-    | OpenSession
-    | Attach
-    | Release
-    | OpenProducer
-    | Deliver
-    | Ack
-    | Nack
-    | Extend
-    | Start
-    | Subscribe
-    | Unsubscribe
-    | Purge
-    | PurgeDead
-    | Redrive
-    | Cancel
-    | SetCursor
-    | SetHold
-    | Sweep
-    | SetMissingTarget
-    | ReleaseHistory
-    | Expire
-    | Forward
-    | ActivateLevel
-    | Claim
-    | SetLead
-)
-
-
 def encode_tick() -> bytes:
     return layout.SHORT_STRUCT.pack(layout.TICK, FORMAT_VERSION)
 
@@ -312,9 +270,8 @@ def encode_open_producer(
 
 def encode_deliver(takers: Iterable[Taker]) -> bytes:
     names = Names()
-    rows, partitions, count = [], [], 0
+    rows, partitions = [], []
     for taker in takers:
-        count += 1
         rows.append(
             packed(
                 layout.TAKER_STRUCT,
@@ -332,41 +289,27 @@ def encode_deliver(takers: Iterable[Taker]) -> bytes:
             )
         )
         partitions += [partition.to_bytes(4, "little") for partition in taker.partitions]
-    head = packed(layout.DELIVER_STRUCT, layout.DELIVER, FORMAT_VERSION, len(names), count)
+    head = packed(layout.DELIVER_STRUCT, layout.DELIVER, FORMAT_VERSION, len(names), len(rows))
     return b"".join((head, *rows, *partitions, names.encoded()))
-
-
-def _by(kind: int, by: By, names: int, count: int = 0) -> bytes:
-    session, attachment, number, wanted = by
-    return packed(
-        layout.BY_STRUCT, kind, FORMAT_VERSION, names, count, session, attachment, number, wanted
-    )
 
 
 def _ranges(kind: int, by: By, extra: bytes, items: Iterable[Item], reason: bytes = b"") -> bytes:
     names = Names()
     rows = packed_items(layout.ITEM_STRUCT, names, items)
-    head = _by(kind, by, len(names), len(rows))
+    head = session_prefix(kind, by, len(names), len(rows))
     return b"".join((head, extra, *rows, names.encoded(), reason))
 
 
-def encode_ack(
-    session: SessionId, attachment: int, number: int, wanted: int, items: Iterable[Item]
-) -> bytes:
-    return _ranges(layout.ACK, By(session, attachment, number, wanted), b"", items)
+def encode_ack(by: By, items: Iterable[Item]) -> bytes:
+    return _ranges(layout.ACK, by, b"", items)
 
 
-def encode_start(
-    session: SessionId, attachment: int, number: int, wanted: int, items: Iterable[Item]
-) -> bytes:
-    return _ranges(layout.START, By(session, attachment, number, wanted), b"", items)
+def encode_start(by: By, items: Iterable[Item]) -> bytes:
+    return _ranges(layout.START, by, b"", items)
 
 
 def encode_nack(
-    session: SessionId,
-    attachment: int,
-    number: int,
-    wanted: int,
+    by: By,
     items: Iterable[Item],
     *,
     delay_us: int = 0,
@@ -377,34 +320,16 @@ def encode_nack(
     """With `count=False` the nack is not a failure; `reject` dead-letters the messages at once."""
     text = reason.encode(errors="replace")[:MAX_REASON_BYTES]
     extra = packed(layout.NACK_STRUCT, delay_us, count | reject << 1, len(text))
-    return _ranges(layout.NACK, By(session, attachment, number, wanted), extra, items, text)
+    return _ranges(layout.NACK, by, extra, items, text)
 
 
-def encode_extend(
-    session: SessionId,
-    attachment: int,
-    number: int,
-    wanted: int,
-    items: Iterable[Item],
-    *,
-    visibility_us: int,
-) -> bytes:
+def encode_extend(by: By, items: Iterable[Item], *, visibility_us: int) -> bytes:
     extra = packed(layout.EXTEND_STRUCT, visibility_us)
-    return _ranges(layout.EXTEND, By(session, attachment, number, wanted), extra, items)
-
-
-def _named(kind: int, by: By, body: bytes, *texts: str) -> bytes:
-    names = Names()
-    for text in texts:
-        names.add(text)
-    return b"".join((_by(kind, by, len(names)), body, names.encoded()))
+    return _ranges(layout.EXTEND, by, extra, items)
 
 
 def encode_subscribe(
-    session: SessionId,
-    attachment: int,
-    number: int,
-    wanted: int,
+    by: By,
     *,
     queue: QueueId,
     partition: Partition,
@@ -418,28 +343,16 @@ def encode_subscribe(
         raise InvalidArgument(f"a subscription starts at earliest, latest or an offset: {start!r}")
     origin, offset = (origins[start], 0) if isinstance(start, str) else (2, start)
     body = packed(layout.SUBSCRIBE_STRUCT, queue, partition, origin, offset, expires_us)
-    return _named(layout.SUBSCRIBE, By(session, attachment, number, wanted), body, subscription)
+    return encode_named(layout.SUBSCRIBE, by, body, subscription)
 
 
-def encode_unsubscribe(
-    session: SessionId,
-    attachment: int,
-    number: int,
-    wanted: int,
-    *,
-    queue: QueueId,
-    partition: Partition,
-    subscription: str,
-) -> bytes:
+def encode_unsubscribe(by: By, *, queue: QueueId, partition: Partition, subscription: str) -> bytes:
     body = packed(layout.WHERE_STRUCT, queue, partition)
-    return _named(layout.UNSUBSCRIBE, By(session, attachment, number, wanted), body, subscription)
+    return encode_named(layout.UNSUBSCRIBE, by, body, subscription)
 
 
 def encode_purge(
-    session: SessionId,
-    attachment: int,
-    number: int,
-    wanted: int,
+    by: By,
     *,
     queue: QueueId,
     partition: Partition,
@@ -449,14 +362,11 @@ def encode_purge(
     """Discard the ready and delayed messages or, with `dead`, the dead letters."""
     kind = layout.PURGE_DEAD if dead else layout.PURGE
     body = packed(layout.WHERE_STRUCT, queue, partition)
-    return _named(kind, By(session, attachment, number, wanted), body, subscription)
+    return encode_named(kind, by, body, subscription)
 
 
 def encode_redrive(
-    session: SessionId,
-    attachment: int,
-    number: int,
-    wanted: int,
+    by: By,
     *,
     queue: QueueId,
     partition: Partition,
@@ -468,7 +378,5 @@ def encode_redrive(
 ) -> bytes:
     """Up to `limit` (0: all) dead letters with this reason ("": any) and in `ranges` (none: all)."""
     body = packed(layout.REDRIVE_STRUCT, queue, partition, dry_run, limit)
-    head = _named(
-        layout.REDRIVE, By(session, attachment, number, wanted), body, subscription, reason
-    )
-    return head + b"".join(packed(layout.RANGE_STRUCT, start, stop) for start, stop in ranges)
+    head = encode_named(layout.REDRIVE, by, body, subscription, reason)
+    return head + packed_ranges(ranges)

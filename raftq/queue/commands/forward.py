@@ -10,7 +10,7 @@ from raftq.errors import ProtocolError
 from raftq.ids import Partition, QueueId
 from raftq.limits import FORMAT_VERSION
 from raftq.queue.commands import layout
-from raftq.queue.commands.packing import Names, packed, unpacked
+from raftq.queue.commands.packing import packed, packed_names, packed_ranges, unpacked
 
 
 class Shipment(NamedTuple):
@@ -45,18 +45,9 @@ def encode_forward(
     shipment: Shipment,
     ranges: Sequence[tuple[int, int]] = (),
 ) -> bytes:
-    name = Names()
-    name.add(subscription)
-    head = packed(
-        layout.FORWARD_STRUCT,
-        layout.FORWARD,
-        FORMAT_VERSION,
-        len(ranges),
-        queue,
-        partition,
-        *shipment,
-    )
-    return b"".join((head, name.encoded(), *(packed(layout.RANGE_STRUCT, *row) for row in ranges)))
+    fields = (len(ranges), queue, partition, *shipment)
+    head = packed(layout.FORWARD_STRUCT, layout.FORWARD, FORMAT_VERSION, *fields)
+    return head + packed_names(subscription) + packed_ranges(ranges)
 
 
 class SetMissingTarget(NamedTuple):

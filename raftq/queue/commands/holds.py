@@ -6,7 +6,14 @@ from raftq.errors import InvalidArgument
 from raftq.ids import Partition, QueueId
 from raftq.limits import FORMAT_VERSION
 from raftq.queue.commands import layout
-from raftq.queue.commands.packing import OFFSET_MAX, Names, check_end, packed, read_names, unpacked
+from raftq.queue.commands.packing import (
+    OFFSET_MAX,
+    check_end,
+    packed,
+    packed_names,
+    read_names,
+    unpacked,
+)
 from raftq.queue.config import check_subscription_name
 
 
@@ -22,11 +29,9 @@ class SetHold(NamedTuple):
 
 def encode_set_hold(command: SetHold) -> bytes:
     queue, partition, name, offset, target = command
-    names = Names()
-    names.add(name)
-    names.add(target)
     fields = (offset is None, queue, partition, offset or 0)
-    return packed(layout.HOLD_STRUCT, layout.SET_HOLD, FORMAT_VERSION, *fields) + names.encoded()
+    head = packed(layout.HOLD_STRUCT, layout.SET_HOLD, FORMAT_VERSION, *fields)
+    return head + packed_names(name, target)
 
 
 def read_set_hold(header: bytes) -> SetHold:

@@ -6,7 +6,14 @@ from raftq.errors import InvalidArgument, ProtocolError
 from raftq.ids import QueueId
 from raftq.limits import FORMAT_VERSION, MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.queue.commands import layout
-from raftq.queue.commands.packing import OFFSET_MAX, Names, check_end, packed, read_names, unpacked
+from raftq.queue.commands.packing import (
+    OFFSET_MAX,
+    check_end,
+    packed,
+    packed_names,
+    read_names,
+    unpacked,
+)
 
 QUEUE_VISIBILITY: Final = -1
 """As the visibility of a LEASE: use the queue's setting."""
@@ -44,15 +51,9 @@ class SettleLeases(NamedTuple):
     changes: tuple[LeaseChange, ...]
 
 
-def _name(subscription: str) -> bytes:
-    names = Names()
-    names.add(subscription)
-    return names.encoded()
-
-
 def encode_take(command: TakeLeases) -> bytes:
     head = packed(layout.LEASE_STRUCT, layout.LEASE, FORMAT_VERSION, command.queue, *command[2:])
-    return head + _name(command.subscription)
+    return head + packed_names(command.subscription)
 
 
 def read_take(header: bytes) -> TakeLeases:
@@ -69,7 +70,7 @@ def encode_settle(command: SettleLeases) -> bytes:
     queue, subscription, changes = command
     head = packed(layout.LEASES_STRUCT, layout.SETTLE_LEASES, FORMAT_VERSION, len(changes), queue)
     rows = [packed(layout.LEASE_CHANGE_STRUCT, *change) for change in changes]
-    return b"".join((head, _name(subscription), *rows))
+    return b"".join((head, packed_names(subscription), *rows))
 
 
 def read_settle(header: bytes) -> SettleLeases:

@@ -1,8 +1,11 @@
 """The session and sequence number by which a retried command is recognized."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.ids import SessionId
+from raftq.limits import FORMAT_VERSION
+from raftq.queue.commands import layout
+from raftq.queue.commands.packing import packed, packed_names
 
 
 class By(NamedTuple):
@@ -13,3 +16,19 @@ class By(NamedTuple):
     number: int
     wanted: int
     """The lowest number whose reply is still wanted. Invariant: wanted <= number."""
+
+
+NO_SESSION: Final = SessionId(0)
+"""Marks an operator's command that is not deduplicated. A receive always has a session."""
+SESSIONLESS: Final = By(NO_SESSION, 0, 0, 0)
+"""The origin of administrative commands, which are idempotent and need no session."""
+
+
+def session_prefix(kind: int, by: By, names: int, count: int = 0) -> bytes:
+    """The start of a session command's header."""
+    return packed(layout.BY_STRUCT, kind, FORMAT_VERSION, names, count, *by)
+
+
+def encode_named(kind: int, by: By, body: bytes, *texts: str) -> bytes:
+    """A session command that has fixed fields, and then names."""
+    return session_prefix(kind, by, len(texts)) + body + packed_names(*texts)

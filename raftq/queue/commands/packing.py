@@ -3,12 +3,13 @@
 Packing raises InvalidArgument for a value that does not fit. Unpacking raises ProtocolError for a truncated header.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class, only named like a module.
 from typing import Any, Final
 
 from raftq.errors import InvalidArgument, ProtocolError
+from raftq.queue.commands.layout import RANGE_STRUCT
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
 
 OFFSET_MAX: Final = 1 << 62
@@ -53,6 +54,18 @@ class Names:
 
     def encoded(self) -> bytes:
         return b"".join(self._parts)
+
+
+def packed_names(*texts: str) -> bytes:
+    """Each text with its length, also one that is repeated or is the default subscription."""
+    names = Names()
+    for text in texts:
+        names.add(text)
+    return names.encoded()
+
+
+def packed_ranges(ranges: Iterable[Sequence[int]]) -> bytes:
+    return b"".join([packed(RANGE_STRUCT, start, stop) for start, stop in ranges])
 
 
 def packed_items(

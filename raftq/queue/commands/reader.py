@@ -30,32 +30,53 @@ from raftq.limits import (
     VISIBILITY_MICROS_MAX,
 )
 from raftq.queue.commands import core, layout, leases
-from raftq.queue.commands.activate import read_activate_level
-from raftq.queue.commands.claim import read_claim
+from raftq.queue.commands.activate import ActivateLevel, read_activate_level
+from raftq.queue.commands.claim import Claim, read_claim
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.core import Item, Taker
-from raftq.queue.commands.forward import Forward, Shipment, read_missing_target
-from raftq.queue.commands.holds import read_set_hold
+from raftq.queue.commands.forward import Forward, SetMissingTarget, Shipment, read_missing_target
+from raftq.queue.commands.holds import SetHold, read_set_hold
 from raftq.queue.commands.item_columns import ITEMS_MIN, read_columns
-from raftq.queue.commands.lead import read_set_lead
+from raftq.queue.commands.lead import SetLead, read_set_lead
 from raftq.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
-from raftq.queue.commands.packing import (
-    OFFSET_MAX,
-    check_end,
-    exactly,
-    read_names,
-    unpacked,
-)
+from raftq.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
 from raftq.queue.commands.restart import RestartPartition
-from raftq.queue.commands.retention import read_expire, read_release_history
-from raftq.queue.commands.sweep import read_sweep
+from raftq.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
+from raftq.queue.commands.sweep import Sweep, read_sweep
 from raftq.queue.commands.tenant import split_open_as
 from raftq.queue.config import QueueConfig, check_subscription_name
 
 Command = (
-    core.Command
+    core.Tick
+    | core.Configure
+    | core.Drop
+    | core.OpenSession
+    | core.Attach
+    | core.Release
+    | core.OpenProducer
+    | core.Deliver
+    | core.Ack
+    | core.Nack
+    | core.Extend
+    | core.Start
+    | core.Subscribe
+    | core.Unsubscribe
+    | core.Purge
+    | core.PurgeDead
+    | core.Redrive
+    | Cancel
+    | SetCursor
+    | SetHold
+    | Sweep
+    | SetMissingTarget
+    | ReleaseHistory
+    | Expire
+    | Forward
+    | ActivateLevel
+    | Claim
+    | SetLead
     | Commit
     | leases.TakeLeases
     | leases.SettleLeases

@@ -9,14 +9,7 @@ from raftq.ids import Index, Offset, Partition, QueueId
 from raftq.limits import FORMAT_VERSION
 from raftq.machine import Bound
 from raftq.queue.commands import layout
-from raftq.queue.commands.packing import (
-    OFFSET_MAX,
-    Names,
-    check_end,
-    packed,
-    read_names,
-    unpacked,
-)
+from raftq.queue.commands.packing import OFFSET_MAX, Names, check_end, packed, read_names, unpacked
 
 
 class OutcomeCount(NamedTuple):

@@ -6,7 +6,14 @@ from raftq.errors import ProtocolError
 from raftq.ids import Partition, QueueId
 from raftq.limits import FORMAT_VERSION, MAX_ACK_RANGES
 from raftq.queue.commands import layout
-from raftq.queue.commands.packing import OFFSET_MAX, Names, packed, read_names, unpacked
+from raftq.queue.commands.packing import (
+    OFFSET_MAX,
+    packed,
+    packed_names,
+    packed_ranges,
+    read_names,
+    unpacked,
+)
 
 PURGE, PURGE_DEAD, REDRIVE, COUNT_DEAD = range(4)
 """The actions. `COUNT_DEAD` is the dry run of a redrive."""
@@ -32,12 +39,9 @@ class Sweep(NamedTuple):
 
 def encode_sweep(command: Sweep) -> bytes:
     queue, partition, subscription, request, action, phase, reason, ranges = command
-    names = Names()
-    names.add(subscription)
-    names.add(reason)
     fields = (action, phase, queue, partition, request)
     head = packed(layout.SWEEP_STRUCT, layout.SWEEP, FORMAT_VERSION, *fields)
-    return b"".join((head, names.encoded(), *(packed(layout.RANGE_STRUCT, *row) for row in ranges)))
+    return head + packed_names(subscription, reason) + packed_ranges(ranges)
 
 
 def read_sweep(header: bytes) -> Sweep:

@@ -16,7 +16,7 @@ from raftq.ids import Partition as PartitionNumber
 from raftq.ids import QueueId
 from raftq.limits import MAX_LEASES, MAX_RECEIVE_BYTES, SECOND
 from raftq.machine import Applied, Meta
-from raftq.queue.commands import NO_SESSION, Ack, By, Item
+from raftq.queue.commands import NO_SESSION, SESSIONLESS, Ack, Item
 from raftq.queue.commands.leases import ACK, PURGE, LeaseChange, SettleLeases, TakeLeases
 from raftq.queue.config import BY_KEY
 from raftq.queue.consuming.deliver import moved_away
@@ -50,8 +50,6 @@ ACKED_LATE: Final = "acked_late"
 
 OK: Final = "ok"
 GONE: Final = "gone"
-
-_SESSIONLESS: Final = By(NO_SESSION, 0, 0, 0)
 
 
 class Lease(NamedTuple):
@@ -247,7 +245,7 @@ def settle(state: State, meta: Meta, command: SettleLeases) -> Result[LeasesSett
             _set_timeout(state, meta, held, item[3], change.action)
         else:
             effects += _time_out(state, meta, held, item[3])
-    effects += ack(state, meta, Ack(_SESSIONLESS, acks)).effects
+    effects += ack(state, meta, Ack(SESSIONLESS, acks)).effects
     return Applied(LeasesSettled(tuple(results)), tuple(dict.fromkeys(effects)))
 
 

@@ -8,12 +8,12 @@ import msgspec
 from raftq.errors import Busy, InvalidArgument
 from raftq.ids import Partition, QueueId
 from raftq.metadata import commands
-from raftq.queue.commands import encode_subscribe
+from raftq.queue.commands import SESSIONLESS, encode_subscribe
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.server.admin.tenants import creator_of
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
-from raftq.server.routing.fan_out import SESSIONLESS, each_partition
+from raftq.server.routing.fan_out import each_partition
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import check_available
 from raftq.wire import operations as ops
@@ -128,7 +128,7 @@ async def _subscribe(call: ServerCall, fields: ops.SubscribePartition) -> ops.Em
     queue, partition = call.queue(fields["name"]), fields["partition"]
     check_partitions(queue, [partition])
     header = encode_subscribe(
-        *SESSIONLESS,
+        SESSIONLESS,
         queue=queue.queue,
         partition=Partition(partition),
         subscription=fields["subscription"],

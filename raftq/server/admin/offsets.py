@@ -7,11 +7,12 @@ from raftq.errors import OffsetOutOfRange
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
-from raftq.server.routing.fan_out import SESSIONLESS, by_group, each_partition
+from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
@@ -42,7 +43,7 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
 
     def header(partition: Partition) -> bytes:
         return commands.encode_subscribe(
-            *SESSIONLESS,
+            SESSIONLESS,
             queue=queue.queue,
             partition=partition,
             subscription=name,
@@ -57,9 +58,7 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
 @serves(ops.UNSUBSCRIBE)
 async def _unsubscribe(call: ServerCall, fields: ops.OfSubscription) -> ops.Empty:
     queue, name = call.queue(fields["name"]), fields["subscription"]
-    encode = partial(
-        commands.encode_unsubscribe, *SESSIONLESS, queue=queue.queue, subscription=name
-    )
+    encode = partial(commands.encode_unsubscribe, SESSIONLESS, queue=queue.queue, subscription=name)
     await call.cluster.gather(each_partition(queue, lambda number: encode(partition=number)))
     return {}
 
@@ -71,7 +70,7 @@ async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
     for partition, offset in fields["offsets"]:
         chosen.setdefault(Partition(partition), []).append(offset)
     check_partitions(queue, chosen)
-    encode = partial(encode_cancel, *SESSIONLESS, queue=queue.queue)
+    encode = partial(encode_cancel, SESSIONLESS, queue=queue.queue)
     parts = [
         ops.GROUP_PROPOSE(group=queue.groups[at], header=encode(partition=at, offsets=offsets))
         for at, offsets in chosen.items()
@@ -113,7 +112,7 @@ async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
 
 def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: Partition) -> bytes:
     return encode_set_cursor(
-        *SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset
+        SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset
     )
 
 

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
+from raftq.queue.commands import SESSIONLESS
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.fan_out import SESSIONLESS, each_partition
+from raftq.server.routing.fan_out import each_partition
 from raftq.wire import control
 from raftq.wire import operations as ops
 
@@ -15,7 +16,7 @@ from raftq.wire import operations as ops
 async def purge(cluster: Calls, queue: Queue, subscription: str, *, dead: bool) -> int:
     def header(partition: Partition) -> bytes:
         return commands.encode_purge(
-            *SESSIONLESS,
+            SESSIONLESS,
             queue=queue.queue,
             partition=partition,
             subscription=subscription,
@@ -39,7 +40,7 @@ async def redrive(
         ops.GROUP_PROPOSE(
             group=queue.groups[number],
             header=commands.encode_redrive(
-                *SESSIONLESS,
+                SESSIONLESS,
                 queue=queue.queue,
                 partition=Partition(number),
                 subscription=fields["subscription"],

@@ -145,9 +145,8 @@ class ReceiveHandler:
             return
         for partition in partitions:
             header = commands.encode_subscribe(
-                commands.NO_SESSION, 0, 0, 0, queue=receive.queue, partition=partition,
-                subscription=name,
-            )  # fmt: skip
+                commands.SESSIONLESS, queue=receive.queue, partition=partition, subscription=name
+            )
             group.propose(header, b"", done, reserve=True)
 
     def _subscribe_everywhere(self, request: Request, queue: str, subscription: str) -> None:

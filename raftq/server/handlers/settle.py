@@ -4,6 +4,7 @@ from raftq.host import Group, LogPosition
 from raftq.ids import Offset, Partition
 from raftq.limits import MAX_ACK_RANGES
 from raftq.queue import commands
+from raftq.queue.commands import By
 from raftq.queue.replies import PartlySettled, Settled
 from raftq.server.context import machine_of
 from raftq.server.handlers.lazy_acks import hold_micros
@@ -106,22 +107,22 @@ def _received(group: Group, settle: requests.Settle) -> tuple[requests.Item, ...
 
 def command_of(settle: requests.Settle) -> bytes:
     """The state machine command for a SETTLE request. Raises: InvalidArgument."""
-    by = (settle.session, settle.attachment, settle.number, settle.wanted)
+    by = By(settle.session, settle.attachment, settle.number, settle.wanted)
     items = [
         (settle.queue, partition, settle.subscription, delivery, start, stop)
         for partition, delivery, start, stop in settle.items
     ]
     if settle.action == requests.ACK:
-        return commands.encode_ack(*by, items)
+        return commands.encode_ack(by, items)
     if settle.action == requests.START:
-        return commands.encode_start(*by, items)
+        return commands.encode_start(by, items)
     if settle.action == requests.NACK:
         return commands.encode_nack(
-            *by,
+            by,
             items,
             delay_us=settle.time_us,
             reason=settle.reason,
             count=settle.count,
             reject=settle.reject,
         )
-    return commands.encode_extend(*by, items, visibility_us=settle.time_us)
+    return commands.encode_extend(by, items, visibility_us=settle.time_us)

@@ -9,6 +9,7 @@ from raftq.batch import Header, read_header
 from raftq.errors import CrossGroupTransaction
 from raftq.host import Group, LogPosition
 from raftq.ids import GroupId
+from raftq.queue.commands import By
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.replies import Committed
 from raftq.server.context import NodeContext, machine_of
@@ -94,8 +95,8 @@ class TransactionHandler:
             for acks in decoded.acks
             for partition, delivery, start, stop in acks.items
         ]
-        by = (decoded.session, decoded.attachment, decoded.number, decoded.wanted)
-        commit = encode_commit(*by, items, [stamp for stamp, _ in publishes])
+        by = By(decoded.session, decoded.attachment, decoded.number, decoded.wanted)
+        commit = encode_commit(by, items, [stamp for stamp, _ in publishes])
 
         def committed(reply: object, position: LogPosition) -> None:
             assert isinstance(reply, Committed)

@@ -4,15 +4,10 @@ The first failure fails the whole operation, which is safe to retry.
 """
 
 from collections.abc import Callable
-from typing import Final
 
 from raftq.ids import GroupId, Partition
 from raftq.metadata import Queue
-from raftq.queue.commands import NO_SESSION
 from raftq.wire import operations as ops
-
-SESSIONLESS: Final = (NO_SESSION, 0, 0, 0)
-"""The session fields of administrative commands, which are idempotent and need no session."""
 
 
 def by_group(queue: Queue) -> list[ops.InGroup]:

@@ -5,6 +5,7 @@ from typing import Final
 from raftq.errors import Busy, InvalidArgument, RaftqError
 from raftq.ids import Partition
 from raftq.queue import commands
+from raftq.queue.commands import By
 from raftq.queue.commands.move import OpenGuest, encode_open_guest
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import SessionOpened
@@ -67,7 +68,7 @@ class GuestOperations:
     async def _abort(self, call: ServerCall, fields: ops.AbortAsGuest) -> ops.Aborted:
         """The nack uses up the transaction's number, so no attempt at it can be applied later."""
         queue, partition = fields["queue"], fields["partition"]
-        by = (fields["session"], fields["attachment"], fields["number"], fields["wanted"])
+        by = By(fields["session"], fields["attachment"], fields["number"], fields["wanted"])
         owners = call.machine.owners
         allowed = (0, owners.session(fields["session"]))
         items = [
@@ -77,7 +78,7 @@ class GuestOperations:
         ]
         items = items or [(queue, partition, *_NO_ITEM)]
         try:
-            await call.propose(commands.encode_nack(*by, items, count=False))
+            await call.propose(commands.encode_nack(by, items, count=False))
         except InvalidArgument:  # The number is taken.
             return {"aborted": False}
         return {"aborted": True}
