@@ -1,16 +1,13 @@
-"""The lease of a running backup, and the command that restores a user."""
-
-from collections.abc import Callable
-from typing import Any, Final
+"""The lease of a running backup."""
 
 from msgspec.structs import replace
 
 from raftq.errors import Busy
-from raftq.metadata import commands, users
+from raftq.metadata import commands
 from raftq.metadata.tables import Tables
 
 
-def _lease(tables: Tables, command: commands.LeaseBackup) -> None:
+def lease(tables: Tables, command: commands.LeaseBackup) -> None:
     row = tables.backup
     if row.run != command.run and command.until:
         check_none_running(tables, command.now)
@@ -23,9 +20,3 @@ def check_none_running(tables: Tables, now: int) -> None:
     """Raises: Busy."""
     if tables.backup.is_leased(now):
         raise Busy("a backup is running; retry when it has finished", retry_after=1)
-
-
-HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
-    commands.LeaseBackup: _lease,
-    commands.RestoreUser: users.restore,
-}

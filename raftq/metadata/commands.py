@@ -8,6 +8,9 @@ that preserves the old behaviour. A command with an unknown field is refused.
 The types here bound single fields. Checks that depend on the tables belong in apply.
 """
 
+from collections.abc import Iterator
+from functools import reduce
+from operator import or_
 from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
@@ -55,10 +58,15 @@ AnyPartition = Annotated[Partition, Meta(ge=0, lt=MAX_PARTITIONS)]
 AnyReplica = Annotated[ReplicaId, Meta(ge=1, le=MAX_VERSION)]
 Amount = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 Version = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
+Host = Annotated[str, Meta(min_length=1, max_length=255)]
+PeerPort = Annotated[int, Meta(ge=1, le=65_535)]
+ClusterHex = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+GroupNodes = Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=MAX_REPLICAS)]
+Replicas = Annotated[tuple[AnyReplica, ...], Meta(min_length=1, max_length=MAX_LEAVING)]
 
 
-class _Command(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="do"):
-    """Base of all commands."""
+class Command(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="do"):
+    """Base of all commands. Each subclass with a public name is a kind of command."""
 
     needs: ClassVar[levels.Rule] = levels.BASE
 
@@ -72,30 +80,30 @@ def _level_if(is_used: object, rule: levels.Rule) -> int:
     return (rule if is_used else levels.BASE).level
 
 
-class ActivateLevel(_Command, frozen=True, tag="activate_level"):
+class ActivateLevel(Command, frozen=True, tag="activate_level"):
     """Every member supports this feature level: later commands follow its rules."""
 
     level: Annotated[int, Meta(ge=1, le=255)]
 
 
-class RegisterNode(_Command, frozen=True, tag="register_node"):
+class RegisterNode(Command, frozen=True, tag="register_node"):
     """Record the address at which clients reach a node, and its labels."""
 
     name: NodeName
     incarnation: Incarnation
-    host: Annotated[str, Meta(min_length=1, max_length=255)]
+    host: Host
     port: Annotated[int, Meta(ge=0, le=65_535)]
     labels: Labels = {}
 
 
-class CreateGroup(_Command, frozen=True, tag="create_group"):
+class CreateGroup(Command, frozen=True, tag="create_group"):
     """Create a group on these nodes. Giving the next number as `group` makes it idempotent."""
 
-    nodes: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=MAX_REPLICAS)]
+    nodes: GroupNodes
     group: AnyGroup | None = None
 
 
-class EnsureGroups(_Command, frozen=True, tag="ensure_groups"):
+class EnsureGroups(Command, frozen=True, tag="ensure_groups"):
     """Create groups, spread over the members, until the ring has at least `count`."""
 
     count: Annotated[int, Meta(ge=1, le=MAX_GROUPS)]
@@ -103,7 +111,7 @@ class EnsureGroups(_Command, frozen=True, tag="ensure_groups"):
     """Per new group, capped at the number of members."""
 
 
-class ReplicaCreated(_Command, frozen=True, tag="created"):
+class ReplicaCreated(Command, frozen=True, tag="created"):
     """The node has created and synced this replica's directory."""
 
     group: AnyGroup
@@ -111,7 +119,7 @@ class ReplicaCreated(_Command, frozen=True, tag="created"):
     incarnation: Incarnation
 
 
-class ReplicaLost(_Command, frozen=True, tag="lost"):
+class ReplicaLost(Command, frozen=True, tag="lost"):
     """The node has lost the directory of a replica that it had reported as created."""
 
     group: AnyGroup
@@ -119,7 +127,7 @@ class ReplicaLost(_Command, frozen=True, tag="lost"):
     incarnation: Incarnation
 
 
-class ReplaceNode(_Command, frozen=True, tag="replace_node"):
+class ReplaceNode(Command, frozen=True, tag="replace_node"):
     """Give a node's name and membership to a new, empty data directory."""
 
     name: NodeName
@@ -128,14 +136,14 @@ class ReplaceNode(_Command, frozen=True, tag="replace_node"):
     successor: Incarnation
 
 
-class ReplicasLeft(_Command, frozen=True, tag="left"):
+class ReplicasLeft(Command, frozen=True, tag="left"):
     """These leaving replicas are no longer in the group's committed configuration."""
 
     group: AnyGroup
-    replicas: Annotated[tuple[AnyReplica, ...], Meta(min_length=1, max_length=MAX_LEAVING)]
+    replicas: Replicas
 
 
-class GroupRecovered(_Command, frozen=True, tag="recovered"):
+class GroupRecovered(Command, frozen=True, tag="recovered"):
     """An operator forced recovery after a loss of quorum: one replica continues alone."""
 
     group: AnyGroup
@@ -143,26 +151,26 @@ class GroupRecovered(_Command, frozen=True, tag="recovered"):
     """The new id of that replica, the group's only voter."""
     node: NodeName
     incarnation: Incarnation
-    former: Annotated[tuple[AnyReplica, ...], Meta(min_length=1, max_length=MAX_LEAVING)]
+    former: Replicas
     """The group's members according to the recovered log."""
     highest: AnyReplica
     """The same recovery may have allocated any replica id up to this one."""
 
 
-class AbandonGroup(_Command, frozen=True, tag="abandon_group"):
+class AbandonGroup(Command, frozen=True, tag="abandon_group"):
     """No replica of the group survives: it restarts empty, in this generation."""
 
     group: AnyGroup
     generation: Annotated[int, Meta(ge=1, le=MAX_GENERATION)]
     highest: AnyReplica
     """The group's highest replica id when it was found to be lost."""
-    nodes: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=MAX_REPLICAS)]
+    nodes: GroupNodes
     """The first one starts the log."""
 
     needs = levels.ABANDONED_GROUPS
 
 
-class _ClusterCommand(_Command, frozen=True):
+class _ClusterCommand(Command, frozen=True):
     """Base of the commands that grow and shrink a cluster."""
 
     needs = levels.SCALING
@@ -173,23 +181,16 @@ class JoinNode(_ClusterCommand, frozen=True, tag="join_node"):
 
     name: NodeName
     incarnation: Incarnation
-    host: Annotated[str, Meta(min_length=1, max_length=255)]
-    port: Annotated[int, Meta(ge=1, le=65_535)]
+    host: Host
+    port: PeerPort
     labels: Labels = {}
 
 
-class RelocateCluster(_Command, frozen=True, tag="relocate_cluster"):
+class RelocateCluster(Command, frozen=True, tag="relocate_cluster"):
     """The data directories were given these peer addresses (name, host, port) and this cluster id."""
 
-    cluster: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
-    addresses: tuple[
-        tuple[
-            NodeName,
-            Annotated[str, Meta(min_length=1, max_length=255)],
-            Annotated[int, Meta(ge=1, le=65_535)],
-        ],
-        ...,
-    ]
+    cluster: ClusterHex
+    addresses: tuple[tuple[NodeName, Host, PeerPort], ...]
 
     needs = levels.RELOCATION
 
@@ -213,14 +214,14 @@ class MoveGroup(_ClusterCommand, frozen=True, tag="move_group"):
     """Move the group's replicas to these nodes."""
 
     group: AnyGroup
-    nodes: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=MAX_REPLICAS)]
+    nodes: GroupNodes
 
 
 class ReplicasPromoted(_ClusterCommand, frozen=True, tag="promoted"):
     """These replicas are voters in the group's committed configuration."""
 
     group: AnyGroup
-    voters: Annotated[tuple[AnyReplica, ...], Meta(min_length=1, max_length=MAX_LEAVING)]
+    voters: Replicas
 
 
 class ConfigureCluster(_ClusterCommand, frozen=True, tag="configure_cluster", omit_defaults=True):
@@ -234,7 +235,7 @@ class ConfigureCluster(_ClusterCommand, frozen=True, tag="configure_cluster", om
     rebalancing: bool | None = None
 
 
-class _PlacementCommand(_Command, frozen=True):
+class _PlacementCommand(Command, frozen=True):
     """Base of the commands that steer the moves of partitions."""
 
     needs = levels.PARTITION_MOVES
@@ -299,7 +300,7 @@ class Ties(Struct, frozen=True, forbid_unknown_fields=True):
     """0 if only `colocate_with` ties it to a family."""
 
 
-class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True):
+class CreateQueue(Command, frozen=True, tag="create_queue", omit_defaults=True):
     """Create a queue."""
 
     name: str
@@ -324,7 +325,7 @@ class CreateQueue(_Command, frozen=True, tag="create_queue", omit_defaults=True)
         )
 
 
-class UpdateQueue(_Command, frozen=True, tag="update_queue"):
+class UpdateQueue(Command, frozen=True, tag="update_queue"):
     """Replace a queue's whole configuration, if the queue is still at `expected_version`."""
 
     name: str
@@ -338,7 +339,7 @@ class UpdateQueue(_Command, frozen=True, tag="update_queue"):
         return max(needed_level(self.config), _level_if(has_user, levels.FORWARDING_USERS))
 
 
-class GrowQueue(_Command, frozen=True, tag="grow_queue"):
+class GrowQueue(Command, frozen=True, tag="grow_queue"):
     """An update that raises the number of partitions."""
 
     name: str
@@ -362,7 +363,7 @@ class GrowQueue(_Command, frozen=True, tag="grow_queue"):
         )
 
 
-class PartitionsAdded(_Command, frozen=True, tag="partitions_added"):
+class PartitionsAdded(Command, frozen=True, tag="partitions_added"):
     """The partitions that `version` added exist, with the queue's subscriptions."""
 
     queue: AnyQueue
@@ -371,7 +372,7 @@ class PartitionsAdded(_Command, frozen=True, tag="partitions_added"):
     needs = levels.GROWTH
 
 
-class DeleteQueue(_Command, frozen=True, tag="delete_queue", omit_defaults=True):
+class DeleteQueue(Command, frozen=True, tag="delete_queue", omit_defaults=True):
     """Delete a queue if it is empty, or with `force` regardless of its messages."""
 
     name: str
@@ -380,7 +381,7 @@ class DeleteQueue(_Command, frozen=True, tag="delete_queue", omit_defaults=True)
     """Delete only the queue with this id, because the name may have been reused."""
 
 
-class PartitionReady(_Command, frozen=True, tag="partition_ready"):
+class PartitionReady(Command, frozen=True, tag="partition_ready"):
     """The partition is configured as of `version`, or is sealed and empty."""
 
     queue: AnyQueue
@@ -388,7 +389,7 @@ class PartitionReady(_Command, frozen=True, tag="partition_ready"):
     version: Version
 
 
-class PartitionRefused(_Command, frozen=True, tag="partition_refused"):
+class PartitionRefused(Command, frozen=True, tag="partition_refused"):
     """The partition is not empty, so it cannot be deleted without force."""
 
     queue: AnyQueue
@@ -397,7 +398,7 @@ class PartitionRefused(_Command, frozen=True, tag="partition_refused"):
     reason: Annotated[str, Meta(max_length=MAX_REASON_BYTES)]
 
 
-class PartitionDropped(_Command, frozen=True, tag="partition_dropped", omit_defaults=True):
+class PartitionDropped(Command, frozen=True, tag="partition_dropped", omit_defaults=True):
     """The group has dropped the partition, at `index` of its log; 0 is unknown."""
 
     queue: AnyQueue
@@ -408,7 +409,7 @@ class PartitionDropped(_Command, frozen=True, tag="partition_dropped", omit_defa
         return _level_if(self.index, levels.QUEUE_HISTORY)
 
 
-class _HistoryCommand(_Command, frozen=True):
+class _HistoryCommand(Command, frozen=True):
     """Base of the commands that maintain the history of queues."""
 
     needs = levels.QUEUE_HISTORY
@@ -434,7 +435,7 @@ class CreateSystemQueue(CreateQueue, frozen=True, tag="create_system_queue"):
     needs = levels.USERS
 
 
-class _UserCommand(_Command, frozen=True):
+class _UserCommand(Command, frozen=True):
     """Base of the commands about users, credentials and quotas."""
 
     needs = levels.USERS
@@ -526,7 +527,7 @@ class SetQuota(_UserCommand, frozen=True, tag="set_quota", omit_defaults=True):
         return (levels.TENANTS if any(self.holdings) else self.needs).level
 
 
-class _FederationCommand(_Command, frozen=True):
+class _FederationCommand(Command, frozen=True):
     """Base of the commands that change the federation registry."""
 
     needs = levels.FEDERATION
@@ -536,7 +537,7 @@ class PutFederationCluster(_FederationCommand, frozen=True, tag="put_federation_
     """Register a cluster, or change its URL or draining flag."""
 
     name: ClusterName
-    id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    id: ClusterHex
     url: PublicUrl
     draining: bool
 
@@ -560,7 +561,7 @@ class PutFederationQueue(_FederationCommand, frozen=True, tag="put_federation_qu
         return (levels.TENANTS if isinstance(self.creator, str) else self.needs).level
 
 
-class _MoveCommand(_Command, frozen=True):
+class _MoveCommand(Command, frozen=True):
     """Base of the commands that move partitions. `at_least` is a lower bound for a new move's id."""
 
     needs = levels.PARTITION_MOVES
@@ -620,7 +621,7 @@ class CloseQueue(_MoveCommand, frozen=True, tag="close_queue"):
     destination: Destination | None = None
 
 
-class _BackupCommand(_Command, frozen=True):
+class _BackupCommand(Command, frozen=True):
     """Base of the commands of backups and restores."""
 
     needs = levels.BACKUPS
@@ -644,7 +645,7 @@ class RestoreUser(_BackupCommand, frozen=True, tag="restore_user"):
     quota: QuotaRow | None
 
 
-class _StandbyCommand(_Command, frozen=True):
+class _StandbyCommand(Command, frozen=True):
     """Base of the commands of standby queues."""
 
     needs = levels.STANDBYS
@@ -654,7 +655,7 @@ class CreateStandby(_StandbyCommand, frozen=True, tag="create_standby"):
     """Create a queue that follows one of the cluster `source`."""
 
     queue: CreateQueue
-    source: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    source: ClusterHex
     source_queue: AnyQueue
     run: Version
 
@@ -691,66 +692,15 @@ class PromoteStandbys(_StandbyCommand, frozen=True, tag="promote_standbys"):
     force: bool
 
 
-Command = (
-    RegisterNode
-    | CreateGroup
-    | EnsureGroups
-    | ReplicaCreated
-    | ReplicaLost
-    | ReplaceNode
-    | ReplicasLeft
-    | GroupRecovered
-    | AbandonGroup
-    | ConfigureCluster
-    | StartRebalance
-    | ReportRebalance
-    | RecordTransaction
-    | RepairPartition
-    | EndRepair
-    | DrainNode
-    | JoinNode
-    | MoveGroup
-    | RelocateCluster
-    | RemoveNode
-    | ReplicasPromoted
-    | CreateQueue
-    | UpdateQueue
-    | GrowQueue
-    | PartitionsAdded
-    | DeleteQueue
-    | PartitionReady
-    | PartitionRefused
-    | PartitionDropped
-    | RecordQueues
-    | ForgetQueues
-    | ActivateLevel
-    | CreateSystemQueue
-    | CreateUser
-    | DeleteUser
-    | SetPassword
-    | GrantPermissions
-    | RevokePermissions
-    | CreateToken
-    | CreateAccessKey
-    | DeleteCredential
-    | SetQuota
-    | PutFederationCluster
-    | RemoveFederationCluster
-    | PutFederationQueue
-    | MovePartition
-    | ExportQueue
-    | ImportQueue
-    | EndMove
-    | MoveFollowed
-    | CloseQueue
-    | LeaseBackup
-    | RestoreUser
-    | CreateStandby
-    | ClaimStandby
-    | ChangeStandby
-    | CommitStandbys
-    | PromoteStandbys
-)
+def _kinds(base: type[Command]) -> Iterator[type[Command]]:
+    for each in base.__subclasses__():
+        if not each.__name__.startswith("_"):
+            yield each
+        yield from _kinds(each)
+
+
+ANY_COMMAND: Final[Any] = reduce(or_, _kinds(Command))
+"""The union of all commands, from which msgspec chooses by the tag."""
 
 
 def encode(command: Command) -> bytes:
@@ -776,7 +726,7 @@ def decode(header: Buffer, body: Buffer) -> Command:
         raise InvalidArgument("a command of the metadata group is a kind and a map, without a body")
     values = plain.decode(bytes(header[1:]), MAX_DEPTH)
     try:
-        command: Command = msgspec.convert(values, Command)
+        command: Command = msgspec.convert(values, ANY_COMMAND)
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"a command of the metadata group: {error}") from error
     return command

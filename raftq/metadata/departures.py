@@ -1,7 +1,6 @@
 """Queues that leave for another cluster. A row outlives its queue, so that clients learn where it went."""
 
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -54,7 +53,7 @@ def name_reused(tables: Tables, name: str) -> None:
             tables.departures[row.queue] = replace(row, is_name_reused=True)
 
 
-def _close(tables: Tables, command: commands.CloseQueue) -> None:
+def close(tables: Tables, command: commands.CloseQueue) -> None:
     queue, known = tables.queues.get(command.queue), tables.departures.get(command.queue)
     if queue is None or queue.name != command.name:
         raise QueueNotFound(f"queue {command.name!r} with id {command.queue} does not exist")
@@ -68,6 +67,3 @@ def _close(tables: Tables, command: commands.CloseQueue) -> None:
     elif known is not None and known.has_left:
         del tables.departures[queue.queue]
         tables.version += 1
-
-
-HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {commands.CloseQueue: _close}

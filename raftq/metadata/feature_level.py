@@ -1,14 +1,18 @@
 """The cluster's feature level, as the metadata group records it."""
 
+from raftq import levels
 from raftq.errors import UnsupportedVersion
 from raftq.limits import FEATURE_LEVEL
 from raftq.metadata.commands import ActivateLevel, Command
+from raftq.metadata.records import Backfill
 from raftq.metadata.replies import LevelReply
 from raftq.metadata.tables import Tables
 
 
 def activate(tables: Tables, command: ActivateLevel) -> LevelReply:
-    """Raise the level. It is never lowered."""
+    """Raise the feature level. It is never lowered."""
+    if levels.QUEUE_HISTORY.begins(tables.level, command.level) and tables.next_queue > 1:
+        tables.history_backfill[0] = Backfill()
     if command.level > tables.level:
         tables.put_level(command.level)
     return LevelReply(tables.level, tables.version)

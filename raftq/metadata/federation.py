@@ -3,9 +3,6 @@
 Invariant: every part of a queue is on a registered cluster. Each command is safe to repeat.
 """
 
-from collections.abc import Callable
-from typing import Any, Final
-
 from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotEmpty
 from raftq.metadata import commands, shares
 from raftq.metadata.tables import Tables
@@ -19,7 +16,7 @@ from raftq.placement.federation import (
 from raftq.security.records import CreatorRow
 
 
-def _put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None:
+def put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None:
     clusters = tables.federation_clusters
     for known in clusters.values():
         if known.name == command.name and known.id != command.id:
@@ -35,7 +32,7 @@ def _put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None
     tables.version += 1
 
 
-def _remove_cluster(tables: Tables, command: commands.RemoveFederationCluster) -> None:
+def remove_cluster(tables: Tables, command: commands.RemoveFederationCluster) -> None:
     queues = tables.federation_queues.values()
     if held := [queue.name for queue in queues if command.name in queue.layout.involved]:
         raise QueueNotEmpty(f"cluster {command.name!r} holds queue {min(held)!r}; drain it first")
@@ -43,7 +40,7 @@ def _remove_cluster(tables: Tables, command: commands.RemoveFederationCluster) -
         tables.version += 1
 
 
-def _put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | None:
+def put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | None:
     """Compare and swap. Returns the new revision, or None after a conflict."""
     queues, layout = tables.federation_queues, command.layout
     known = queues.get(command.name)
@@ -68,10 +65,3 @@ def _put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | No
     tables.version += 1
     queues[command.name] = QueueRecord(command.name, tables.version, layout)
     return tables.version
-
-
-HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
-    commands.PutFederationCluster: _put_cluster,
-    commands.RemoveFederationCluster: _remove_cluster,
-    commands.PutFederationQueue: _put_queue,
-}

@@ -140,9 +140,7 @@ def lost(tables: Tables, command: ReplicaLost) -> GroupReply:
 
 def left(tables: Tables, command: ReplicasLeft) -> GroupReply:
     """Raises: InvalidArgument."""
-    group = tables.groups.get(command.group)
-    if group is None:
-        raise InvalidArgument(f"there is no group {command.group}")
+    group = existing(tables, command.group)
     if present := [r.replica for r in group.replicas if r.replica in command.replicas]:
         raise InvalidArgument(f"replicas {present} of group {group.group} are not leaving")
     leaving = tuple(r for r in group.leaving if r.replica not in command.replicas)
@@ -206,15 +204,9 @@ def _with_successors(tables: Tables, group: Group) -> Group:
     replicas = []
     for replica in group.replicas:
         if replica.state == "lost":
-            replicas.append(
-                Replica(
-                    tables.next_replica,
-                    replica.node,
-                    tables.nodes[replica.node].incarnation,
-                    "created" if group.group == METADATA_GROUP else "pending",
-                )
-            )
-            tables.next_replica = ReplicaId(tables.next_replica + 1)
+            (successor,) = new_replicas(tables, [replica.node])
+            is_created = group.group == METADATA_GROUP
+            replicas.append(replace(successor, state="created") if is_created else successor)
         else:
             replicas.append(replica)
     gone = tuple(replica for replica in group.replicas if replica.state == "lost")
@@ -241,6 +233,18 @@ def _with(group: Group, changed: Replica) -> Group:
     replicas = tuple(changed if r.replica == changed.replica else r for r in group.replicas)
     leaving = tuple(changed if r.replica == changed.replica else r for r in group.leaving)
     return replace(group, replicas=replicas, leaving=leaving)
+
+
+def existing(tables: Tables, number: GroupId) -> Group:
+    if number not in tables.groups:
+        raise InvalidArgument(f"there is no group {number}")
+    return tables.groups[number]
+
+
+def queue_group(tables: Tables, number: GroupId) -> Group:
+    if number == METADATA_GROUP or number not in tables.groups:
+        raise InvalidArgument(f"there is no queue group {number}")
+    return tables.groups[number]
 
 
 def reply(tables: Tables, group: Group) -> GroupReply:

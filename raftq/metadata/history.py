@@ -9,18 +9,17 @@ controller has copied it into the table (`RecordQueues`), that log must not be t
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 import msgspec
 
-from raftq import levels
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Index, Micros, QueueId
 from raftq.limits import MAX_CBOR_DEPTH
-from raftq.metadata import commands, feature_level, plain, queues
-from raftq.metadata.records import Backfill, PartitionMove, PastMove, Queue, QueueHistory
-from raftq.metadata.replies import LevelReply, QueueReply
+from raftq.metadata import commands, plain, queues
+from raftq.metadata.records import PartitionMove, PastMove, Queue, QueueHistory
+from raftq.metadata.replies import QueueReply
 from raftq.metadata.tables import QueueChange, Tables
 
 MOVES_KEPT: Final = 16
@@ -115,13 +114,7 @@ def merge(rows: Rows, row: QueueHistory) -> None:
     )
 
 
-def _activate(tables: Tables, command: commands.ActivateLevel) -> LevelReply:
-    if levels.QUEUE_HISTORY.begins(tables.level, command.level) and tables.next_queue > 1:
-        tables.history_backfill[0] = Backfill()
-    return feature_level.activate(tables, command)
-
-
-def _dropped(tables: Tables, command: commands.PartitionDropped) -> QueueReply:
+def dropped(tables: Tables, command: commands.PartitionDropped) -> QueueReply:
     """Raises: QueueNotFound, InvalidArgument."""
     queue, version = tables.queues.get(command.queue), tables.version
     reply = queues.dropped(tables, command)
@@ -131,7 +124,7 @@ def _dropped(tables: Tables, command: commands.PartitionDropped) -> QueueReply:
     return reply
 
 
-def _record(tables: Tables, command: commands.RecordQueues) -> None:
+def record(tables: Tables, command: commands.RecordQueues) -> None:
     rows, has_changed = tables.queue_history, False
     for row in command.rows:
         known = rows.get(row.queue)
@@ -146,15 +139,7 @@ def _record(tables: Tables, command: commands.RecordQueues) -> None:
     tables.version += has_changed
 
 
-def _forget(tables: Tables, command: commands.ForgetQueues) -> None:
+def forget(tables: Tables, command: commands.ForgetQueues) -> None:
     deleted = [queue for queue in command.queues if queue not in tables.queues]
     removed = [tables.queue_history.pop(queue, None) for queue in deleted]
     tables.version += any(row is not None for row in removed)
-
-
-HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
-    commands.ActivateLevel: _activate,
-    commands.PartitionDropped: _dropped,
-    commands.RecordQueues: _record,
-    commands.ForgetQueues: _forget,
-}

@@ -92,13 +92,35 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.PartitionReady: queues.ready,
     commands.PartitionRefused: queues.refused,
     commands.CreateSystemQueue: queues.create,
-    **users.HANDLERS,
-    **backups.HANDLERS,
-    **standbys.HANDLERS,
-    **federation.HANDLERS,
-    **departures.HANDLERS,
-    **history.HANDLERS,
-    **partition_moves.HANDLERS,
+    commands.CreateUser: users.create,
+    commands.DeleteUser: users.delete,
+    commands.SetPassword: users.set_password,
+    commands.GrantPermissions: users.grant,
+    commands.RevokePermissions: users.revoke,
+    commands.CreateToken: users.create_token,
+    commands.CreateAccessKey: users.create_access_key,
+    commands.DeleteCredential: users.delete_credential,
+    commands.SetQuota: users.set_quota,
+    commands.LeaseBackup: backups.lease,
+    commands.RestoreUser: users.restore,
+    commands.CreateStandby: standbys.create,
+    commands.ClaimStandby: standbys.claim,
+    commands.ChangeStandby: standbys.change,
+    commands.CommitStandbys: standbys.commit,
+    commands.PromoteStandbys: standbys.promote,
+    commands.PutFederationCluster: federation.put_cluster,
+    commands.RemoveFederationCluster: federation.remove_cluster,
+    commands.PutFederationQueue: federation.put_queue,
+    commands.CloseQueue: departures.close,
+    commands.ActivateLevel: feature_level.activate,
+    commands.PartitionDropped: history.dropped,
+    commands.RecordQueues: history.record,
+    commands.ForgetQueues: history.forget,
+    commands.MovePartition: partition_moves.move,
+    commands.ExportQueue: partition_moves.export,
+    commands.ImportQueue: partition_moves.export,
+    commands.EndMove: partition_moves.end,
+    commands.MoveFollowed: partition_moves.followed,
 }
 
 
@@ -153,7 +175,6 @@ class MetadataMachine:
         self._collected: history.Rows | None = None
 
     # --- The state machine interface ------------------------------------------------------------
-    # --- The contract of machines ---------------------------------------------------------------
 
     def apply_all(self, meta: Meta, commands: Commands) -> tuple[list[object], list[Changed]]:
         return one_by_one(self.apply, meta, commands)

@@ -28,6 +28,7 @@ def join(tables: Tables, command: JoinNode) -> NodeReply:
     Raises: ClusterMismatch, InvalidArgument, Busy.
     """
     name, known = command.name, tables.nodes.get(command.name)
+    host, port = command.host, command.port
     check_not_removed(tables, name, command.incarnation)
     if known is not None and known.incarnation != command.incarnation:
         raise ClusterMismatch(
@@ -35,17 +36,12 @@ def join(tables: Tables, command: JoinNode) -> NodeReply:
             f"another --name, or remove that node first: raftq cluster remove {name}"
         )
     for other in tables.nodes.values():
-        if other is not known and (other.peer_host, other.peer_port) == (
-            command.host,
-            command.port,
-        ):
-            raise InvalidArgument(
-                f"another node has the peer address {command.host}:{command.port}"
-            )
+        if other is not known and (other.peer_host, other.peer_port) == (host, port):
+            raise InvalidArgument(f"another node has the peer address {host}:{port}")
     if known is None and len(tables.nodes) >= MAX_NODES:
         raise Busy(f"a cluster has at most {MAX_NODES} nodes")
     node = known or Node(name, command.incarnation, is_founder=False, labels=command.labels)
-    addressed = replace(node, peer_host=command.host, peer_port=command.port)
+    addressed = replace(node, peer_host=host, peer_port=port)
     if addressed != known:
         tables.put_node(addressed)
     if not node.is_member:

@@ -11,17 +11,15 @@ step but never undo one. Until the promotion, another `MoveGroup` redirects or c
 from msgspec.structs import replace
 
 from raftq.errors import Busy, InvalidArgument
-from raftq.ids import METADATA_GROUP, GroupId
 from raftq.metadata import groups
 from raftq.metadata.commands import MoveGroup, ReplicasPromoted
-from raftq.metadata.records import Group
 from raftq.metadata.replies import GroupReply
 from raftq.metadata.tables import Tables
 
 
 def move(tables: Tables, command: MoveGroup) -> GroupReply:
     """Raises: InvalidArgument, Busy."""
-    group = _queue_group(tables, command.group)
+    group = groups.queue_group(tables, command.group)
     target = tuple(sorted(set(command.nodes)))
     if target == group.planned_nodes:
         return groups.reply(tables, group)
@@ -43,16 +41,10 @@ def move(tables: Tables, command: MoveGroup) -> GroupReply:
 
 def promoted(tables: Tables, command: ReplicasPromoted) -> GroupReply:
     """Raises: InvalidArgument."""
-    group = _queue_group(tables, command.group)
+    group = groups.queue_group(tables, command.group)
     staying = tuple(each for each in group.replicas if each.node in group.target)
     if staying and all(each.replica in command.voters for each in staying):
         leaving = group.leaving + tuple(each for each in group.replicas if each not in staying)
         group = replace(group, replicas=staying, leaving=leaving, target=(), joining=())
         tables.put_group(group)
     return groups.reply(tables, group)
-
-
-def _queue_group(tables: Tables, number: GroupId) -> Group:
-    if number == METADATA_GROUP or number not in tables.groups:
-        raise InvalidArgument(f"there is no queue group {number}")
-    return tables.groups[number]

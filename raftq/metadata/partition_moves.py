@@ -7,8 +7,7 @@ The decision is final, unless a group is lost (`lost_moves.py`). Its proposer, n
 whether the target has a complete copy.
 """
 
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -256,12 +255,3 @@ def followed(tables: Tables, command: MoveFollowed) -> MoveReply:
         tables.put_partition_move(row)
         inherit(tables, command.group, command.generation)
     return MoveReply(row, tables.version)
-
-
-HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
-    MovePartition: move,
-    ExportQueue: export,
-    ImportQueue: export,
-    EndMove: end,
-    MoveFollowed: followed,
-}

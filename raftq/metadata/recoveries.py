@@ -47,9 +47,7 @@ def newer_replicas(group: Group, former: Sequence[ReplicaId]) -> tuple[ReplicaId
 
 def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
     """Raises: InvalidArgument, ClusterMismatch."""
-    group = tables.groups.get(command.group)
-    if group is None:
-        raise InvalidArgument(f"there is no group {command.group}")
+    group = groups.existing(tables, command.group)
     node = tables.nodes.get(command.node)
     if node is None or node.incarnation != command.incarnation:
         raise ClusterMismatch(
@@ -125,9 +123,7 @@ def _configure_again(tables: Tables, group: GroupId) -> None:
 
 def abandon(tables: Tables, command: AbandonGroup) -> GroupReply:
     """Raises: InvalidArgument, Busy."""
-    group = tables.groups.get(command.group)
-    if group is None or command.group == METADATA_GROUP:
-        raise InvalidArgument(f"there is no queue group {command.group}")
+    group = groups.queue_group(tables, command.group)
     if group.generation >= command.generation:
         return groups.reply(tables, group)
     if group.inherited >= command.generation:

@@ -4,9 +4,6 @@ A mirror changes them only under its *run*. A higher run or a promotion ends it.
 table, knows that every partition has saved a generation.
 """
 
-from collections.abc import Callable
-from typing import Any, Final
-
 from msgspec.structs import replace
 
 from raftq.errors import (
@@ -24,7 +21,7 @@ from raftq.metadata.replies import QueueReply
 from raftq.metadata.tables import Tables
 
 
-def _create(tables: Tables, command: commands.CreateStandby) -> QueueReply:
+def create(tables: Tables, command: commands.CreateStandby) -> QueueReply:
     """Raises: QueueExists, and what `queues.create` raises."""
     if tables.queue_named(command.queue.name) is not None:
         raise QueueExists(f"queue {command.queue.name!r} exists")
@@ -45,12 +42,12 @@ def _followed(tables: Tables, queue: QueueId, run: int, *, takes_over: bool = Fa
     return row
 
 
-def _claim(tables: Tables, command: commands.ClaimStandby) -> None:
+def claim(tables: Tables, command: commands.ClaimStandby) -> None:
     row = _followed(tables, command.queue, command.run, takes_over=True)
     tables.put_standby(replace(row, run=command.run))
 
 
-def _change(tables: Tables, command: commands.ChangeStandby) -> QueueReply:
+def change(tables: Tables, command: commands.ChangeStandby) -> QueueReply:
     _followed(tables, command.queue, command.run)
     queue = tables.queues[command.queue]
     if command.change is None:
@@ -58,7 +55,7 @@ def _change(tables: Tables, command: commands.ChangeStandby) -> QueueReply:
     return queues.change(tables, queue, command.change)
 
 
-def _commit(tables: Tables, command: commands.CommitStandbys) -> None:
+def commit(tables: Tables, command: commands.CommitStandbys) -> None:
     rows = [_followed(tables, queue, command.run) for queue, _ in command.ends]
     for row, (_, ends) in zip(rows, command.ends, strict=True):
         if row.generation < command.generation:
@@ -66,7 +63,7 @@ def _commit(tables: Tables, command: commands.CommitStandbys) -> None:
             tables.put_standby(replace(row, **changes))
 
 
-def _promote(tables: Tables, command: commands.PromoteStandbys) -> None:
+def promote(tables: Tables, command: commands.PromoteStandbys) -> None:
     """Each queue gets an import that is already switched, which its groups then follow."""
     rows = [tables.standbys.get(queue) for queue in dict.fromkeys(command.queues)]
     waiting = [(row, tables.queues[row.queue]) for row in rows if row and not row.move]
@@ -93,12 +90,3 @@ def _promote(tables: Tables, command: commands.PromoteStandbys) -> None:
         )
         partition_moves.end(tables, commands.EndMove(move, switch=True))
         tables.put_standby(replace(row, move=move))
-
-
-HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
-    commands.CreateStandby: _create,
-    commands.ClaimStandby: _claim,
-    commands.ChangeStandby: _change,
-    commands.CommitStandbys: _commit,
-    commands.PromoteStandbys: _promote,
-}

@@ -273,9 +273,7 @@ class Tables:
             active = [
                 group.group
                 for group in self.groups.values()
-                if group.group != METADATA_GROUP
-                and group.state == "active"
-                and not group.is_dedicated
+                if group.is_on_ring and group.state == "active"
             ]
             self._ring = Ring(active) if active else None
         return self._ring

@@ -1,8 +1,6 @@
 """Commands about users, their credentials and quotas. Each is safe to repeat."""
 
-from collections.abc import Callable
 from hashlib import sha256
-from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -14,7 +12,7 @@ from raftq.security.permissions import ADMIN, Grant, check_user_name, covers, ma
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
 
-def _create(tables: Tables, command: commands.CreateUser) -> None:
+def create(tables: Tables, command: commands.CreateUser) -> None:
     name, state = check_user_name(command.name), tables.security
     known = tables.accounts.get(name)
     if state.seed and command.mode == "first":
@@ -42,7 +40,7 @@ def _create(tables: Tables, command: commands.CreateUser) -> None:
     tables.security_changed(replace(state, next_user=state.next_user + 1))
 
 
-def _delete(tables: Tables, command: commands.DeleteUser) -> None:
+def delete(tables: Tables, command: commands.DeleteUser) -> None:
     account = tables.accounts.get(command.name)
     if account is None or account.id != command.id:
         return
@@ -59,11 +57,11 @@ def _drop_credentials(tables: Tables, user: str) -> None:
     tables.access_keys = {key: row for key, row in tables.access_keys.items() if row.user != user}
 
 
-def _set_password(tables: Tables, command: commands.SetPassword) -> None:
+def set_password(tables: Tables, command: commands.SetPassword) -> None:
     _put(tables, replace(_account(tables, command.name), verifier=command.verifier))
 
 
-def _grant(tables: Tables, command: commands.GrantPermissions) -> None:
+def grant(tables: Tables, command: commands.GrantPermissions) -> None:
     account = _account(tables, command.name)
     added = [grant[:] for grant in make_grants(command.permissions, command.queues)]
     grants = tuple(sorted({*account.grants, *added}))
@@ -72,7 +70,7 @@ def _grant(tables: Tables, command: commands.GrantPermissions) -> None:
     _put(tables, replace(account, grants=grants))
 
 
-def _revoke(tables: Tables, command: commands.RevokePermissions) -> None:
+def revoke(tables: Tables, command: commands.RevokePermissions) -> None:
     account = _account(tables, command.name)
     revoked = make_grants(command.permissions, command.queues)
     kept = tuple(
@@ -89,7 +87,7 @@ def _revoke(tables: Tables, command: commands.RevokePermissions) -> None:
     _put(tables, replace(account, grants=kept))
 
 
-def _create_token(tables: Tables, command: commands.CreateToken) -> None:
+def create_token(tables: Tables, command: commands.CreateToken) -> None:
     _account(tables, command.user)
     if (known := tables.tokens.get(command.id)) is not None:
         if (known.user, known.verifier) != (command.user, command.verifier):
@@ -102,7 +100,7 @@ def _create_token(tables: Tables, command: commands.CreateToken) -> None:
     tables.security_changed()
 
 
-def _create_access_key(tables: Tables, command: commands.CreateAccessKey) -> None:
+def create_access_key(tables: Tables, command: commands.CreateAccessKey) -> None:
     _account(tables, command.user)
     if (known := tables.access_keys.get(command.id)) is not None:
         if known.user != command.user:
@@ -116,12 +114,12 @@ def _create_access_key(tables: Tables, command: commands.CreateAccessKey) -> Non
     tables.security_changed()
 
 
-def _delete_credential(tables: Tables, command: commands.DeleteCredential) -> None:
+def delete_credential(tables: Tables, command: commands.DeleteCredential) -> None:
     if tables.tokens.pop(command.id, None) or tables.access_keys.pop(command.id, None):
         tables.security_changed()
 
 
-def _set_quota(tables: Tables, command: commands.SetQuota) -> None:
+def set_quota(tables: Tables, command: commands.SetQuota) -> None:
     subject = f"{command.kind}:{command.name}"
     rates = (command.messages_per_second, command.bytes_per_second, command.connections)
     limits = (*rates, *command.holdings)
@@ -196,16 +194,3 @@ def _check_credential_limits(owners: list[str], user: str, what: str) -> None:
             f"a user has at most {MAX_CREDENTIALS_PER_USER} {what} and a cluster "
             f"{MAX_CREDENTIALS}; remove unused ones"
         )
-
-
-HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
-    commands.CreateUser: _create,
-    commands.DeleteUser: _delete,
-    commands.SetPassword: _set_password,
-    commands.GrantPermissions: _grant,
-    commands.RevokePermissions: _revoke,
-    commands.CreateToken: _create_token,
-    commands.CreateAccessKey: _create_access_key,
-    commands.DeleteCredential: _delete_credential,
-    commands.SetQuota: _set_quota,
-}

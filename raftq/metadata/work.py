@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from raftq.ids import METADATA_GROUP, GroupId, NodeIncarnation, Partition, QueueId, ReplicaId
-from raftq.metadata.records import Group, Queue, Replica
+from raftq.metadata.records import Queue, Replica
 from raftq.metadata.tables import Tables
 
 
@@ -93,18 +93,15 @@ def for_node(tables: Tables, name: str, incarnation: NodeIncarnation) -> NodeWor
         replica = group.replica_on(name) or group.departing_from(name)
         if number == METADATA_GROUP or replica is None or replica.incarnation != incarnation:
             continue
-        work = ReplicaWork(number, replica.replica, group.nodes, joins=_is_active(group))
+        is_active = group.state == "active"
+        work = ReplicaWork(number, replica.replica, group.nodes, joins=is_active)
         if replica is group.founder:
             create.append(work._replace(generation=group.generation))
         elif replica.state == "pending":
             create.append(work)
         elif replica.state == "created":
-            (run if _is_active(group) else keep).append(work)
+            (run if is_active else keep).append(work)
     return NodeWork(tuple(create), tuple(keep), tuple(run))
-
-
-def _is_active(group: Group) -> bool:
-    return group.state == "active"
 
 
 class MemberWork(NamedTuple):

@@ -160,7 +160,7 @@ def test_commands_have_the_golden_bytes(name):
 
 def test_every_command_has_golden_bytes_and_a_handler():
     assert {type(command) for command in COMMANDS.values()} == set(_HANDLERS)
-    assert set(commands.Command.__args__) == set(_HANDLERS)
+    assert set(commands.ANY_COMMAND.__args__) == set(_HANDLERS)
 
 
 def test_the_snapshot_has_the_golden_bytes():

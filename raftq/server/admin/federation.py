@@ -43,7 +43,7 @@ async def _change(
 ) -> ops.Revision:
     """These operations have the names and fields of their metadata commands."""
     try:
-        command = msgspec.convert(dict(operation(**fields)), commands.Command)
+        command = msgspec.convert(dict(operation(**fields)), commands.ANY_COMMAND)
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"{operation.name}: {error}") from error
     return {"revision": cast("int | None", await call.change(command))}
