@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 
 from raftq.batch import PUBLISH, read_stamp
 from raftq.ids import Offset
-from raftq.past.moves import EVERYTHING, Guests, Transitions, standings
+from raftq.past.moves import EVERYTHING, Guests, Transitions
 from raftq.past.replay import AppliedCommand, Replay
-from raftq.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing
+from raftq.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing, standings
 from raftq.queue.commands import layout
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.move import FENCE

@@ -19,7 +19,7 @@ from raftq.past.difference import (
     changes,
     remembered,
 )
-from raftq.past.moves import Guests, Stay, Transition, Transitions, standings, state_of, stays
+from raftq.past.moves import Guests, Stay, Transition, Transitions, state_of, stays
 from raftq.past.record import (
     ReplayableRange,
     Source,
@@ -31,7 +31,7 @@ from raftq.past.record import (
     utc,
 )
 from raftq.past.replay import AppliedCommand, Replay
-from raftq.queue.administration.queries import READY, RELEASED, Standing
+from raftq.queue.administration.queries import READY, RELEASED, Standing, standings
 from raftq.queue.commands import layout
 from raftq.queue.commands.core import Ack, Extend, Nack
 from raftq.queue.commands.move import FENCE
@@ -371,7 +371,8 @@ class _Tracker:
             return False
         if kind == PUBLISH:
             stamp = stamped(step.header)
-            return stamp is not None and stamp[:2] == self._partition and self._publish_may_evict
+            is_here = stamp is not None and stamp[:2] == self._partition
+            return is_here and self._machine.makes_room(*self._partition)
         if kind in _RANGE_COMMANDS:
             command = decode(step.header)
             assert isinstance(command, Ack | Nack | Extend)
@@ -391,11 +392,6 @@ class _Tracker:
                 for delivery in result.deliveries
             )
         return True
-
-    @property
-    def _publish_may_evict(self) -> bool:
-        """Whether a publish may evict existing messages."""
-        return self._machine.makes_room(*self._partition)
 
     def events(self, extent: ReplayableRange) -> list[Event]:
         """The collected events. Raises: OffsetOutOfRange if no history is retained."""

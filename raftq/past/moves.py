@@ -6,13 +6,11 @@ from typing import Final, Literal, NamedTuple
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.metadata.records import PastMove
 from raftq.past.replay import AppliedCommand
-from raftq.queue.administration import queries
-from raftq.queue.administration.queries import PartitionStats, Standing
+from raftq.queue.administration.queries import Standing
 from raftq.queue.commands import layout, move
 from raftq.queue.commands.move import Move, read_move
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import is_guest_id
-from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.raft.entry import COMMANDS, Entry, commands
 
@@ -59,25 +57,6 @@ def state_of(machine: QueueMachine, queue: QueueId, number: Partition) -> Partit
     if (transit := machine.transit(queue, number)) is not None:
         return transit.export.partition if transit.export else None
     return next((each for each in machine.partitions_of(queue) if each.number == number), None)
-
-
-def _alone(partition: PartitionState) -> State:
-    state = State()
-    state.partitions[partition.queue, partition.number] = partition
-    return state
-
-
-def describe(partition: PartitionState) -> PartitionStats:
-    found = queries.describe(_alone(partition), partition.queue, partition.number)
-    assert found is not None
-    return found
-
-
-def standings(
-    partition: PartitionState, start: int = 0, stop: int = EVERYTHING
-) -> dict[str, list[Standing]]:
-    where = partition.queue, partition.number
-    return queries.standings(_alone(partition), *where, start=start, stop=stop)
 
 
 class Transition(NamedTuple):

@@ -9,10 +9,15 @@ from raftq.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.metadata.history import MOVES_KEPT
 from raftq.past.lives import partition_of
-from raftq.past.moves import Guests, Stay, begun_by, describe, standings, state_of, stays
+from raftq.past.moves import Guests, Stay, begun_by, state_of, stays
 from raftq.past.record import Source, Told, replay_to, utc
 from raftq.past.replay import Replay
-from raftq.queue.administration.queries import Standing, SubscriptionStats
+from raftq.queue.administration.queries import (
+    Standing,
+    SubscriptionStats,
+    describe_partition,
+    standings,
+)
 from raftq.queue.machine import QueueMachine
 
 __all__ = ["STATES", "PartitionThen", "Standing", "queue_at"]
@@ -221,7 +226,7 @@ def _then(
     is_moving = replay.machine.transit(queue, partition) is not None
     if found is None:
         return PartitionThen(*place, None, (), {}, AWAY if is_moving else "")
-    counts, guests = describe(found).subscriptions, Guests()
+    counts, guests = describe_partition(found).subscriptions, Guests()
     shown = {
         name: [guests.standing(replay.machine, each) for each in ranges]
         for name, ranges in standings(found).items()

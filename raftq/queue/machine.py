@@ -299,16 +299,22 @@ class QueueMachine:
 
     def describe(self, queue: QueueId, partition: Partition) -> PartitionStats | None:
         """None if this group does not host the partition."""
-        return queries.describe(self._state, queue, partition)
+        found = self._state.partitions.get((queue, partition))
+        return None if found is None else queries.describe_partition(found)
 
     def standings(
         self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
     ) -> dict[str, list[Standing]]:
         """The state of each message in [start, stop), by subscription."""
-        return queries.standings(self._state, queue, partition, start=start, stop=stop)
+        found = self._state.partitions.get((queue, partition))
+        return {} if found is None else queries.standings(found, start, stop)
 
     def has_ready(self, queue: QueueId, subscription: str) -> bool:
-        return queries.has_ready(self._state, queue, subscription)
+        for partition in self._state.queues.get(queue, ()):
+            found = partition.subscriptions.get(subscription)
+            if found is not None and found.deliverable:
+                return True
+        return False
 
     def deleted_with(self, queue: QueueId) -> Mapping[str, int]:
         """Unacknowledged messages that were deleted with subscriptions of the queue, by reason."""
@@ -406,15 +412,25 @@ class QueueMachine:
 
     def without_subscription(self, queue: QueueId, subscription: str) -> tuple[Partition, ...]:
         """The queue's partitions in this group that lack the subscription."""
-        return queries.without_subscription(self._state, queue, subscription)
+        partitions = self.partitions_of(queue)
+        return tuple(each.number for each in partitions if subscription not in each.subscriptions)
 
     def not_subscribed(self, queue: QueueId, subscription: str) -> tuple[Partition, ...]:
         """Those, and the partitions in which the subscription is still getting its backlog."""
-        return queries.not_subscribed(self._state, queue, subscription)
+        return tuple(
+            partition.number
+            for partition in self._state.queues.get(queue, ())
+            if (found := partition.subscriptions.get(subscription)) is None or found.is_joining
+        )
 
     def ready_count(self, queue: QueueId, subscription: str) -> int:
         """An estimate of how many messages a receive could take now, over this group's partitions."""
-        return queries.ready_count(self._state, queue, subscription)
+        count = 0
+        for partition in self._state.queues.get(queue, ()):
+            found = partition.subscriptions.get(subscription)
+            if found is not None:
+                count += found.deliverable
+        return count
 
     def delivery_micros(self, queue: QueueId, subscription: str, messages: int) -> int:
         """The estimated time to apply a receive of up to `messages`."""
@@ -459,19 +475,25 @@ class QueueMachine:
         limit: int = 100,
     ) -> list[DeadLetter]:
         """Up to `limit` dead letters above `after_offset`, lowest first."""
-        return queries.dead_letters(
-            self._state, queue, partition, subscription, after_offset=after_offset, limit=limit
-        )
+        found = self._state.partitions.get((queue, partition))
+        held = found.subscriptions.get(subscription) if found else None
+        return held.dead.letters(after_offset, limit) if held else []
 
     def outgoing(
         self, queue: QueueId, partition: Partition, subscription: str, *, limit: int
     ) -> Outgoing | None:
         """The shipment in flight, or up to `limit` dead letters to forward next; None if there is neither."""
-        return queries.outgoing(self._state, queue, partition, subscription, limit=limit)
+        found = self._state.partitions.get((queue, partition))
+        return None if found is None else queries.outgoing(found, subscription, limit=limit)
 
     def with_outgoing(self) -> tuple[tuple[QueueId, Partition, str], ...]:
         """(queue, partition, subscription) of each subscription with dead letters to forward."""
-        return tuple(queries.with_outgoing(self._state))
+        return tuple(
+            (partition.queue, partition.number, name)
+            for partition in self._state.partitions.values()
+            for name, each in partition.subscriptions.items()
+            if each.dead.shipment or (each.dead.messages and partition.config.dead_letter_queue)
+        )
 
     def sqs_targets(self) -> list[tuple[QueueId, Partition, str, str]]:
         """For each partition with SQS semantics: its dead-letter queue, and the one recorded as missing."""

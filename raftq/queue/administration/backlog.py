@@ -1,4 +1,4 @@
-"""Message counts for monitoring. Unlike `queries.describe`, these do not visit deliveries or keys."""
+"""Message counts for monitoring. Unlike `queries.describe_partition`, these do not visit deliveries or keys."""
 
 from itertools import islice
 from typing import Final, NamedTuple

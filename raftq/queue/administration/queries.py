@@ -1,4 +1,4 @@
-"""Read-only queries of the applied state."""
+"""Read-only queries of one partition's applied state."""
 
 from collections.abc import Iterator
 from heapq import nsmallest
@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 from raftq.ids import Micros, Offset, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.queue.commands.forward import Shipment
+from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.ordering.fair import FairQueue, KeyStats
 from raftq.queue.ordering.per_key import BlockedMessages, PerKeyQueue
 from raftq.queue.state.dead_letters import DeadLetter
-from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import SETTLED, Subscription
 from raftq.queue.structures.spans import Attempt
@@ -118,11 +118,6 @@ class Standing(NamedTuple):
     """The most recent delivery attempts that did not end with an ack."""
 
 
-def describe(state: State, queue: QueueId, partition: PartitionNumber) -> PartitionStats | None:
-    found = state.partitions.get((queue, partition))
-    return None if found is None else describe_partition(found)
-
-
 def describe_partition(found: Partition) -> PartitionStats:
     subscriptions = found.subscriptions.values()
     holders = set[int]().union(*(each.in_flight.holders() for each in subscriptions))
@@ -209,55 +204,6 @@ def largest_keys(partition: Partition, name: str, count: int) -> list[KeyStats]:
     return ready_queue.largest(count) if isinstance(ready_queue, FairQueue) else []
 
 
-def has_ready(state: State, queue: QueueId, subscription: str) -> bool:
-    for partition in state.queues.get(queue, ()):
-        found = partition.subscriptions.get(subscription)
-        if found is not None and found.deliverable:
-            return True
-    return False
-
-
-def without_subscription(
-    state: State, queue: QueueId, subscription: str
-) -> tuple[PartitionNumber, ...]:
-    return tuple(
-        partition.number
-        for partition in state.queues.get(queue, ())
-        if subscription not in partition.subscriptions
-    )
-
-
-def not_subscribed(state: State, queue: QueueId, subscription: str) -> tuple[PartitionNumber, ...]:
-    return tuple(
-        partition.number
-        for partition in state.queues.get(queue, ())
-        if (found := partition.subscriptions.get(subscription)) is None or found.is_joining
-    )
-
-
-def ready_count(state: State, queue: QueueId, subscription: str) -> int:
-    count = 0
-    for partition in state.queues.get(queue, ()):
-        found = partition.subscriptions.get(subscription)
-        if found is not None:
-            count += found.deliverable
-    return count
-
-
-def dead_letters(
-    state: State,
-    queue: QueueId,
-    partition: PartitionNumber,
-    subscription: str,
-    *,
-    after_offset: int,
-    limit: int,
-) -> list[DeadLetter]:
-    found = state.partitions.get((queue, partition))
-    held = found.subscriptions.get(subscription) if found else None
-    return held.dead.letters(after_offset, limit) if held else []
-
-
 class Outgoing(NamedTuple):
     """The dead letters that a subscription has to forward."""
 
@@ -269,39 +215,23 @@ class Outgoing(NamedTuple):
     """The dead letters to forward next."""
 
 
-def outgoing(
-    state: State, queue: QueueId, partition: PartitionNumber, subscription: str, *, limit: int
-) -> Outgoing | None:
+def outgoing(partition: Partition, subscription: str, *, limit: int) -> Outgoing | None:
     """None if there is nothing to forward."""
-    found = state.partitions.get((queue, partition))
-    held = found.subscriptions.get(subscription) if found else None
-    if found is None or held is None:
+    if (held := partition.subscriptions.get(subscription)) is None:
         return None
-    to, shipment = found.config.dead_letter_queue, held.dead.shipment
+    to, shipment = partition.config.dead_letter_queue, held.dead.shipment
     letters = held.dead.waiting(limit) if to and shipment is None else []
     return Outgoing(to, shipment, letters) if letters or shipment else None
 
 
-def with_outgoing(state: State) -> Iterator[tuple[QueueId, PartitionNumber, str]]:
-    """The subscriptions that have something to forward."""
-    for found in state.partitions.values():
-        for name, subscription in found.subscriptions.items():
-            dead = subscription.dead
-            if dead.shipment or (dead.messages and found.config.dead_letter_queue):
-                yield found.queue, found.number, name
-
-
 def standings(
-    state: State, queue: QueueId, partition: PartitionNumber, *, start: int, stop: int
+    partition: Partition, start: int = 0, stop: int = OFFSET_MAX
 ) -> dict[str, list[Standing]]:
     """The state of the messages [start, stop) by subscription, ascending and without gaps."""
-    found = state.partitions.get((queue, partition))
-    if found is None:
-        return {}
-    stop = min(stop, found.next_offset)
+    stop = min(stop, partition.next_offset)
     return {
-        name: list(_standings(found, subscription, max(start, subscription.start), stop))
-        for name, subscription in found.subscriptions.items()
+        name: list(_standings(partition, subscription, max(start, subscription.start), stop))
+        for name, subscription in partition.subscriptions.items()
     }
 
 

@@ -22,9 +22,9 @@ from raftq.errors import Corrupted, RaftqError
 from raftq.ids import QueueId
 from raftq.metadata.records import PastMove
 from raftq.past.catalog import Catalog
-from raftq.past.moves import Transitions, standings, state_of
+from raftq.past.moves import Transitions, state_of
 from raftq.past.replay import AppliedCommand
-from raftq.queue.administration.queries import DELAYED, Standing
+from raftq.queue.administration.queries import DELAYED, Standing, standings
 from raftq.queue.commands import layout
 from raftq.queue.commands.move import (
     ABORT,
