@@ -84,7 +84,7 @@ class QueueGroup:
     def ack_header(self, items: list[commands.Item]) -> bytes:
         """Apply it before any higher request number, which would discard its reply."""
         self.number += 1
-        return commands.encode_ack((self.session, 0, self.number, self.number), items)
+        return commands.encode_ack(commands.By(self.session, 0, self.number, self.number), items)
 
 
 def admit_rounds(

@@ -81,16 +81,9 @@ from raftq.metadata.machine import MetadataMachine as MetadataMachine
 from raftq.metadata.records import Group as Group
 from raftq.metadata.records import Node as Node
 from raftq.metadata.records import Queue as Queue
-from raftq.metadata.records import Refusal as Refusal
-from raftq.metadata.records import Replica as Replica
 from raftq.metadata.replies import Changed as Changed
-from raftq.metadata.replies import GroupReply as GroupReply
-from raftq.metadata.replies import GroupsReply as GroupsReply
-from raftq.metadata.replies import NodeReply as NodeReply
 from raftq.metadata.replies import QueueReply as QueueReply
 from raftq.metadata.work import Configure as Configure
 from raftq.metadata.work import Drop as Drop
-from raftq.metadata.work import MemberWork as MemberWork
-from raftq.metadata.work import NodeWork as NodeWork
 from raftq.metadata.work import ReplicaWork as ReplicaWork
 from raftq.metadata.work import Seal as Seal

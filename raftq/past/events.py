@@ -18,20 +18,7 @@ from raftq.queue.journal import Change
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Published
 from raftq.queue.state.partition import Partition as PartitionState
-from raftq.raft.entry import Entry
 from raftq.storage.batch_index import stamped
-
-__all__ = [
-    "ARRIVED",
-    "DECLARED",
-    "FINISHED",
-    "HELD",
-    "KINDS",
-    "Entry",
-    "LogEvent",
-    "events",
-    "events_of_steps",
-]
 
 KINDS: Final = frozenset(
     (
@@ -84,18 +71,15 @@ class LogEvent(NamedTuple):
         return self.offset + self.count
 
 
-def events(replay: Replay[QueueMachine], entries: Iterable[Entry]) -> Iterator[LogEvent]:
-    """The events in log order, beginning with the deliveries that are open at the start.
-
-    Raises: Corrupted; AssertionError for a command that no leader could have admitted.
-    """
-    return events_of_steps(replay, (step for entry in entries for step in replay.steps(entry)))
-
-
 def events_of_steps(
     replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
 ) -> Iterator[LogEvent]:
-    """Like `events`. Each step must be applied to `replay` when it is taken."""
+    """The events in log order, beginning with the deliveries that are open at the start.
+
+    Each step must be applied to `replay` when it is taken.
+
+    Raises: Corrupted; AssertionError for a command that no leader could have admitted.
+    """
     machine, guests = replay.machine, Guests()
     for event in _events(replay, steps):
         shown = event.session and guests.shown(machine, event.session)

@@ -78,14 +78,8 @@ def data_directories(
                 f"{path} is not a node's data directory and contains none; give the directories that "
                 "nodes were started with (--data)"
             )
-    return label_directories(
-        each for path, inside in below.items() for each in inside or [path.resolve()]
-    )
-
-
-def label_directories(directories: Iterable[Path]) -> dict[str, Path]:
-    """Each directory once, by name; by full path where names collide."""
-    found = list(dict.fromkeys(directories))
+    paths = (each for path, inside in below.items() for each in inside or [path.resolve()])
+    found = list(dict.fromkeys(paths))
     names = [each.name for each in found]
     return {each.name if names.count(each.name) == 1 else str(each): each for each in found}
 

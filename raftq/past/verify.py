@@ -17,12 +17,7 @@ from raftq.past.inventory import (
     scan_directory,
 )
 from raftq.storage.offline import GROUP_PREFIX, OpenFile, open_directory
-from raftq.storage.reader import (
-    FoundEntry,
-    Replica,
-    entries_in,
-    read_replica,
-)
+from raftq.storage.reader import FoundEntry, Replica, entries_in, read_replica
 from raftq.storage.walk import Condition
 
 _SEARCH_DEPTH = 8

@@ -11,6 +11,7 @@ from spark_replicas import QUEUE, Author, flip, segments, write_cluster, write_r
 
 from raftq.errors import InvalidArgument
 from raftq.past.inventory import data_directories, local_nodes
+from raftq.past.verify import read_directory
 from raftq.queue import commands
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
@@ -73,8 +74,11 @@ def test_machines_of_all_replicas_come_to_the_same_state(cluster):
 
 
 def test_a_replayed_digest_is_that_of_the_machine(cluster):
+    directory = cluster / "n1" / "group-1"
     found = list(
-        machine_replay.digests(cluster / "n1" / "group-1", start=0, common=0, stop=33, every=1)
+        machine_replay.digests(
+            directory, read_directory(directory).replica, start=0, common=0, stop=33, every=1
+        )
     )
     assert [index for index, _ in found] == list(range(1, 34))
     assert len({digest for _, digest in found[1:-1]}) == 31

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq import batch
 from raftq.errors import Corrupted
+from raftq.past.verify import read_directory
 from raftq.spark.audits.acknowledged import Compaction, acknowledged
 from raftq.spark.audits.history import read_history
 from raftq.spark.audits.machine import machine
@@ -177,7 +178,11 @@ def test_a_snapshot_that_is_not_what_the_log_leads_to_is_found(leader, tmp_path,
 def test_an_entry_without_its_bodies_is_never_replayed(cluster):
     directory = cluster / "n1" / "group-1"
     with pytest.raises(Corrupted, match="bodies of entry 3 were released"):
-        list(machine_replay.digests(directory, start=0, common=0, stop=53, every=100))
+        list(
+            machine_replay.digests(
+                directory, read_directory(directory).replica, start=0, common=0, stop=53, every=100
+            )
+        )
 
 
 @pytest.mark.slow

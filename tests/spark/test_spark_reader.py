@@ -364,7 +364,7 @@ def test_small_segments_are_packed_and_large_ones_are_not(tmp_path, monkeypatch)
     assert len(plan.portions(planned)) == 1
     monkeypatch.setattr(plan, "PORTION_BYTES", 17 << 10)
     several = plan.portions(planned)
-    assert 1 < len(several) < sum(len(portion.chunks) for portion in several)
+    assert 1 < len(several) < sum(map(len, several))
     assert rows(tmp_path, "entries", ["index"]) == list(range(1, 41))
     assert set(rows(tmp_path, "entries", ["chain_ok"])) == {True}
 

@@ -490,16 +490,14 @@ def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
         before = subscription.discarded_ranges.get(CANCELLED, RangeSet())
         for part in command.ranges:
             for known in before.covered(*part):
-                for missing in list(cancelled.missing(*known)):
-                    cancelled.add(*missing)
+                cancelled.include(*known)
     for part in command.ranges:
         for start, stop in list(waiting.covered(*part)):
             for subscription in partition.subscriptions.values():
                 for span in state.withdraw(partition, subscription, start, stop):
                     partition.discard(subscription, span.start, span.stop, CANCELLED)
                     partition.annul(span.start, span.stop)
-                    for missing in list(cancelled.missing(span.start, span.stop)):
-                        cancelled.add(*missing)
+                    cancelled.include(span.start, span.stop)
     partition.trim()
     return Applied(Purged(cancelled.count_below(partition.next_offset)), partition.freed)
 

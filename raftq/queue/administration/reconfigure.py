@@ -156,6 +156,5 @@ def _delivered_or_finished(partition: Partition) -> RangeSet:
     for each in partition.subscriptions.values():
         spans = [*each.ready_queue.tried(), *each.outstanding()]
         for part in (*each.finished, *(span[:2] for span in spans)):
-            for new in list(found.missing(*part)):
-                found.add(*new)
+            found.include(*part)
     return found

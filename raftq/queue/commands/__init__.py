@@ -4,8 +4,6 @@
 other modules define the commands and their encoders.
 """
 
-from raftq.queue.commands.core import EARLIEST as EARLIEST
-from raftq.queue.commands.core import LATEST as LATEST
 from raftq.queue.commands.core import Ack as Ack
 from raftq.queue.commands.core import Attach as Attach
 from raftq.queue.commands.core import Configure as Configure

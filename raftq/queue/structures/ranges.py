@@ -130,6 +130,11 @@ class RangeSet:
         if len(edges) > 2 * _BLOCK_EDGES:
             self._split(block)
 
+    def include(self, start: int, stop: int) -> None:
+        """Add a range that may contain members."""
+        for part in list(self.missing(start, stop)):
+            self.add(*part)
+
     def add_all(self, starts: list[int], stops: list[int]) -> None:
         """`add` for disjoint ascending ranges, with one merge per block."""
         firsts, first = self._firsts, 0
@@ -268,6 +273,5 @@ def union(ranges: Iterable[Sequence[int]]) -> RangeSet:
     """The union of (start, stop) pairs, which may be unordered, overlap or be empty."""
     found = RangeSet()
     for start, stop in sorted(ranges, key=itemgetter(0)):
-        for missing in list(found.missing(start, stop)):
-            found.add(*missing)
+        found.include(start, stop)
     return found

@@ -23,7 +23,7 @@ from raftq.past.directory import Chains
 from raftq.past.moves import EVERYTHING, state_of
 from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.machine_replay import starts, states
-from raftq.spark.logs.plan import Planned, SegmentChunk, by_group
+from raftq.spark.logs.plan import Planned, by_group
 from raftq.spark.logs.rows import batch_rows, entry_rows
 from raftq.spark.report import Finding
 from raftq.spark.tasks import IN_PROCESS, Tasks
@@ -185,18 +185,14 @@ def _examine(
     return shorter, _verify_group(members, gone, partitions) if shorter else None
 
 
-def _stamps_without_body(one: Planned) -> Iterator[tuple[int, Stamp]]:
-    """(index, stamp) of each of a replica's compacted batches."""
-    for live in one.replica.ranges:
-        if live.not_whole:
-            chunk = SegmentChunk(one.node, one.group, one.directory, live, one.marked_through)
-            for row in entry_rows(chunk):
-                for batch in batch_rows(row, check=False):
-                    if batch.body_released:
-                        yield row.index, batch.stamp
+def _stamps_without_body(one: Planned) -> Iterator[Stamp]:
+    """The stamps of a replica's batches whose bodies are gone."""
+    for chunk in one.chunks():
+        for row in entry_rows(chunk) if chunk.live.not_whole else ():
+            yield from (each.stamp for each in batch_rows(row, check=False) if each.body_released)
 
 
-def _log_start(one: Planned, gone: list[tuple[int, Stamp]]) -> LogStart:
+def _log_start(one: Planned, gone: list[Stamp]) -> LogStart:
     base = one.replica.base
     return LogStart(
         node=one.node,
@@ -204,7 +200,7 @@ def _log_start(one: Planned, gone: list[tuple[int, Stamp]]) -> LogStart:
         first_index=one.replica.first_index,
         until=_timestamp(base.log_time) if base.index and base.log_time else None,
         is_released=bool(base.index) and one.replica.released == base.index,
-        bodies_released=sum(stamp.count for _, stamp in gone),
+        bodies_released=sum(stamp.count for stamp in gone),
     )
 
 
@@ -213,7 +209,7 @@ def _timestamp(micros: int) -> str:
 
 
 def _verify_group(
-    members: list[Planned], gone: dict[str, list[tuple[int, Stamp]]], partitions: Partitions
+    members: list[Planned], gone: dict[str, list[Stamp]], partitions: Partitions
 ) -> GroupHistory:
     """Verify all replicas with the first that can be replayed, trying the highest commit mark first."""
     group = members[0].group
@@ -246,7 +242,7 @@ def _verify_with(
     one: Planned,
     start: int,
     members: list[Planned],
-    gone: dict[str, list[tuple[int, Stamp]]],
+    gone: dict[str, list[Stamp]],
     partitions: Partitions,
 ) -> GroupHistory:
     """Verify with the state of one replica at its commit mark, and after a failure at its last entry."""
@@ -267,9 +263,7 @@ def _verify_with(
     raise AssertionError("states end at their stop, or raise")
 
 
-def _unauthorized(
-    machine: QueueMachine, one: Planned, gone: list[tuple[int, Stamp]]
-) -> Iterator[Finding]:
+def _unauthorized(machine: QueueMachine, one: Planned, gone: list[Stamp]) -> Iterator[Finding]:
     """A finding for everything that a replica has compacted without being allowed to."""
     through, chain = machine.released
     base = one.replica.released
@@ -283,7 +277,7 @@ def _unauthorized(
         )
         yield _finding(one.node, one.group, detail)
     needed: dict[tuple[QueueId, Partition], list[Stamp]] = {}
-    for _, stamp in gone:
+    for stamp in gone:
         queue, partition, start = stamp.queue, stamp.partition, stamp.base_offset
         current = machine.transit(queue, partition) or state_of(machine, queue, partition)
         if current is not None and stamp.arrival < current.arrival:

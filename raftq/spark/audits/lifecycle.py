@@ -102,7 +102,7 @@ class _Subscription:
         elif event.event == "redriven":
             _remove(self._finished, event.offset, event.stop)
         if event.event in _FINISHES:
-            _add(self._finished, event)
+            self._finished.include(event.offset, event.stop)
 
     def _deliver(self, event: LogEvent, outcome: GroupOutcome) -> None:
         outcome.checked["deliveries"] += event.count
@@ -115,8 +115,8 @@ class _Subscription:
         self._hold(event)
 
     def _hold(self, event: LogEvent) -> None:
-        _add(self._held, event)
-        _add(self._deliveries[event.delivery], event)
+        self._held.include(event.offset, event.stop)
+        self._deliveries[event.delivery].include(event.offset, event.stop)
 
     def _settle(self, event: LogEvent, outcome: GroupOutcome) -> None:
         outcome.checked["settled"] += event.count
@@ -134,7 +134,9 @@ def _check_transaction(events: list[LogEvent], outcome: GroupOutcome) -> None:
     outcome.checked["transactions"] += 1
     ranges = defaultdict[tuple[str, int, int, str | None], RangeSet](RangeSet)
     for event in events:
-        _add(ranges[event.event, event.queue, event.partition, event.subscription], event)
+        ranges[event.event, event.queue, event.partition, event.subscription].include(
+            event.offset, event.stop
+        )
     for declared, effect in DECLARED.items():
         for kind, counterpart, text in (
             (declared, effect, f"of a committed transaction were not {effect} with it"),
@@ -144,11 +146,6 @@ def _check_transaction(events: list[LogEvent], outcome: GroupOutcome) -> None:
                 other = ranges[counterpart, event.queue, event.partition, event.subscription]
                 for part in other.missing(event.offset, event.stop):
                     outcome.violation("transactions", event, *part, text)
-
-
-def _add(ranges: RangeSet, event: LogEvent) -> None:
-    for part in list(ranges.missing(event.offset, event.stop)):
-        ranges.add(*part)
 
 
 def _remove(ranges: RangeSet, start: int, stop: int) -> list[tuple[int, int]]:

@@ -11,6 +11,7 @@ from raftq.ids import Partition
 from raftq.limits import MIB
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.state.partition import Partition as PartitionState
+from raftq.queue.structures.chunks import finish
 
 TASK_BYTES: Final = 64 * MIB
 _FILE_BYTES: Final = MIB // 8
@@ -119,12 +120,7 @@ def read_state(
     repository: Repository, place: BackupPartition, parts: Sequence[str]
 ) -> PartitionState:
     """The partition at the cut. Raises: Corrupted, UnsupportedVersion, OSError."""
-    decoding = state_stream.decode([repository.get(digest) for digest in parts])
-    try:
-        while True:
-            next(decoding)
-    except StopIteration as end:
-        partition: PartitionState = end.value.partition
+    partition = finish(state_stream.decode([repository.get(digest) for digest in parts])).partition
     if (partition.queue, partition.number) != (place.queue, place.partition):
         raise Corrupted("the saved state belongs to another partition")
     return partition

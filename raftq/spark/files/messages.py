@@ -20,10 +20,6 @@ from raftq.spark.pipeline.blocks import binary_array, header_text
 _Make = Callable[[memoryview, Header, int], pa.Array]
 
 
-def _numbers(view: memoryview, kind: str) -> np.ndarray:
-    return np.frombuffer(view, kind)
-
-
 def _offset(_data: memoryview, header: Header, base_offset: int) -> pa.Array:
     return pa.array(np.arange(base_offset, base_offset + header.count, dtype=np.int64))
 
@@ -36,14 +32,14 @@ def _sequence(_data: memoryview, header: Header, _: int) -> pa.Array:
 def _size(data: memoryview, header: Header, _: int) -> pa.Array:
     lengths = batch.column(data, header, "body_length")
     assert lengths is not None
-    return pa.array(_numbers(lengths, "<i4"))
+    return pa.array(np.frombuffer(lengths, "<i4"))
 
 
 def _time_us(data: memoryview, header: Header, _: int) -> pa.Array:
     times = batch.column(data, header, "time")
     if times is None:
         return pa.array(np.full(header.count, header.base_time, dtype=np.int64))
-    return pa.array(_numbers(times, "<i8"))
+    return pa.array(np.frombuffer(times, "<i8"))
 
 
 def _key_hash(data: memoryview, header: Header, _: int) -> pa.Array:
@@ -51,11 +47,11 @@ def _key_hash(data: memoryview, header: Header, _: int) -> pa.Array:
     lengths = batch.column(data, header, "key_length")
     if hashes is None or lengths is None:
         return pa.nulls(header.count, pa.int64())
-    return pa.array(_numbers(hashes, "<i8"), mask=_numbers(lengths, "<u4") == 0)
+    return pa.array(np.frombuffer(hashes, "<i8"), mask=np.frombuffer(lengths, "<u4") == 0)
 
 
 def _blobs(data: memoryview, lengths: memoryview, start: int, *, zero_is_null: bool) -> pa.Array:
-    sizes = _numbers(lengths, "<i4")
+    sizes = np.frombuffer(lengths, "<i4")
     return binary_array(sizes, data[start : start + int(sizes.sum())], empty_is_null=zero_is_null)
 
 

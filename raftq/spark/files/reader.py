@@ -62,7 +62,7 @@ class TableScan:
     def read(self, portion: plan.LogPortion) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set."""
         columns = frozenset(self.schema.names)
-        entries = (self._checked(row) for chunk in portion.chunks for row in entry_rows(chunk))
+        entries = (self._checked(row) for chunk in portion for row in entry_rows(chunk))
         if self.table == ENTRIES:
             if "batches" in columns:
                 entries = (

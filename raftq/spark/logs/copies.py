@@ -164,16 +164,11 @@ def _note(found: GroupCopies, row: EntryRow, *, with_digests: bool) -> None:
             found.series[key] = Stored(move, range(row.index, row.index))
         stored = found.series[key]
         stored.indexes = range(stored.indexes.start, row.index + 1)
-        offsets = stamp.base_offset, stamp.base_offset + stamp.count
-        _add(stored.compacted if is_compacted else stored.whole, [offsets])
+        offsets = stored.compacted if is_compacted else stored.whole
+        offsets.include(stamp.base_offset, stamp.base_offset + stamp.count)
         if with_digests:
             digest = bytes(body) if is_compacted else xxh3_128_digest(body)
             stored.digests.extend((stamp.base_offset, stamp.count, int.from_bytes(digest[:8])))
-
-
-def _add(ranges: RangeSet, added: Iterable[tuple[int, int]]) -> None:
-    for part in [part for each in added for part in ranges.missing(*each)]:
-        ranges.add(*part)
 
 
 def choose(groups: Iterable[GroupCopies]) -> Choice:
@@ -186,7 +181,10 @@ def choose(groups: Iterable[GroupCopies]) -> Choice:
     offers += [(key, stored.compacted) for key, stored in series]
     for key, offered in offers:
         known = taken[key.queue, key.partition]
-        _add(choice.passed_over[key], (part for each in offered for part in known.covered(*each)))
-        _add(choice.offsets[key], (part for each in offered for part in known.missing(*each)))
-        _add(known, offered)
+        for each in offered:
+            for part in known.covered(*each):
+                choice.passed_over[key].include(*part)
+            for part in known.missing(*each):
+                choice.offsets[key].include(*part)
+            known.include(*each)
     return choice

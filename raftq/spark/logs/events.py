@@ -9,12 +9,13 @@ import pyarrow as pa
 
 from raftq.errors import Corrupted
 from raftq.past import directory as directories
-from raftq.past.events import KINDS, Entry, LogEvent, events_of_steps
+from raftq.past.events import KINDS, LogEvent, events_of_steps
 from raftq.past.record import BEGINNING, Start
 from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.plan import Planned, distinct_chunks, most_recent
 from raftq.spark.logs.rows import entry_rows
+from raftq.storage.reader import FoundEntry
 
 _ROWS_AT_ONCE: Final = 20_000
 
@@ -40,8 +41,8 @@ def group_replay(
 
     def steps() -> Iterator[AppliedCommand]:
         try:
-            for entry in _entries(members, start.index):
-                yield from replay.steps(entry)
+            for found in _entries(members, start.index):
+                yield from replay.steps(found.entry)
         except AssertionError as error:
             raise Corrupted(f"entry {replay.index + 1} cannot be applied: {error}") from error
         if replay.index < max(one.marked_through for one in members):
@@ -68,13 +69,13 @@ def _earliest_start(members: Sequence[Planned]) -> tuple[Planned, Start]:
     return min(starts, key=lambda each: each[1].index)
 
 
-def _entries(members: Sequence[Planned], after: int) -> Iterator[Entry]:
+def _entries(members: Sequence[Planned], after: int) -> Iterator[FoundEntry]:
     for chunk in distinct_chunks(members):
         for row in entry_rows(chunk) if chunk.live.last_index > after else ():
             if row.index > after:
                 if row.found is None or row.chain_ok is False:
                     raise Corrupted(f"entry {row.index} on {chunk.node} is damaged")
-                yield row.found.entry
+                yield row.found
 
 
 @dataclass(frozen=True)

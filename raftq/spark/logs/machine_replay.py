@@ -2,10 +2,10 @@
 
     python -m raftq.spark.logs.machine_replay < work        (JSON in, JSON lines out)
 
-The input lists replicas: {"group", "directory", "start", "common", "stop", "every"}. In place of
-"directory", an audit passes "scan": its own scan, pickled. Each replica is replayed from `start`. The
-output has its state digest at `common` (an index that all replicas reach, or 0), at every multiple of
-`every` and at `stop`; or the error that ended the replay.
+The input lists replicas: {"group", "scan", "start", "common", "stop", "every"}, where "scan" is the
+audit's own scan, pickled. Each replica is replayed from `start`. The output has its state digest at
+`common` (an index that all replicas reach, or 0), at every multiple of `every` and at `stop`; or the
+error that ended the replay.
 
 Each node's process has a different hash seed, as in production. So a state machine that depends on the
 order of a set reaches different states.
@@ -17,17 +17,15 @@ import json
 import pickle
 import sys
 from collections.abc import Iterator
-from functools import partial
-from pathlib import Path
 from typing import Any
 
 from raftq.errors import Busy, Corrupted
 from raftq.ids import Index
 from raftq.past import directory as directories
-from raftq.past.location import Location, list_names, open_file
+from raftq.past.location import Location
 from raftq.past.record import BEGINNING
 from raftq.queue.machine import QueueMachine
-from raftq.storage.reader import Replica, read_replica
+from raftq.storage.reader import Replica
 
 
 def starts(directory: Location, replica: Replica) -> list[Index]:
@@ -56,19 +54,12 @@ def states(
 
 
 def digests(
-    directory: Location,
-    replica: Replica | None = None,
-    *,
-    start: int,
-    common: int,
-    stop: int,
-    every: int,
+    directory: Location, replica: Replica, *, start: int, common: int, stop: int, every: int
 ) -> Iterator[tuple[int, str]]:
     """(index, state digest in hex) at `common`, at `stop` and at each multiple of `every`.
 
     Raises: Corrupted if the log cannot be replayed up to `stop`.
     """
-    replica = replica or read_replica(list_names(directory), partial(open_file, directory))
     for index, machine in states(directory, replica, start=start, stop=stop):
         if index and (index in {common, stop} or index % every == 0):
             yield index, machine.digest().hex()
@@ -79,13 +70,9 @@ def main() -> None:
     for item in work:
         group = item["group"]
         try:
-            if "scan" in item:
-                directory, replica = pickle.loads(bytes.fromhex(item["scan"]))  # noqa: S301 - from our parent.
-            else:
-                directory, replica = Path(item["directory"]), None
+            directory, replica = pickle.loads(bytes.fromhex(item["scan"]))  # noqa: S301 - from our parent.
             bounds = {name: item[name] for name in ("start", "common", "stop", "every")}
-            found = digests(directory, replica, **bounds)
-            for index, digest in found:
+            for index, digest in digests(directory, replica, **bounds):
                 _print(group=group, index=index, digest=digest)
         except (Busy, FileNotFoundError) as error:
             _print(group=group, problem=str(error), retriable=True)

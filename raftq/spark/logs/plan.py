@@ -59,10 +59,8 @@ class SegmentChunk(NamedTuple):
     """The entry indexes to read; None for all."""
 
 
-class LogPortion(NamedTuple):
-    """What one task reads."""
-
-    chunks: tuple[SegmentChunk, ...]
+LogPortion = list[SegmentChunk]
+"""What one task reads."""
 
 
 def plan(directories: Iterable[str | Path], groups: frozenset[int] | None = None) -> list[Planned]:
@@ -131,17 +129,15 @@ def _common(one: Chains, other: Chains, limit: int) -> int:
     return equal
 
 
-def portions(planned: Sequence[Planned], nodes: frozenset[str] | None = None) -> list[LogPortion]:
-    """Tasks that read all replicas, or those on `nodes`."""
-    return pack(
-        chunk for one in planned if nodes is None or one.node in nodes for chunk in one.chunks()
-    )
+def portions(planned: Sequence[Planned]) -> list[LogPortion]:
+    """Tasks that read all replicas."""
+    return pack(chunk for one in planned for chunk in one.chunks())
 
 
 def pack(chunks: Iterable[SegmentChunk]) -> list[LogPortion]:
     """Pack chunks into tasks, keeping their order."""
     packed: list[LogPortion] = []
-    waiting: list[SegmentChunk] = []
+    waiting: LogPortion = []
     load = 0.0
     for chunk in chunks:
         live = chunk.live
@@ -150,11 +146,11 @@ def pack(chunks: Iterable[SegmentChunk]) -> list[LogPortion]:
             (live.last_index - live.first_index + 1) / PORTION_ENTRIES,
         )
         if waiting and load + share > 1:
-            packed.append(LogPortion(tuple(waiting)))
+            packed.append(waiting)
             waiting, load = [], 0.0
         waiting.append(chunk)
         load += share
-    return [*packed, LogPortion(tuple(waiting))] if waiting else packed
+    return [*packed, waiting] if waiting else packed
 
 
 def by_group(planned: Iterable[Planned]) -> dict[int, list[Planned]]:

@@ -8,7 +8,6 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.client.transport.retry import RetryDeadline
 from raftq.federation.copying.paging import PagedRanges
 from raftq.ids import ProducerId
 from raftq.wire import operations as ops
@@ -67,12 +66,7 @@ class PipelineClient(PartitionClient):
             opener=opener,
             epoch=0,
         ).without_nulls()
-
-        async def attempt(deadline: RetryDeadline) -> ops.ProducerState:
-            connection = await self._router.to_leader(group, deadline.left())
-            return await connection.control(request, deadline.left())
-
-        return await self._router.with_retries(attempt, self.timeout, group=group)
+        return await self._router.call(request, self.timeout, group=group)
 
     async def unsettled(self, queue: QueueInfo, partition: int, start: int) -> list[range]:
         """The offsets from `start` on that a subscription still needs, dead letters included."""

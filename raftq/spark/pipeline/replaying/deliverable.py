@@ -6,13 +6,13 @@ the duplicates that the replay intended, nothing was lost. Otherwise the check l
 the others were delivered first, or were not replayed messages.
 """
 
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.queue.structures.ranges import union
 from raftq.spark.pipeline.client import PipelineClient
 
 
@@ -22,23 +22,6 @@ class Outcomes(NamedTuple):
     before: Mapping[str, SubscriptionCounts]
     after: Mapping[str, SubscriptionCounts]
     repeats: int
-
-
-class _Offsets:
-    """Ascending ranges that do not overlap."""
-
-    def __init__(self, ranges: list[range]) -> None:
-        self._ranges = ranges
-        self._stops = [each.stop for each in ranges]
-
-    def count(self, within: range) -> int:
-        found = 0
-        for at in range(bisect_right(self._stops, within.start), len(self._ranges)):
-            each = self._ranges[at]
-            if each.start >= within.stop:
-                break
-            found += min(each.stop, within.stop) - max(each.start, within.start)
-        return found
 
 
 async def find_problem(
@@ -57,7 +40,7 @@ async def find_problem(
         return "its message_ttl ends before its messages become ready"
     if not after and config.get("retain") != "log":
         return "it has no subscription, so it keeps no message for consumers"
-    ours, start = _Offsets(replayed), replayed[0].start
+    ours, start = union((each.start, each.stop) for each in replayed), replayed[0].start
     # A subscription that began meanwhile also counts as discarded what the others had settled.
     for name in sorted(before.keys() & after.keys() or after):
         then, now = before.get(name, SubscriptionCounts()), after[name]
@@ -68,7 +51,7 @@ async def find_problem(
             continue
         reasons = Counter[str]()
         async for offset, deliveries, reason in client.dead_offsets(queue, partition, name, start):
-            if deliveries or not ours.count(range(offset, offset + 1)):
+            if deliveries or not ours.overlaps(offset, offset + 1):
                 unexplained -= 1
             else:
                 reasons[reason] += 1
@@ -78,8 +61,10 @@ async def find_problem(
                 f"without delivering them ({', '.join(sorted(reasons))})"
             )
         if unexplained > 0 and len(after) == 1:
-            pending = map(ours.count, await client.unsettled(queue, partition, start))
-            unexplained = min(unexplained, sum(map(len, replayed)) - repeats - sum(pending))
+            unsettled = await client.unsettled(queue, partition, start)
+            parts = (part for each in unsettled for part in ours.covered(each.start, each.stop))
+            pending = sum(high - low for low, high in parts)
+            unexplained = min(unexplained, ours.count() - repeats - pending)
         if unexplained > 0:
             return (
                 f"subscription {name!r} discarded or dead-lettered up to {unexplained:,} replayed "
