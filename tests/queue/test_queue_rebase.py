@@ -46,7 +46,7 @@ FIELDS = {
     "Origins": ("", "annulled periods since"),
     "Producers": ("", "captures"),
     "Producer": ("check_at used", "epoch last_offset max_time next_sequence opener owner window"),
-    "Progress": (
+    "SweepProgress": (
         "polled started",
         (
             "action counts cursor is_anonymous is_closed is_handed_over ranges reason refusal request "
