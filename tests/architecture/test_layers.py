@@ -104,7 +104,7 @@ ALLOWED = {
     "raftq.client.blocking.bridge": ["raftq.env", "raftq.client.transport.routing"],
     "raftq.past.replay": ["raftq.client", "raftq.storage", "raftq.queue", "raftq.raft.entry"],
     "raftq.embedded.node": ["raftq.server", "raftq.client"],
-    "raftq.spark.views": ["raftq.client", "raftq.batch", "raftq.storage", "raftq.queue", "pyspark"],
+    "raftq.spark.usage": ["raftq.client", "raftq.batch", "raftq.storage", "raftq.queue", "pyspark"],
     "raftq.sim.run": ["raftq.server", "raftq.client", "raftq.raft", "raftq.env", "random"],
     "raftq.cli.main": ["raftq", "raftq.embedded", "raftq.sim", "raftq.spark", "raftq.past"],
     "raftq": ["raftq.client", "raftq.errors"],
