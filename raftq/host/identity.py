@@ -224,11 +224,7 @@ def _version(level: int) -> int | str:
 def check_supported(level: int, supported: int) -> None:
     """Raises: UnsupportedVersion if a directory at `level` is too new for this node."""
     if level > supported:
-        remedy = (
-            "upgrade raftq"
-            if levels.NAMED_LEVELS.at(level)
-            else "raise or remove --max-feature-level"
-        )
+        remedy = "upgrade raftq" if level > FEATURE_LEVEL else "raise or remove --max-feature-level"
         raise UnsupportedVersion(
             f"the data directory needs feature level {level} and this node supports up to level "
             f"{supported}; {remedy}"

@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 
 from raftq.env import Environment
-from raftq.errors import ClusterMismatch, Corrupted
+from raftq.errors import ClusterMismatch, Corrupted, UnsupportedVersion
 from raftq.host import identity as identities
 from raftq.host.identity import Member, advanced
+from raftq.limits import FEATURE_LEVEL
 from raftq.sim.environment.disk import SimDisk, SimulatedCrash
 from raftq.sim.environment.entropy import SimEntropy
 
@@ -109,3 +110,11 @@ def test_a_node_that_knows_of_a_replacement_knows_it_after_a_restart(disk):
     # Another one: who the founders were stays known.
     third = again.with_members(members, ((1, "n1"), (9, "n2")))
     assert third.first_members() == founded.first_members()
+
+
+def test_a_directory_above_the_supported_level_names_the_remedy_that_works():
+    for level in range(2, FEATURE_LEVEL + 1):
+        with pytest.raises(UnsupportedVersion, match="; raise or remove --max-feature-level"):
+            identities.check_supported(level, level - 1)
+    with pytest.raises(UnsupportedVersion, match="; upgrade raftq"):
+        identities.check_supported(FEATURE_LEVEL + 1, FEATURE_LEVEL)
