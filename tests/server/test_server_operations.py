@@ -1,6 +1,9 @@
 """The dispatcher of CONTROL operations obeys their declarations, and responds exactly once."""
 
 import asyncio
+import gc
+import weakref
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -17,7 +20,9 @@ from raftq.errors import (
 )
 from raftq.ids import METADATA_GROUP
 from raftq.limits import FEATURE_LEVEL
+from raftq.metadata import DeleteQueue
 from raftq.queue import commands
+from raftq.server.routing.eager import Signal
 from raftq.sim.environment.loop import SimulationError
 from raftq.wire import operations as ops
 
@@ -177,3 +182,89 @@ def test_a_handler_is_cancelled_and_answered_when_its_node_stops(monkeypatch, cl
         world.run(4000)
     [error] = results
     assert (type(error), error.outcome) == (Busy, "unknown")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        ops.CREATE_QUEUE(name="q", config={"no_such_option": 1}),
+        ops.SETTLE_LEASES(group=1, queue=1, subscription="default", leases=b"half a row"),
+        ops.COMMIT_STANDBYS(run=1, generation=1, cut_at=1, ends={"no id": [0]}),
+    ],
+    ids=lambda fields: fields["do"],
+)
+def test_an_invalid_request_is_refused_also_without_a_leader(fields):
+    with World() as world:
+        client = world.connect("n1")
+        client.create("first")
+        world.kill("n2")
+        world.kill("n3")
+        world.run(5)
+        with pytest.raises(InvalidArgument, match=r"no_such_option|rows of|queue ids"):
+            client.try_control(**fields)
+
+
+def test_a_response_that_arrives_during_a_stall_is_in_time(monkeypatch):
+    async def after_a_second(call, _fields):
+        due = Signal(loop=call.context.loop)
+        call.context.loop.call_later(1, due.set, {"room": True})
+        return await due
+
+    with World("n1") as world:
+        serve(monkeypatch, world, ops.HAS_ROOM, after_a_second)
+        machine = world.machines["n1"]
+        task = machine.process.spawn(world.nodes["n1"].calls.call(ops.HAS_ROOM()))
+        world.run(0.5)
+        machine.pause()
+        world.run(60)
+        machine.resume()
+        world.until(task.done)
+        assert task.result() == {"room": True}
+
+
+class Payload:
+    """Stands for the data of a request."""
+
+
+async def refused_by_the_group(call, _payload):
+    await call.propose(commands.encode_attach(1 << 40, 1, 0))
+
+
+async def refused_by_the_metadata(call, _payload):
+    await call.change(DeleteQueue(name="missing", force=False))
+
+
+async def refused_in_a_part(call, _payload):
+    await call.cluster.gather([ops.OPEN_SESSION(group=0)])
+
+
+async def refused_elsewhere_and_handled(call, _payload):
+    with suppress(InvalidArgument):
+        await call.cluster.call(ops.OPEN_SESSION(group=0))
+    raise Busy
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        refused_by_the_group,
+        refused_by_the_metadata,
+        refused_in_a_part,
+        refused_elsewhere_and_handled,
+    ],
+)
+def test_a_failed_request_is_freed_without_the_garbage_collector(monkeypatch, step):
+    """A server collects so rarely that thousands of large requests would pile up."""
+    payloads = []
+
+    async def handler(call, _fields):
+        payload = Payload()
+        payloads.append(weakref.ref(payload))
+        await step(call, payload)
+
+    with World("n1") as world:
+        world.leader(1)
+        serve(monkeypatch, world, ops.OPEN_SESSION, handler)
+        monkeypatch.setattr(gc, "collect", lambda *_: 0)
+        assert isinstance(result(world, "n1", ops.OPEN_SESSION(group=1)), RaftqError)
+        assert [each() for each in payloads] == [None]

@@ -55,7 +55,7 @@ class QueueOperations:
         page = take_page(rows, lambda each: len(cbor.encode(each)), PAGE_BYTES)
         return {"queues": page, "next": page[-1]["id"] if next(rows, None) else None}
 
-    @serves(ops.CREATE_QUEUE)
+    @serves(ops.CREATE_QUEUE, check=lambda fields: QueueConfig.from_user(fields["config"]))
     async def _create_queue(self, call: ServerCall, fields: ops.NewQueue) -> ops.Configured:
         name, config = fields["name"], QueueConfig.from_user(fields["config"]).to_map()
         request, metadata = call.request, call.metadata

@@ -45,9 +45,8 @@ class LeaseOperations:
     async def _lease(self, call: ServerCall, fields: ops.Lease) -> ops.Leased:
         return await self._serve(call, fields, self._lease_here, RelayedLeases.lease)
 
-    @serves(ops.SETTLE_LEASES)
+    @serves(ops.SETTLE_LEASES, check=lambda fields: _check_rows(fields["leases"]))
     async def _settle(self, call: ServerCall, fields: ops.SettleLeases) -> ops.Settled:
-        _check_rows(fields["leases"])
         return await self._serve(call, fields, self._settle_here, RelayedLeases.settle)
 
     @serves(ops.PURGE_LEASES)

@@ -118,26 +118,30 @@ class Calls:
 
     async def _in_time(self, send: Callable[[_Callback[_Result]], None]) -> _Result:
         loop, delays = self._context.loop, self._context.host.delays
-        outcome, began = Signal[_Result | WireError](loop=loop), self._context.now()
+        ended, began = Signal[None](loop=loop), self._context.now()
+        results: list[_Result | WireError] = []
 
-        def arrived(reply: _Result | WireError) -> None:
-            if outcome.done() and not outcome.cancelled() and not isinstance(reply, WireError):
+        def arrived(result: _Result | WireError) -> None:
+            if ended.done() and not ended.cancelled() and not isinstance(result, WireError):
                 # The limit was too short, so let the next attempt wait longer.
                 delays.record(delays.commits, self._context.now() - began)
-            loop.call_soon(outcome.set, reply)
+            results.append(result)
+            loop.call_soon(ended.set, None)
 
-        late = Busy("another node did not respond in time", outcome="unknown")
-        timer = delays.call_after(_TIMEOUT_SECONDS, partial(outcome.set, late))
+        timer = delays.call_after(_TIMEOUT_SECONDS, partial(ended.set, None))
         try:
             send(arrived)
-            reply = await outcome
+            await ended
         finally:
             timer.cancel()
-        if isinstance(reply, RaftqError):
-            raise reply
-        if isinstance(reply, WireError):
+        # After this process has stalled, the response and the timer come in the same iteration.
+        if not results:
+            raise Busy("another node did not respond in time", outcome="unknown")
+        if isinstance(results[0], RaftqError):
+            raise cast("RaftqError", results.pop())  # Kept here, it would form a reference cycle.
+        if isinstance(results[0], WireError):
             raise Busy("no leader can be reached; see `raftq cluster status`")
-        return reply
+        return results[0]
 
     # --- One request without a time limit. These raise the WireError that comes back. -----------
 

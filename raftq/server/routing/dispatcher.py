@@ -44,10 +44,20 @@ _Method = Callable[[_Owner, ServerCall, _Fields], Awaitable[_Reply]]
 
 
 class serves(Generic[_Fields, _Reply]):  # noqa: N801
-    """Marks a function or method as the handler of an operation, for `OperationDispatcher.add`."""
+    """Marks a function or method as the handler of an operation, for `OperationDispatcher.add`.
 
-    def __init__(self, operation: ops.Operation[..., _Fields, _Reply]) -> None:
+    `check` raises for fields that are invalid beyond their declared bounds. It runs before the request
+    is forwarded, so that a caller does not keep retrying such a request while there is no leader.
+    """
+
+    def __init__(
+        self,
+        operation: ops.Operation[..., _Fields, _Reply],
+        *,
+        check: Callable[[_Fields], object] | None = None,
+    ) -> None:
         self._operation = operation
+        self._check = check
 
     @overload
     def __call__(self, handler: Handler[_Fields, _Reply]) -> Handler[_Fields, _Reply]: ...
@@ -56,7 +66,7 @@ class serves(Generic[_Fields, _Reply]):  # noqa: N801
         self, handler: _Method[_Owner, _Fields, _Reply]
     ) -> _Method[_Owner, _Fields, _Reply]: ...
     def __call__(self, handler: Any) -> Any:
-        handler.operation = self._operation
+        handler.operation, handler.check = self._operation, self._check
         return handler
 
 
@@ -99,6 +109,8 @@ class OperationDispatcher:
     ) -> None:
         request = call.request
         try:
+            if check := getattr(handler, "check", None):
+                check(fields)
             route(call, operation, fields)
             if operation.linearizable:
                 await call.read()
@@ -108,6 +120,9 @@ class OperationDispatcher:
         except asyncio.CancelledError:
             request.fail(Busy("the node is stopping; retry on another", outcome="unknown"))
         except errors.WIRE_ERRORS as error:
+            # A frame that has awaited the error still refers to it. This cycle would keep the
+            # request's data until the next garbage collection, which is rare in a server.
+            error.__traceback__ = None
             if call.has_waited:
                 request.fail(error)
             else:

@@ -117,10 +117,13 @@ async def _delete(call: ServerCall, fields: ops.OfRun) -> ops.Empty:
     return {}
 
 
-@serves(ops.COMMIT_STANDBYS)
-async def _commit(call: ServerCall, fields: ops.CommitStandbys) -> ops.Empty:
+def _check_ends(fields: ops.CommitStandbys) -> None:
     if not all(map(str.isdecimal, fields["ends"])):
         raise InvalidArgument("the keys of ends are queue ids")
+
+
+@serves(ops.COMMIT_STANDBYS, check=_check_ends)
+async def _commit(call: ServerCall, fields: ops.CommitStandbys) -> ops.Empty:
     ends = tuple((QueueId(int(queue)), each) for queue, each in fields["ends"].items())
     command = commands.CommitStandbys(fields["run"], fields["generation"], fields["cut_at"], ends)
     await call.change(command)
