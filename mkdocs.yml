@@ -132,4 +132,5 @@ nav:
       - 0021 Standby site: decisions/0021-standby-site.md
       - 0022 Fair queues and limits: decisions/0022-fair-queues-and-limits.md
       - 0023 Slow is not dead: decisions/0023-slow-is-not-dead.md
+      - 0024 One dispatcher: decisions/0024-one-dispatcher.md
       - Differences from the Raft paper: decisions/raft-divergence.md
