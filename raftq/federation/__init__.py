@@ -6,7 +6,7 @@
 - `moves/`: moves a part to another cluster.
 - `mirrors/`: keeps a continuous copy of a queue on another cluster.
 - `copying/`: copies a partition by publishing its messages again, for mirrors and for some moves.
-- `clusters/`: the registry of member clusters, and their health.
+- `clusters/`: the registry of member clusters, and their health. `health` is a released import path.
 - `member`: the connection to one cluster. `part_producer` follows a part to its new cluster.
 
 A module that defines a public class stays where it is, because pickles name it.

@@ -2,6 +2,7 @@
 
 import pickle
 from importlib import import_module
+from typing import get_type_hints
 
 import pytest
 from compat_pickles import contents
@@ -24,6 +25,17 @@ def test_every_released_client_module_imports(tree):
         for public in raftq.__all__:
             if f"\nclass {public}(" in source or f"\nclass {public}:" in source:
                 assert getattr(module, public) is getattr(raftq, public)
+
+
+def test_the_type_of_a_federations_status_keeps_its_import_path():
+    released = import_module("raftq.federation.health")
+    returned = get_type_hints(raftq.AsyncFederatedClient.status)["return"]
+    assert released.FederationStatus is returned
+    rows = get_type_hints(returned)
+    assert (rows["clusters"], rows["queues"]) == (
+        list[released.ClusterRow],
+        list[released.QueueRow],
+    )
 
 
 def restricted(now, released):
