@@ -217,6 +217,8 @@ _MODULE_OF = {name: module for module, names in _MODULES.items() for name in nam
 if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
 
     def __getattr__(name: str) -> object:
+        if name in {"client", "errors"}:  # Programs reach these after only `import raftq.embedded`.
+            return import_module(f"raftq.{name}")
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         # Every name that `_MODULES` omits is an error class.

@@ -20,10 +20,12 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import on first use, so that `address` and the offline tools do not load the server."""
-        if name not in __all__:
+        if name not in (*__all__, "cluster", "node"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        module = name.removeprefix("Blocking").lower()
-        return getattr(import_module(f"{__name__}.{module}"), name)
+        # Now, because importing it in `client()` would stall the nodes on the caller's loop.
+        import_module("raftq.client.blocking")
+        module = import_module(f"{__name__}.{name.removeprefix('Blocking').lower()}")
+        return getattr(module, name) if name in __all__ else module
 
 
 __all__ = ["BlockingCluster", "BlockingNode", "Cluster", "Node"]

@@ -81,6 +81,18 @@ def test_a_node_loads_no_client_and_none_of_its_own_modules_while_it_serves(tmp_
     assert [name for name in at_exit if name.startswith("raftq") and name not in at_start] == []
 
 
+@pytest.mark.slow
+def test_an_embedded_node_has_its_client_before_it_shares_the_callers_loop():
+    modules = modules_of([sys.executable, "-c", f"{REPORTING}from raftq.embedded import Node"])
+    assert {"raftq.client.client", "raftq.client.blocking"} <= set(modules)
+
+
+@pytest.mark.slow
+def test_modules_that_releases_loaded_eagerly_are_still_attributes():
+    code = "import raftq.embedded; raftq.errors.Timeout; raftq.embedded.cluster.Cluster"
+    subprocess.run([sys.executable, "-c", code], timeout=60, check=True)
+
+
 def parameters(command):
     yield from command.params
     for child in getattr(command, "commands", {}).values():

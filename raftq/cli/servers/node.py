@@ -14,7 +14,7 @@ from raftq.cli.framework.output import note_json, print_error, print_json
 from raftq.cli.framework.parent import exit_with_parent
 from raftq.cli.framework.passwords import read_password
 from raftq.cli.servers.node_settings import LOG_LEVELS, NodeSettings, load_settings
-from raftq.embedded import Node
+from raftq.embedded.node import Node  # Not from the package, which would load the client too.
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.env import loop, tls
 from raftq.env.signals import stop_on_signal, survive_hangup
