@@ -12,7 +12,7 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from raftq.bench.results import Row, append_rows
 from raftq.cli.bench.tables import print_results
 from raftq.cli.framework.output import print_json
-from raftq.cli.framework.tables import error_console
+from raftq.cli.framework.progress import transient_bars
 from raftq.env import loop
 from raftq.env.signals import exit_after
 
@@ -63,9 +63,7 @@ def reporting(total: int, *, as_json: bool, path: Path | None = None) -> Iterato
     if path is not None:
         path.touch()  # Fail now, not after minutes.
     columns = TextColumn("{task.description}"), TextColumn("{task.completed}/{task.total}")
-    progress = Progress(
-        SpinnerColumn(), *columns, TimeElapsedColumn(), console=error_console(), transient=True
-    )
+    progress = transient_bars(SpinnerColumn(), *columns, TimeElapsedColumn())
     with _interrupt_on_sigterm(), progress:
         reporter = Reporter(progress, total, as_json=as_json, path=path)
         yield reporter

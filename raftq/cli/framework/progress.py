@@ -1,11 +1,13 @@
 """Progress on standard error: a bar on a terminal, and otherwise a line per phase."""
 
+import sys
 from types import TracebackType
 from typing import Self
 
 from rich.progress import (
     BarColumn,
     MofNCompleteColumn,
+    ProgressColumn,
     SpinnerColumn,
     TextColumn,
     TimeElapsedColumn,
@@ -16,22 +18,25 @@ from raftq.cli.framework.output import escape_controls, print_note
 from raftq.cli.framework.tables import error_console
 
 
+def transient_bars(*columns: ProgressColumn) -> Bars:
+    """Bars on standard error. Rich diverts standard output there too, which suits only a terminal."""
+    is_shared = sys.stdout is not None and sys.stdout.isatty()
+    return Bars(*columns, console=error_console(), transient=True, redirect_stdout=is_shared)
+
+
 class ProgressBar:
     """Shows one phase at a time."""
 
     def __init__(self) -> None:
-        self._console = error_console()
         self._bars: Bars | None = None
-        if self._console.is_terminal:
-            self._bars = Bars(
+        if error_console().is_terminal:
+            self._bars = transient_bars(
                 SpinnerColumn(),
                 TextColumn("{task.description}"),
                 BarColumn(),
                 MofNCompleteColumn(),
                 TimeElapsedColumn(),
                 TextColumn("{task.fields[note]}"),
-                console=self._console,
-                transient=True,
             )
         self._task = None if self._bars is None else self._bars.add_task("", note="")
 
