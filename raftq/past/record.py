@@ -167,3 +167,8 @@ def utc(moment: int) -> str:
     """Format microseconds since 1970 as ISO 8601, exactly, so that it can be used as input."""
     found = datetime.fromtimestamp(moment / SECOND, UTC).isoformat(timespec="microseconds")
     return found.replace("+00:00", "Z")
+
+
+# Their names up to release 0.3.0.
+Extent = ReplayableRange
+Record = RecordedLog

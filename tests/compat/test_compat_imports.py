@@ -9,6 +9,7 @@ from compat_pickles import contents
 from compat_processes import RELEASES, run_script
 
 import raftq
+from raftq.past import record
 
 
 @pytest.fixture(params=RELEASES)
@@ -36,6 +37,10 @@ def test_the_type_of_a_federations_status_keeps_its_import_path():
         list[released.ClusterRow],
         list[released.QueueRow],
     )
+
+
+def test_the_types_of_a_replay_keep_their_released_names():
+    assert (record.Extent, record.Record) == (record.ReplayableRange, record.RecordedLog)
 
 
 def restricted(now, released):
