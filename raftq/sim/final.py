@@ -5,7 +5,7 @@ These checks inspect the nodes directly. The ledger checks what clients saw.
 
 from collections.abc import Iterable, Iterator
 
-from raftq.batch import Batch
+from raftq.batch import Batch, read_header
 from raftq.errors import Corrupted
 from raftq.host import Group
 from raftq.ids import GroupId, Offset, Partition, QueueId
@@ -133,26 +133,31 @@ def _compare_messages(
     stats = machine.describe(*where)
     assert stats is not None, "the group hosts the partition"
     model.finish(stats)
-    end = Offset(stats.next_offset)
+    end, restamped = Offset(stats.next_offset), set[Offset]()
     ledger.log(
         node,
         name,
         where[1],
-        _records(replica, *where, end),
+        _records(replica, *where, end, restamped),
         end=end,
+        may_be_late=restamped,
         is_compacted=lambda start, stop: machine.is_settled(*where, start, stop),
         is_settled=lambda offset: model.is_settled(where, SUBSCRIPTION, offset),
     )
 
 
 def _records(
-    replica: Group, queue: QueueId, partition: Partition, end: Offset
+    replica: Group, queue: QueueId, partition: Partition, end: Offset, restamped: set[Offset]
 ) -> Iterator[tuple[Offset, str]]:
     """Yield the offset and payload of each message of a partition in a replica's log.
 
+    A producer gives a batch without keys a new time when it diverts it from a dead group, whereas a
+    batch that is merely overtaken keeps its old one. So `restamped` gets the offsets of each batch
+    without keys that is newer than its producer's previous one.
+
     Raises: ViolationError if one is unreadable, because all corruption has been repaired by now.
     """
-    start = Offset(0)
+    start, times = Offset(0), dict[int, int]()
     while start < end:
         try:
             found = replica.log.batches(queue, partition, start, end, READ_BYTES)
@@ -161,7 +166,12 @@ def _records(
         if not found:
             return
         for stored in found:
-            bodies = Batch(bytes(stored.data)).bodies()
+            batch, header = Batch(bytes(stored.data)), read_header(stored.data)
+            bodies, first = batch.bodies(), stored.base_offset
+            if header.max_time > times.get(header.producer, 0):
+                times[header.producer] = header.max_time
+                if not any(batch.keys()):
+                    restamped.update(map(Offset, range(first, first + len(bodies))))
             for position, body in enumerate(bodies):
                 yield Offset(stored.base_offset + position), payload_of(body)
             start = Offset(stored.base_offset + len(bodies))

@@ -167,6 +167,29 @@ def test_after_a_failed_sync_the_pages_are_lost_although_later_syncs_succeed():
     assert survivors(story, lambda disk: disk.contents("a")) == {b"old"}
 
 
+def test_bytes_that_are_written_and_synced_again_survive_an_earlier_failed_sync():
+    def story(disk: SimDisk) -> None:
+        file = durable_file(disk, "f", b"old")
+        disk.fail_syncs(1)
+        file.write(0, (b"bad",))
+        with pytest.raises(OSError, match="Input/output"):
+            file.sync_now()
+        file.write(0, (b"new",))
+        file.sync_now()
+
+    assert survivors(story, lambda disk: disk.contents("f")) == {b"new"}
+
+
+def test_a_replaced_disk_stays_empty_after_a_power_loss():
+    for seed in range(10):
+        disk, _ = make(seed)
+        durable_file(disk, "f", b"old")
+        disk.remove("f")
+        disk.lose_all()
+        disk.power_loss()
+        assert disk.paths() == []
+
+
 def test_syncs_may_fail_for_ever_and_for_chosen_paths():
     disk, timers = make()
     disk.fail_syncs(-1, path_contains="bad")

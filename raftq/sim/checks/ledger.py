@@ -11,7 +11,7 @@ Rules
    late and out of order.
 3. Acknowledged payloads named `<run>-<number>` are stored in each partition in the order of their
    numbers, which is their producer's order. A send with an unknown outcome may still be stored
-   late.
+   late, and so may messages without a key that left a partition whose group was dead.
 4. After an acknowledged ack, a message is never redelivered to that subscription. A delivery cannot
    settle a message that has been redelivered since.
 5. Payloads named `<dedup id>~<number>` are attempts to send one message. Only one attempt is
@@ -183,6 +183,7 @@ class Ledger:
         end: Offset | None = None,
         is_compacted: Callable[[Offset, Offset], bool] = lambda _start, _stop: False,
         is_settled: Callable[[Offset], bool] = lambda _offset: True,
+        may_be_late: Container[Offset] = (),
     ) -> None:
         """Check the final contents of a partition in a replica's log.
 
@@ -207,7 +208,8 @@ class Ledger:
             seen[payload] = offset
             self._observe(Position(queue, partition, offset), payload, f"found at {node}")
             if offset in acknowledged:
-                self._check_order(newest, payload, f"{node}: {queue}/{partition}")
+                where = f"{node}: {queue}/{partition}"
+                self._check_order(newest, payload, where, may_be_late=offset in may_be_late)
         if end is not None and end != expected and not is_compacted(expected, end):
             raise ViolationError(
                 f"{node}: the log of {queue}/{partition} ends at {expected}, its state machine at {end}"
@@ -223,14 +225,17 @@ class Ledger:
                 )
 
     @staticmethod
-    def _check_order(newest: dict[str, int], payload: str, where: str) -> None:
+    def _check_order(
+        newest: dict[str, int], payload: str, where: str, *, may_be_late: bool
+    ) -> None:
         """A producer's messages are in a partition in the order in which they were sent."""
         run, _, number = payload.rpartition("-")
         if not run or not number.isdigit():
             return
-        if int(number) <= newest.get(run, 0):
+        if int(number) > newest.get(run, 0):
+            newest[run] = int(number)
+        elif not may_be_late:
             raise ViolationError(f"{where} has {payload} after {run}-{newest[run]}")
-        newest[run] = int(number)
 
     def drained(
         self,

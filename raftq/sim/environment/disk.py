@@ -466,6 +466,9 @@ class SimDisk:
         for path in self.paths():
             self.lose_file(path)
         self._directories &= {""}
+        # Otherwise a power loss could bring back a file whose removal was not synced.
+        self._changes.clear()
+        self._durable_names.clear()
 
     def lose_file(self, path: str) -> None:
         """Delete a file durably."""

@@ -25,6 +25,9 @@ class UnsyncedWrite:
         self.size_after = size_after
         self.failed = False
 
+    def replaces(self, other: "UnsyncedWrite") -> bool:
+        return 0 <= other.position - self.position <= self.length - other.length
+
 
 class Inode:
     """One file. Bytes from `len(data)` up to `size` are zeros that were never overwritten."""
@@ -55,11 +58,17 @@ class Inode:
         self.writes.append(UnsyncedWrite(position, length, old, self.size))
 
     def mark_durable(self, count: int) -> None:
-        """Mark the first `count` writes durable, except those whose sync failed earlier."""
-        kept = [write for write in self.writes[:count] if write.failed]
+        """Mark the first `count` writes durable, except those whose sync failed earlier.
+
+        A failed write no longer matters once a later one has replaced all its bytes durably.
+        """
+        kept: list[UnsyncedWrite] = []
         for write in self.writes[:count]:
-            if not write.failed:
+            if write.failed:
+                kept.append(write)
+            else:
                 self.durable_size = max(self.durable_size, write.size_after)
+                kept = [each for each in kept if not write.replaces(each)] if kept else kept
         self.writes[:count] = kept
 
     def lose(self, entropy: Entropy) -> None:
