@@ -49,6 +49,8 @@ class DispatchOptions:
     max_backoff: float
     max_handling_time: float | None
     is_prefetch_automatic: bool
+    uniform: Callable[[float, float], float] = random.uniform
+    """Draws the jitter of retries. The simulator passes a seeded one."""
 
 
 class Job(NamedTuple):
@@ -282,4 +284,4 @@ class JobDispatcher:
         if first is None:
             first = 0.0 if feed.has_backoff else DEFAULT_BACKOFF
         backoff = Backoff(first=first, limit=self._policy.max_backoff)
-        return backoff.pause(message.delivery_count - 1) * random.uniform(0.5, 1)
+        return backoff.pause(message.delivery_count - 1) * self._policy.uniform(0.5, 1)

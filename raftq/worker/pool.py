@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
 from raftq.client.message import BaseMessage
@@ -43,6 +43,17 @@ _EXIT_SECONDS: Final = 10.0
 _CULPRITS_MAX: Final = 10_000
 
 
+class ChildProcess(Protocol):
+    """A `HandlerProcess`, which documents these methods, or a simulated one."""
+
+    pid: int
+
+    async def run(self, setup: channel.Setup, receive: Callable[[Any], None]) -> int: ...
+    def send(self, item: object) -> None: ...
+    def note_subprocesses(self) -> bool: ...
+    def kill(self) -> None: ...
+
+
 @dataclass(eq=False, slots=True)
 class _Call:
     job: Job
@@ -58,7 +69,7 @@ class _Call:
 
 @dataclass(eq=False, slots=True)
 class _Child:
-    process: HandlerProcess
+    process: ChildProcess
     calls: dict[int, _Call] = field(default_factory=dict)
     ready_at: float | None = None
     start_error: str | None = None
@@ -78,7 +89,14 @@ class ProcessPool:
 
     is_isolated = True
 
-    def __init__(self, setup: channel.Setup, size: int, grace_seconds: float) -> None:
+    def __init__(
+        self,
+        setup: channel.Setup,
+        size: int,
+        grace_seconds: float,
+        new_process: Callable[[], ChildProcess] | None = None,
+    ) -> None:
+        self._new_process = new_process
         self._grace_seconds = grace_seconds
         self._setup = setup
         self._size = size
@@ -98,9 +116,11 @@ class ProcessPool:
     async def open(self, wake: Callable[[], None], fail: Callable[[Exception], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._wake, self._fail = wake, fail
-        self._watchdog = ProcessWatchdog("groups")
+        if (new_process := self._new_process) is None:
+            self._watchdog = ProcessWatchdog("groups")
+            new_process = partial(HandlerProcess, self._watchdog)
         self._supervisors = [
-            self._loop.create_task(self._supervise(self._watchdog)) for _ in range(self._size)
+            self._loop.create_task(self._supervise(new_process)) for _ in range(self._size)
         ]
         while not self._all_ready.is_set():
             try:
@@ -322,14 +342,14 @@ class ProcessPool:
 
     # --- Restarting processes ----------------------------------------------------------------
 
-    async def _supervise(self, watchdog: ProcessWatchdog) -> None:
+    async def _supervise(self, new_process: Callable[[], ChildProcess]) -> None:
         """Keep one process running."""
         delay, failed_starts = 0.0, 0
         while not self._is_stopping:
             await asyncio.sleep(delay)
             longer = _RESTART_SECONDS.after(delay)
             try:
-                child = _Child(HandlerProcess(watchdog))
+                child = _Child(new_process())
             except (OSError, RuntimeError) as error:  # Out of processes or threads.
                 problem = str(error)
             else:

@@ -38,18 +38,19 @@ _EXIT_SECONDS: Final = 1.0
 class ShutdownDeadline:
     """The end of a worker's grace period. Any thread and any signal handler may use it."""
 
-    def __init__(self, grace_seconds: float) -> None:
+    def __init__(self, grace_seconds: float, clock: Callable[[], float] | None = None) -> None:
+        self._clock = clock or time.monotonic
         self.grace_seconds = grace_seconds
         self.is_started = False
         self._at = float("inf")
 
     def start(self, *, force: bool = False) -> None:
-        self._at = min(self._at, time.monotonic() + (0 if force else self.grace_seconds))
+        self._at = min(self._at, self._clock() + (0 if force else self.grace_seconds))
         self.is_started = True
 
     def left(self, margin: float = 0.0) -> float:
         """Seconds until `margin` seconds after the deadline; 0 once that has passed."""
-        return max(self._at + margin - time.monotonic(), 0.0)
+        return max(self._at + margin - self._clock(), 0.0)
 
     def closing_seconds(self) -> float:
         """How long to wait for the cluster and for handler processes, from now."""
