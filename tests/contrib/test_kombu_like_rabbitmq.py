@@ -203,6 +203,14 @@ def test_deleting_or_purging_dead_letters_nothing(session):
     assert (session.take("dead").payload, session.drain("dead")) == ("rejected", [])
 
 
+def test_an_unknown_keyword_of_publish_can_have_any_value(session):
+    session.declare("jobs")
+    session.publish(1, "jobs", correlation_id="c", priority=3, unknown=object())
+    properties = session.take("jobs").properties
+    assert (properties["correlation_id"], properties["priority"]) == ("c", 3)
+    assert "unknown" not in properties
+
+
 def test_an_alternate_exchange_takes_unroutable_messages(session):
     session.exchange("x", arguments={"alternate-exchange": session.prefix + "dlx"})
     session.declare("q")

@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 
+import amqp
 import msgspec
 from kombu.utils import json
 
@@ -23,6 +24,7 @@ _ZERO_TTL_SECONDS: Final = 0.1
 KEY_HEADER: Final = "x-key"
 """Celery copies a task's headers to its retries."""
 _VALID_NAME: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._-]{1,80}")
+_AMQP_PROPERTIES: Final = frozenset(name for name, _ in amqp.Message.PROPERTIES)
 
 
 class SendOptions(MessageOptions, total=False):
@@ -88,7 +90,15 @@ def _due(headers: Mapping[str, Any]) -> datetime | None:
 def encode(message: Mapping[str, Any], exchange: str, routing_key: str) -> bytes:
     head = {**message, "delivery_info": {"exchange": exchange, "routing_key": routing_key}}
     body = head.pop("body")
-    return b"\n".join([json.dumps(head).encode(), body.encode() if isinstance(body, str) else body])
+    try:
+        line = json.dumps(head)
+    except (TypeError, ValueError):
+        # kombu makes a property of any keyword of `publish`, and py-amqp ignores the unknown ones.
+        known = {
+            name: each for name, each in head["properties"].items() if name in _AMQP_PROPERTIES
+        }
+        line = json.dumps(head | {"properties": known})
+    return b"\n".join([line.encode(), body.encode() if isinstance(body, str) else body])
 
 
 def payload_size(stored: bytes) -> int:
