@@ -15,6 +15,7 @@ def create(url):
         task_acks_late=True,
         task_default_queue="jobs: é/1",
         broker_transport_options={"visibility_timeout": 3},
+        worker_proc_alive_timeout=60,
     )
 
     @app.task(name="record", shared=False)

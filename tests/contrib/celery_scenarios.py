@@ -75,6 +75,7 @@ def create(url, prefix, options, arguments, settings):
         event_exchange=f"{prefix}events",
         broker_transport_options=options,
         worker_lost_wait=0.1,
+        worker_proc_alive_timeout=60,
     )
     app.conf.update(settings)
     for function in (record, total, flaky, retry_after, poison, refuse):

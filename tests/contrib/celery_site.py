@@ -2,9 +2,10 @@
 
 import json
 from contextlib import ExitStack
-from pathlib import Path
 
+import celery
 import celery_scenarios
+from celery_pools import POOLS, PYTHONPATH
 from contrib_processes import running, wait_for
 from kombu import Queue, pools
 
@@ -12,8 +13,9 @@ from kombu import Queue, pools
 class Site(ExitStack):
     """One application and its processes, in a directory."""
 
-    def __init__(self, broker, directory):
+    def __init__(self, broker, directory, pool):
         super().__init__()
+        self._pool = pool
         self.broker = broker
         self.directory = directory
         self._started = 0
@@ -36,8 +38,7 @@ class Site(ExitStack):
     def start(self, *arguments, ready):
         self._started += 1
         log = self.directory / f"{self._started}.log"
-        env = {"TEST_APPLICATION": json.dumps(self._application)}
-        env["PYTHONPATH"] = f"{Path(__file__).parent}:{Path(__file__).parents[2]}"
+        env = {"TEST_APPLICATION": json.dumps(self._application), "PYTHONPATH": PYTHONPATH}
         with log.open("wb") as output:
             command = ("celery", "-A", "celery_scenarios", *arguments, "-l", "info")
             options = {"env": env, "cwd": self.directory, "stdout": output, "stderr": output}
@@ -50,7 +51,11 @@ class Site(ExitStack):
 
     def worker(self, *arguments, mingle=False):
         quick = () if mingle else ("--without-mingle",)
-        return self.start("worker", "-c", 1, *quick, *arguments, ready=" ready.")
+        process = self.start(
+            "worker", "-c", 1, *POOLS[self._pool], *quick, *arguments, ready=" ready."
+        )
+        assert f" v{celery.__version__} " in process.log()
+        return process
 
     def send(self, task, *arguments, **options):
         return self.app.tasks[task].apply_async(arguments, **options)

@@ -3,9 +3,10 @@
 import time
 
 import pytest
-from celery import chain, chord, group
+from celery import chain, chord, group, signals
 from celery.exceptions import TaskRevokedError
 from celery.worker.consumer import Consumer
+from celery_pools import CONCURRENT, PROCESSES, on_pools
 from celery_site import Site
 from contrib_processes import kill, wait_for
 
@@ -17,8 +18,8 @@ LIMITED = {"x-queue-type": "quorum", "x-dead-letter-exchange": ""}
 
 
 @pytest.fixture
-def site(broker, tmp_path):
-    with Site(broker, tmp_path) as site:
+def site(broker, tmp_path, pool):
+    with Site(broker, tmp_path, pool) as site:
         yield site
 
 
@@ -56,6 +57,7 @@ def test_mingle_passes_revocations_to_a_new_worker(site):
     assert app.control.inspect(["new@test"], timeout=60).revoked() == {"new@test": ["some-id"]}
 
 
+@on_pools(default=["prefork"])
 def test_revocations_outlive_all_workers(site):
     only_on_raftq(site, "the revoked task runs")
     app = site.configure()
@@ -65,7 +67,7 @@ def test_revocations_outlive_all_workers(site):
     assert wait_for(lambda: site.events("done")) == ["done-reused"]
 
 
-@soak
+@on_pools(PROCESSES)
 def test_a_task_that_kills_its_process_stops_at_the_delivery_limit(site):
     site.configure(LIMITED | {"x-delivery-limit": 2}, task_reject_on_worker_lost=True)
     dead_letter = site.dead_letters()
@@ -101,7 +103,7 @@ def test_a_worker_uses_its_whole_pool_after_evictions(site, arguments):
         kill(worker)
 
 
-@soak
+@on_pools()
 def test_countdowns_retries_and_expiry_in_a_queue_with_a_ttl(site):
     site.configure({"x-message-ttl": 3000}, result_backend="rpc://")
     site.worker()
@@ -113,7 +115,7 @@ def test_countdowns_retries_and_expiry_in_a_queue_with_a_ttl(site):
     assert site.events() == ["try-0", "try-1"]
 
 
-@soak
+@on_pools()
 def test_a_countdown_survives_a_restart(site):
     site.configure(
         {"x-message-ttl": 4000} if site.broker.is_raftq else {}, {"visibility_timeout": 2}
@@ -139,28 +141,28 @@ def test_a_stale_backlog_expires(site):
     assert wait_for(lambda: site.events("done")) == ["done-fresh"]
 
 
-POOLS = {
-    "gevent": ("-P", "gevent", "-c", 20),
-    "prefork": ("-c", 2),
-    "recycled": ("--max-tasks-per-child", 1),
-    "autoscale": ("--autoscale", "3,1"),
-    "threads": ("-P", "threads", "-c", 3),
-    "solo": ("-P", "solo"),
-}
-
-
-@pytest.mark.parametrize(
-    "pool", [pytest.param(name, marks=() if name == "gevent" else soak) for name in POOLS]
-)
+@on_pools(default=["gevent"])
 def test_pools(site, pool):
+    size = {"gevent": 20, "solo": 1}.get(pool, 3)
+    use_the_pool(site, size, "-c", size)
+
+
+@on_pools(PROCESSES)
+@pytest.mark.parametrize(
+    ("size", "options"), [(1, "--max-tasks-per-child=1"), (3, "--autoscale=3,1")]
+)
+def test_pools_whose_processes_change(site, size, options):
+    use_the_pool(site, size, options)
+
+
+def use_the_pool(site, size, *options):
     app = site.configure({"x-dead-letter-exchange": ""}, result_backend="rpc://")
     dead_letter = site.dead_letters()
-    worker = site.worker("-E", "-n", "w@test", *POOLS[pool], mingle=True)
-    if busy := {"gevent": 20, "autoscale": 3, "threads": 3, "prefork": 2}.get(pool):
-        for number in range(busy):
-            site.send("record", number, "go")
-        wait_for(lambda: len(site.events("start")) == busy)
-        site.release()
+    worker = site.worker("-E", "-n", "w@test", *options, mingle=True)
+    for number in range(size):
+        site.send("record", number, "go")
+    wait_for(lambda: len(site.events("start")) == size)
+    site.release()
     total = app.tasks["total"]
     assert group(total.s([n, 1]) for n in range(5))().get(timeout=60) == [1, 2, 3, 4, 5]
     assert site.send("flaky", 0.1).get(timeout=60) == 1
@@ -171,7 +173,7 @@ def test_pools(site, pool):
     assert len(set(site.events())) == len(site.events())
 
 
-@soak
+@on_pools()
 def test_chords_and_chains(site):
     (site.directory / "results").mkdir()
     app = site.configure(result_backend=f"file://{site.directory}/results")
@@ -181,7 +183,28 @@ def test_chords_and_chains(site):
     assert canvas.delay().get(timeout=60) == 13
 
 
-@soak
+@on_pools(default=["solo"])
+def test_a_chord_header_that_is_published_twice_runs_twice(site):
+    (site.directory / "results").mkdir()
+    app = site.configure(result_backend=f"file://{site.directory}/results")
+    site.worker("-c", 2)
+
+    def publish_a_copy(body, exchange, routing_key, headers, signal, **_):
+        """Like Celery's own test of this, it passes on a keyword that is no AMQP property."""
+        if headers["task"] == "record":
+            with app.producer_pool.acquire(block=True) as producer:
+                producer.publish(
+                    body, routing_key, exchange=exchange, headers=headers, signal=signal
+                )
+
+    signals.before_task_publish.connect(publish_a_copy)
+    site.callback(signals.before_task_publish.disconnect, publish_a_copy)
+    header = [app.tasks["record"].si(1), app.tasks["record"].si(2)]
+    assert chord(header)(app.tasks["total"].s(), interval=0.1).get(timeout=60, interval=0.1) == 3
+    wait_for(lambda: sorted(site.events("done")) == ["done-1", "done-1", "done-2", "done-2"], 20)
+
+
+@on_pools()
 def test_broadcast_reaches_every_worker(site):
     site.configure(has_broadcast=True)
     site.worker("-n", "a@test")
@@ -190,7 +213,7 @@ def test_broadcast_reaches_every_worker(site):
     wait_for(lambda: site.events("done") == ["done-all"] * 2)
 
 
-@soak
+@on_pools()
 def test_events_arrive_in_order(site):
     app = site.configure(options={"gossip": True})
     seen = []
@@ -207,7 +230,7 @@ def test_events_arrive_in_order(site):
     assert [each for each in seen if each in expected] == expected
 
 
-@soak
+@on_pools(CONCURRENT)
 def test_priorities_and_prefetch(site):
     app = site.configure({"x-max-priority": 9}, worker_prefetch_multiplier=1)
     site.worker("-n", "w@test")

@@ -9,10 +9,12 @@ import pytest
 from celery import Celery
 from celery.app.defaults import DEFAULTS
 from celery_brokers import Broker
+from celery_pools import CONCURRENT, PROCESSES, on_pools
 from celery_site import Site
 from contrib_processes import wait_for
 from kombu.exceptions import OperationalError
 
+import raftq
 from raftq.contrib.kombu import hooks
 from raftq.launcher.processes import Processes
 
@@ -32,8 +34,8 @@ def cluster(tmp_path):
 
 
 @pytest.fixture
-def site(cluster, tmp_path):
-    with Site(Broker(cluster.url, "t."), tmp_path) as site:
+def site(cluster, tmp_path, pool):
+    with Site(Broker(cluster.url, "t."), tmp_path, pool) as site:
         yield site
         if not cluster.is_running("n1"):  # Connections close faster.
             cluster.start_node("n1")
@@ -107,15 +109,18 @@ def test_a_publish_that_timed_out_is_not_sent_after_the_outage(site, cluster):
         pytest.param("prefork", "pause", signal.SIGTERM, marks=soak),
         pytest.param("prefork", "kill", signal.SIGQUIT, marks=soak),
         pytest.param("prefork", "pause", signal.SIGQUIT, marks=soak),
+        pytest.param("spawn", "kill", signal.SIGTERM, marks=soak),
+        pytest.param("spawn", "pause", signal.SIGTERM, marks=soak),
         pytest.param("threads", "kill", signal.SIGTERM, marks=soak),
         pytest.param("solo", "pause", signal.SIGTERM, marks=soak),
         pytest.param("gevent", "kill", signal.SIGTERM, marks=soak),
         pytest.param("gevent", "pause", signal.SIGQUIT, marks=soak),
     ],
 )
-def test_a_worker_stops_although_it_cannot_send_a_result(site, cluster, pool, outage, number):
-    site.configure(result_backend="rpc://")
-    worker = site.worker("-E", "-P", pool, "-c", 2)
+def test_a_worker_stops_although_it_cannot_send_a_result(site, cluster, outage, number):
+    # A pool process that has not learned of the shutdown would wait out these timeouts.
+    site.configure(options={"timeout": 120}, broker_connection_timeout=120, result_backend="rpc://")
+    worker = site.worker("-E", "-c", 2)
     site.send("record", 1, "go")
     wait_for(site.events)
     getattr(cluster, outage)("n1")
@@ -125,16 +130,14 @@ def test_a_worker_stops_although_it_cannot_send_a_result(site, cluster, pool, ou
     worker.wait(60)
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("pool", ["prefork", pytest.param("gevent", marks=soak)])
-def test_an_outage_loses_no_retry_and_no_rest_of_a_chain(site, cluster, pool):
-    app = site.configure(task_publish_retry=False, broker_connection_timeout=2)
-    worker = site.worker("-P", pool, "-c", 3)
-    record = app.tasks["record"]
+def end_tasks_in_an_outage(site, cluster, worker, running):
+    """A retry and the rest of a chain must run afterwards, and a plain task must not run again."""
+    record = site.app.tasks["record"]
     site.send("retry_after", "go", timeout=60)
     site.send("record", "plain", "go", timeout=60)
     (record.si("first", "go") | record.si("second")).apply_async(timeout=60)
-    wait_for(lambda: len(site.events()) == 3)
+    wait_for(lambda: len(site.events("start")) == running)
+    wait_for(lambda: not cluster_has_ready_tasks(cluster))
     cluster.kill("n1")
     site.release()
     wait_for(lambda: "raised unexpected" in worker.log() and "reject requeue" in worker.log())
@@ -143,7 +146,36 @@ def test_an_outage_loses_no_retry_and_no_rest_of_a_chain(site, cluster, pool):
     assert site.events("start-plain") == ["start-plain"]
 
 
-@soak
+def cluster_has_ready_tasks(cluster):
+    with raftq.Client(cluster.url) as client:
+        return client.describe_queue("t.t.jobs").ready > 0
+
+
+@pytest.mark.cluster
+@on_pools(default=PROCESSES)
+def test_an_outage_loses_no_retry_and_no_rest_of_a_chain(site, cluster, pool):
+    site.configure(task_publish_retry=False, broker_connection_timeout=2)
+    worker = site.worker("-c", 3)
+    end_tasks_in_an_outage(site, cluster, worker, 1 if pool == "solo" else 3)
+    assert ("SpawnPoolWorker" in worker.log()) == (pool == "spawn")
+
+
+@pytest.mark.cluster
+@on_pools(PROCESSES)
+@pytest.mark.parametrize("options", ["-c 3 --max-tasks-per-child 1", "--autoscale 3,0"])
+def test_nor_does_it_in_processes_that_start_later(site, cluster, options):
+    site.configure(task_publish_retry=False, broker_connection_timeout=2)
+    worker = site.worker(*options.split())
+    for number in range(3):
+        site.send("record", number, "first")
+    wait_for(lambda: len(site.events()) == 3)
+    (site.directory / "first").touch()
+    wait_for(lambda: len(site.events()) == 6)
+    (site.directory / "events").write_text("")
+    end_tasks_in_an_outage(site, cluster, worker, 3)
+
+
+@on_pools(CONCURRENT)
 @pytest.mark.cluster
 def test_tasks_run_once_through_an_outage_longer_than_the_visibility_timeout(site, cluster):
     app = site.configure(options={"visibility_timeout": 3, "timeout": 2}, result_backend="rpc://")

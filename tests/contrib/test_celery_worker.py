@@ -1,10 +1,10 @@
-"""Real prefork workers on a three-node cluster."""
+"""Real workers on a three-node cluster."""
 
 import time
-from pathlib import Path
 
 import celery_application
 import pytest
+from celery_pools import CONCURRENT, POOLS, PYTHONPATH, on_pools
 from contrib_processes import kill, running, wait_for
 from kombu import pools
 
@@ -22,10 +22,11 @@ def app(raftq_cluster):
 
 
 @pytest.fixture
-def worker(raftq_cluster, tmp_path):
+def worker(raftq_cluster, tmp_path, pool):
     return lambda name: running(
         *("celery", "-A", "celery_application", "worker", "-c", 2, "-n", f"{name}@test"),
-        env={"TEST_BROKER": raftq_cluster.url, "PYTHONPATH": str(Path(__file__).parent)},
+        *POOLS[pool],
+        env={"TEST_BROKER": raftq_cluster.url, "PYTHONPATH": PYTHONPATH},
         cwd=tmp_path,
     )
 
@@ -36,16 +37,18 @@ def events(tmp_path):
     return lambda: (tmp_path / "events").read_text().split()
 
 
+@on_pools(default=["prefork"])
 def test_no_task_is_lost_when_a_worker_and_the_leader_are_killed(
-    app, worker, events, raftq_cluster, raftq_client, tmp_path
+    app, worker, events, raftq_cluster, raftq_client, tmp_path, pool
 ):
+    size = 1 if pool == "solo" else 2
     record = app.tasks["record"]
     with worker("first") as first:
         for number in range(30):
             record.delay(number, until="go")
-        wait_for(lambda: len(events()) >= 2)
+        wait_for(lambda: len(events()) >= size)
         with worker("second"):
-            wait_for(lambda: len(events()) >= 4)
+            wait_for(lambda: len(events()) >= 2 * size)
             kill(first)
             raftq_cluster.kill_leader(QUEUE)
             (tmp_path / "go").touch()
@@ -56,6 +59,7 @@ def test_no_task_is_lost_when_a_worker_and_the_leader_are_killed(
             assert app.control.ping(timeout=30, limit=1) == [{"second@test": {"ok": "pong"}}]
 
 
+@on_pools(CONCURRENT, default=["prefork"])
 def test_long_tasks_and_countdowns_run_once_even_through_a_warm_shutdown(
     app, worker, events, raftq_client, tmp_path
 ):

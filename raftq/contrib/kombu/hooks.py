@@ -91,12 +91,15 @@ def _limited(
 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:
-    from celery.worker.consumer import Gossip, Mingle  # noqa: PLC0415 - only workers need them.
+    from billiard import current_process  # noqa: PLC0415 - only workers need these.
+    from celery.worker.consumer import Gossip, Mingle  # noqa: PLC0415
 
     if sender is None:
         return
     conf = sender.app.conf
     worker.current = worker.CeleryWorker(sender)
+    # billiard pickles this for every process that it spawns, now or as a replacement.
+    current_process()._config["raftq"] = worker.current  # noqa: SLF001
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     # With gossip, every worker's heartbeats are written to a queue of every other worker.
     if (conf.broker_transport_options or {}).get("gossip"):

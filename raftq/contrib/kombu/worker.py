@@ -2,8 +2,10 @@
 
 import hashlib
 import mmap
+import os
 import sys
-from collections.abc import Mapping
+import tempfile
+import weakref
 from typing import Any, Final
 
 from raftq.env.clock import monotonic_seconds
@@ -14,22 +16,35 @@ GRACE_SECONDS: Final = 4.0
 _OUTAGE_GRACE_SECONDS: Final = 0.5
 _OUTAGE_SECONDS: Final = 10.0
 _FAILURE_SLOTS: Final = 1 << 16
+_SHARED_BYTES: Final = 8 * _FAILURE_SLOTS + 1
 
 
 class CeleryWorker:
-    """Created in a worker's main process, and inherited by its pool processes."""
+    """Created in a worker's main process. Its pool processes map the same file, `shared`.
 
-    def __init__(self, controller: Any) -> None:
+    A forked one inherits this object. A spawned one unpickles it, and has no `controller`.
+    """
+
+    def __init__(self, controller: Any, shared: int | None = None) -> None:
         self._controller = controller
-        self._tasks: Mapping[str, Any] = controller.app.tasks
-        self._event_exchange: str = controller.app.conf.event_exchange
-        self._main = process_id()
-        self._state = sys.modules["celery.worker.state"]
-        self._is_stopping = mmap.mmap(-1, 1)
-        """Shared, because pool processes get no signal in a warm shutdown."""
+        self._event_exchange = controller and controller.app.conf.event_exchange
+        self._main = None if controller is None else process_id()
+        self._state: Any = sys.modules.get("celery.worker.state")
         self._outage_until = 0.0
-        self._failures = memoryview(mmap.mmap(-1, 8 * _FAILURE_SLOTS)).cast("d")
-        """When tasks last failed to publish: a Bloom filter that pool processes share."""
+        self._shared = _unnamed_file() if shared is None else shared
+        weakref.finalize(self, os.close, self._shared)
+        memory = memoryview(mmap.mmap(self._shared, _SHARED_BYTES))
+        self._is_stopping = memory[-1:]
+        """Shared, because pool processes get no signal in a warm shutdown."""
+        self._failures = memory[:-1].cast("d")
+        """When tasks last failed to publish, as a Bloom filter."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        from billiard import context, reduction  # noqa: PLC0415 - kombu works without Celery.
+
+        if context.get_spawning_popen() is None:  # A task starts a process with another library.
+            return type(None), ()
+        return _join, (reduction.DupFd(self._shared),)
 
     def is_event(self, exchange: str) -> bool:
         """Whether this is the main process publishing an event."""
@@ -41,15 +56,19 @@ class CeleryWorker:
 
     def size(self) -> int:
         """How many tasks can run at once. An autoscaler grows the pool only for reserved tasks."""
-        controller = self._controller
-        autoscaler = getattr(controller, "autoscaler", None)
-        if autoscaler is not None:
+        pool, autoscaler = self._controller.pool, getattr(self._controller, "autoscaler", None)
+        if autoscaler is not None and hasattr(pool, "grow"):
             return int(autoscaler.max_concurrency)
-        return int(controller.pool.num_processes or controller.concurrency)
+        if getattr(pool, "is_green", False):
+            # Before Celery 5.7, `num_processes` counts only the busy greenlets.
+            return int(pool._pool.size)  # noqa: SLF001
+        return int(getattr(pool, "num_processes", 0))  # A stopped prefork pool has none.
 
     def counts(self) -> tuple[int, int]:
         """The reserved tasks, and those of them that are running."""
-        return len(self._state.reserved_requests), len(self._state.active_requests)
+        running = len(self._state.active_requests)
+        # After reconnecting, Celery 5.5 no longer counts its running tasks as reserved.
+        return max(len(self._state.reserved_requests), running), running
 
     def progress(self, task_id: str) -> tuple[bool, bool]:
         """Whether the task is reserved, and whether it is running."""
@@ -57,12 +76,13 @@ class CeleryWorker:
         return request in self._state.reserved_requests, request in self._state.active_requests
 
     def revoke(self, task_id: str) -> None:
-        self._state.revoked.add(task_id)
+        if self._main == process_id():
+            self._state.revoked.add(task_id)
 
     def acks_early(self, task_name: object) -> bool:
-        return isinstance(task_name, str) and not getattr(
-            self._tasks.get(task_name), "acks_late", True
-        )
+        if self._main != process_id() or not isinstance(task_name, str):
+            return False
+        return not getattr(self._controller.app.tasks.get(task_name), "acks_late", True)
 
     def note_failed_publish(self, task_id: str) -> None:
         for slot in _slots(task_id):
@@ -90,6 +110,23 @@ class CeleryWorker:
     def note_outage(self) -> None:
         """A request has used up its grace period. The next ones need not wait as long."""
         self._outage_until = monotonic_seconds() + _OUTAGE_SECONDS
+
+
+def _unnamed_file() -> int:
+    """A descriptor for shared memory, which is freed with its last process, even after a kill."""
+    if hasattr(os, "memfd_create"):  # It needs no writable directory.
+        descriptor = os.memfd_create("raftq-celery")
+    else:
+        descriptor, path = tempfile.mkstemp()
+        os.unlink(path)  # noqa: PTH108
+    os.ftruncate(descriptor, _SHARED_BYTES)
+    return descriptor
+
+
+def _join(shared: Any) -> None:
+    """Called in a spawned pool process, before it loads the application."""
+    global current  # noqa: PLW0603
+    current = CeleryWorker(None, shared.detach())
 
 
 def _slots(task_id: str) -> tuple[int, ...]:
