@@ -25,6 +25,12 @@ KindsOption = Annotated[
     list[str] | None,
     typer.Option("--kind", help="Only faults of this kind, e.g. kill; may be repeated."),
 ]
+LimitsOption = Annotated[
+    bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
+]
+TableOption = Annotated[
+    bool, typer.Option("--table", help="Print the events, with one column per node.")
+]
 ProgressOption = Annotated[
     bool,
     typer.Option("--progress", help="Make hardware slow, and demand that calls end in time."),
@@ -36,6 +42,10 @@ FixedConditionsOption = Annotated[
 BackupsOption = Annotated[
     bool,
     typer.Option("--backups", help="Draw backups, restores and promotions of a standby."),
+]
+FleetOption = Annotated[
+    bool,
+    typer.Option("--fleet", help="Run fleets of workers, and check the scheduling rules."),
 ]
 BugOption = Annotated[
     str | None,
@@ -51,6 +61,7 @@ class _Campaign(NamedTuple):
     backups: bool
     progress: bool
     conditions: "Conditions | None"
+    fleet: bool
 
     def check(self) -> None:
         """Refuse the flags of a run with faults in the other modes."""
@@ -59,26 +70,35 @@ class _Campaign(NamedTuple):
             raise typer.BadParameter(f"--progress takes --conditions, but not {flags[0]}")
         if flags and self.backups:
             raise typer.BadParameter(f"--backups takes --progress, but not {flags[0]}")
+        if self.fleet and (flags := flags + ["--backups"] * self.backups):
+            raise typer.BadParameter(f"--fleet takes --progress, but not {flags[0]}")
 
     def run(self, seed: int) -> "Result":
         from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
         from raftq.sim.bugs import run_bug  # noqa: PLC0415
+        from raftq.sim.fleet.run import run_fleet, with_fleet  # noqa: PLC0415
         from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
         from raftq.sim.progress.run import run_progress  # noqa: PLC0415
         from raftq.sim.run import simulate as run_with_faults  # noqa: PLC0415
 
         if self.bug is not None:
             return run_bug(self.bug, seed)
+        table = self.options["table"]
         if self.progress:
             run = run_backups if self.backups else run_progress
-            return run(seed, self.conditions or draw_conditions(seed), table=self.options["table"])
+            result = run(seed, self.conditions or draw_conditions(seed), table=table)
+            return with_fleet(result, table=table) if self.fleet else result
+        if self.fleet:
+            return run_fleet(seed, table=table)
         if self.backups:
-            return run_backups(seed, conditions_of(seed), table=self.options["table"])
+            return run_backups(seed, conditions_of(seed), table=table)
         return run_with_faults(seed, **self.options)
 
     def command(self, seed: int) -> str:
         """The command that repeats one run."""
-        command = f"raftq simulate --seed {seed}{' --backups' * self.backups}"
+        command = (
+            f"raftq simulate --seed {seed}{' --backups' * self.backups}{' --fleet' * self.fleet}"
+        )
         if self.bug is not None:
             return f"{command} --bug {self.bug}"
         if self.progress:
@@ -107,17 +127,14 @@ def simulate(
     moves: Annotated[
         bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")
     ] = False,
-    limits: Annotated[
-        bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
-    ] = False,
+    limits: LimitsOption = False,
     progress: ProgressOption = False,
     conditions: FixedConditionsOption = None,
     backups: BackupsOption = False,
+    fleet: FleetOption = False,
     bug: BugOption = None,
     jobs: Annotated[int, typer.Option("--jobs", "-j", min=1, help="Seeds to run in parallel.")] = 1,
-    table: Annotated[
-        bool, typer.Option("--table", help="Print the events, with one column per node.")
-    ] = False,
+    table: TableOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
@@ -132,6 +149,7 @@ def simulate(
     raftq simulate --seed 4711 --table
     raftq simulate --seeds 300 --kind mistakes
     raftq simulate --seeds 300 --progress
+    raftq simulate --seeds 300 --fleet
     raftq simulate --seeds 300 --backups
     raftq simulate --seeds 8 --bug ack-before-fsync
     ```
@@ -156,7 +174,7 @@ def simulate(
         "table": table,
     }
     progress = progress or conditions is not None
-    campaign = _Campaign(options, bug, backups, progress, _read_conditions(conditions))
+    campaign = _Campaign(options, bug, backups, progress, _read_conditions(conditions), fleet)
     campaign.check()
     if lasting is not None:
         _soak(lasting, first, jobs, campaign, as_json=as_json)

@@ -176,6 +176,7 @@ def test_a_slow_failover_is_a_violation(monkeypatch):
         (["--conditions", "groups=1 ending=kill"], 0, "seed 1: clean"),
         (["--conditions", "sync=soon"], 2, "--conditions"),
         (["--progress", "--moves"], 2, "--moves"),
+        (["--fleet", "--backups"], 2, "--backups"),
     ],
 )
 def test_the_command(words, status, text):

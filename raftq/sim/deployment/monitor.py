@@ -10,7 +10,7 @@ Rules
 2. State machine digests are taken at multiples of `DIGEST_EVERY`, and compared across nodes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from raftq.client.message import BaseMessage
 from raftq.host import Group
@@ -56,6 +56,8 @@ class Monitor:
         self.has_queue_models = True
         self.prefetch_limits: dict[object, PrefetchLimit] = {}
         """The consumers that are being checked, by their owners."""
+        self.observers: list[Callable[[GroupId, QueueMachine, Sequence[object]], None]] = []
+        """They get the replies to each entry that a queue model has checked."""
         self.violations: list[str] = []
         self.entries_applied = 0
         self.highest_term: dict[GroupId, Term] = {}
@@ -126,6 +128,8 @@ class Monitor:
             model.after_entry(machine, meta, EPOCH + self._loop.now)
             for limit in self.prefetch_limits.values():
                 limit.applied(group.group, machine, commands(entry), replies, self.homes)
+            for observe in self.observers:
+                observe(group.group, machine, replies)
 
     def model_of(self, queue: QueueId, partition: Partition) -> QueueModel | None:
         """The model of the group that hosts the partition; None while it is not in service."""

@@ -1,0 +1,499 @@
+"""Checks the scheduling rules from outside: from the log's deliveries, and handlers' starts and ends.
+
+1. No message that could start waits for `patience` beside a worker that could start it all that time.
+2. A delivery from a limited queue starts at once.
+3. A worker's handlers stay within its slots, and within what their key allows.
+4. An isolated suspect has a process to itself. Rule 1 covers the other processes.
+5. A worker that keeps starting jobs passes over no queue and no key.
+
+Each obstacle is kept as the last time at which it applied, so one that comes and goes between two
+scans still counts. A wait is measured from the latest of them.
+"""
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raftq.ids import GroupId, Partition, QueueId, SessionId
+from raftq.queue.config import BY_KEY, QueueConfig
+from raftq.queue.machine import QueueMachine
+from raftq.queue.replies import Delivered
+from raftq.sim.checks.homes import Homes
+from raftq.sim.checks.partition_model import NEVER, MessageState, PartitionModel
+from raftq.sim.fleet.plan import WorkerPlan
+from raftq.wire.requests import ISOLATE
+
+SCAN_SECONDS: Final = 0.2
+WAIT_SECONDS: Final = 1.5
+PROMPT_SECONDS: Final = 0.05
+"""The bounds of rules 1 and 2, before round trips are added."""
+
+LEARN_SECONDS: Final = 3.0
+"""A consumer follows a changed option within this time."""
+
+LOOK_PAST: Final = 3
+"""A worker must fetch past this many messages whose keys it is running, unless a limit counts them."""
+
+OVERTAKES_MAX: Final = 20
+REPEATS_MAX: Final = 3
+"""How often a worker may give back one message while none of its handlers starts or ends."""
+LOOP_DELIVERIES: Final = 10
+LOOP_SECONDS: Final = 2.0
+"""No message is given back that often in this time, whatever the reason."""
+
+Position = tuple[QueueId, Partition, int]
+Key = tuple[QueueId, Partition | None, int]
+
+
+@dataclass(eq=False)
+class Tracked:
+    """A message that is not settled yet."""
+
+    position: Position
+    partition: PartitionModel
+    key: Key
+    label: str = ""
+    since: float | None = None
+    """From when nothing but the lack of a slot has kept it from starting."""
+    holding: "Holding | None" = None
+    """Its latest delivery."""
+    returns: deque[float] = field(default_factory=lambda: deque(maxlen=LOOP_DELIVERIES))
+    has_lost_process: bool = False
+    has_succeeded: bool = False
+
+    @property
+    def state(self) -> MessageState | None:
+        [subscription] = self.partition.subscriptions.values()
+        return subscription.messages.get(self.position[2])
+
+    @property
+    def may_run_alone(self) -> bool:
+        return self.has_lost_process or bool(self.holding and self.holding.suspicion >= ISOLATE)
+
+    @property
+    def may_be_kept(self) -> bool:
+        """Whether its holder need not leave it to a free worker. Rule 2 covers limited queues."""
+        is_chosen = bool(self.holding and self.holding.worker.plan.prefetch)
+        return is_chosen or self.may_run_alone or _is_limited(self.partition.config)
+
+
+@dataclass(eq=False)
+class Holding:
+    """One delivery of a message to a worker."""
+
+    worker: "Seen"
+    at: float
+    count: int
+    suspicion: int
+    ended_at: float | None = None
+    overtaken: list[float] = field(default_factory=list)
+
+
+class Run(NamedTuple):
+    """A running handler, and the number of its process."""
+
+    message: Tracked
+    at: float
+    process: int
+
+
+@dataclass(eq=False)
+class Seen:
+    """What is known of one worker or consumer."""
+
+    name: str
+    plan: WorkerPlan
+    owns: Callable[[GroupId, SessionId], bool]
+    full_at: float
+    """When it last had no free slot."""
+    is_stopping: bool = False
+    is_dead: bool = False
+    processes: list[int] = field(default_factory=list)
+    """The handler processes that are ready."""
+    running: list[Run] = field(default_factory=list)
+    waiting: dict[Tracked, Holding] = field(default_factory=dict)
+    """Delivered, and not started."""
+    ends: deque[float] = field(default_factory=deque)
+    rounds: list[float] = field(default_factory=list)
+    """The times of its starts, without those that follow the last one within a fetch."""
+    repeats: Counter[Tracked] = field(default_factory=Counter)
+    occupied_at: float = 0.0
+    """When it last had no idle process."""
+    disturbed_at: float = 0.0
+    """When it last stopped, lost a process or had a suspect."""
+    key_at: dict[Key, float] = field(default_factory=lambda: defaultdict(float))
+    """When it last ran as many handlers of a key as it may."""
+    queue_at: dict[QueueId, float] = field(default_factory=lambda: defaultdict(float))
+    """When it last ran a handler of a queue."""
+    barred_at: dict[QueueId, float] = field(default_factory=lambda: defaultdict(float))
+    """When its chosen prefetch, or messages that it cannot start, last kept it from fetching."""
+
+    def room(self) -> int:
+        """Its free slots, without those that isolation takes."""
+        alone = [run.process for run in self.running if run.message.may_run_alone]
+        drained = sum(message.may_run_alone for message in self.waiting)
+        used = Counter(run.process for run in self.running)
+        rooms = [self.plan.concurrency - used[each] for each in self.processes if each not in alone]
+        return sum(sorted(rooms, reverse=True)[drained:])
+
+    def __str__(self) -> str:
+        running = ", ".join(f"{run.message.label} since {run.at:.2f} s" for run in self.running)
+        plan = self.plan
+        return (
+            f"{self.name} ({plan.kind}, {plan.slots} slots, {plan.processes} processes, prefetch "
+            f"{plan.prefetch}, {'+'.join(plan.queues)}; holds {len(self.waiting)} and runs "
+            f"{running or 'nothing'})"
+        )
+
+
+def _is_limited(config: QueueConfig) -> bool:
+    limits = (config.max_in_flight, config.delivery_rate, config.paused)
+    return bool(any(limits) or config.max_in_flight_per_key or config.delivery_rate_per_key)
+
+
+def _key_slots(config: QueueConfig, key: Key) -> int:
+    """How many handlers of a key one worker may run."""
+    if config.ordering == BY_KEY:
+        return 1
+    if limit := config.max_in_flight_per_key:
+        return limit if key[2] else max(limit, config.partitions)
+    return NEVER if config.fair or config.delivery_rate_per_key or not key[2] else 1
+
+
+class Rules:
+    """`fetch` is the time that a worker may need to get a message for a slot that has come free."""
+
+    def __init__(
+        self, homes: Homes, clock: Callable[[], float], record: Callable[[str], None], fetch: float
+    ) -> None:
+        self.names: dict[QueueId, str] = {}
+        self.workers: list[Seen] = []
+        self.deliveries = 0
+        self.violations: dict[str, str] = {}
+        """The first of each kind. The run goes on after it."""
+        self.unsettled: dict[QueueId, list[Tracked]] = defaultdict(list)
+        self._homes, self._clock, self._record, self._fetch = homes, clock, record, fetch
+        self._patience = WAIT_SECONDS + 2 * fetch
+        self._messages: dict[Position, Tracked] = {}
+        self._published = Counter[tuple[QueueId, Partition]]()
+        self._open_since: dict[tuple[QueueId, Partition], float] = {}
+        """The partitions that can deliver a message."""
+        self._key_served_at: dict[Key, float] = defaultdict(float)
+        self._configs: dict[QueueId, list[tuple[float, QueueConfig]]] = defaultdict(list)
+
+    def _violated(self, rule: str, text: str) -> None:
+        if rule not in self.violations:
+            self.violations[rule] = f"{rule}: at {self._clock():.2f} s, {text}"
+            self._record(self.violations[rule])
+
+    def _learned_at(self, queue: QueueId) -> float:
+        at, _ = self._configs[queue][-1]
+        return at + LEARN_SECONDS if len(self._configs[queue]) > 1 else 0
+
+    # --- The log ---------------------------------------------------------------------------------
+
+    def message(self, position: Position) -> Tracked:
+        return self._messages[position]
+
+    def applied(self, group: GroupId, machine: QueueMachine, replies: Sequence[object]) -> None:
+        """Follow an entry that the queue model has seen."""
+        for queue in dict.fromkeys(each[0] for each in machine.partitions()):
+            for hosted in machine.partitions_of(queue):
+                where = (queue, hosted.number)
+                self._follow(where, self._homes.partitions[where])
+                if any(each.deliverable for each in hosted.subscriptions.values()):
+                    self._open_since.setdefault(where, self._clock())
+                else:
+                    self._open_since.pop(where, None)
+        for reply in replies:
+            for result in reply.results if isinstance(reply, Delivered) else ():
+                for each in result.deliveries:
+                    worker = next(it for it in self.workers if it.owns(group, result.session))
+                    for index, (start, stop, count) in enumerate(each.ranges):
+                        suspicion = each.suspicions[index] if each.suspicions else 0
+                        for offset in range(start, stop):
+                            message = self._messages[each.queue, each.partition, offset]
+                            self._delivered(
+                                message, Holding(worker, self._clock(), count, suspicion)
+                            )
+
+    def _follow(self, where: tuple[QueueId, Partition], partition: PartitionModel) -> None:
+        queue, number = where
+        configs = self._configs[queue]
+        if not configs or (not number and configs[-1][1] != partition.config):
+            configs.append((self._clock(), partition.config))
+        for offset in range(self._published[where], partition.next_offset):
+            is_apart = partition.config.ordering == BY_KEY
+            key = (queue, number if is_apart else None, partition.keys[offset])
+            label = f"{self.names[queue]}/{number}/{offset}"
+            message = Tracked((queue, number, offset), partition, key, label)
+            self._messages[message.position] = message
+            self.unsettled[queue].append(message)
+        self._published[where] = partition.next_offset
+
+    def _delivered(self, message: Tracked, holding: Holding) -> None:
+        if message.holding and message.holding.count == holding.count:
+            return  # The receive was repeated.
+        self._ended(message)
+        worker, queue = holding.worker, message.position[0]
+        self.deliveries += 1
+        self._record(f"{worker.name} gets {message.label}, suspicion {holding.suspicion}")
+        message.holding = worker.waiting[message] = holding
+        self._key_served_at[message.key] = holding.at
+        if message.may_be_kept:
+            message.since = None
+        self._observe(worker)
+        self._observe_prefetch(worker, queue)
+
+    def _ended(self, message: Tracked) -> None:
+        """Its delivery, if any, is over."""
+        holding, now = message.holding, self._clock()
+        if holding is None or holding.ended_at is not None:
+            return
+        worker, holding.ended_at = holding.worker, now
+        self._observe(worker)
+        if worker.waiting.pop(message, None) is None:
+            return
+        if message.may_be_kept:
+            message.since = None
+        text = f"{worker} gave back {message.label}, which it got at {holding.at:.2f} s"
+        self._record(f"{worker.name} no longer holds {message.label}")
+        message.returns.append(now)
+        if len(message.returns) == LOOP_DELIVERIES and now - message.returns[0] < LOOP_SECONDS:
+            self._violated("busy loop", f"{text}: {LOOP_DELIVERIES} times in {LOOP_SECONDS} s")
+        if self._is_excused(message, holding):
+            return
+        if _is_limited(message.partition.config):
+            self._violated("rule 2 (given back)", f"{text} from a limited queue")
+        worker.repeats[message] += 1
+        if worker.repeats[message] > REPEATS_MAX:
+            self._violated("busy loop", f"{text}: {REPEATS_MAX + 1} times with no start or end")
+
+    def _is_excused(self, message: Tracked, holding: Holding) -> bool:
+        """Whether a crash, a shutdown, a change of options or its key can have kept it from starting."""
+        worker, learned_at = holding.worker, self._learned_at(message.position[0])
+        return holding.at <= max(worker.disturbed_at, worker.key_at[message.key], learned_at)
+
+    # --- Handlers --------------------------------------------------------------------------------
+
+    def _observe(self, worker: Seen) -> None:
+        """Note the obstacles that apply now."""
+        now, ends = self._clock(), worker.ends
+        while ends and ends[0] < now - self._fetch:
+            ends.popleft()
+        messages = [run.message for run in worker.running]
+        if worker.is_stopping or worker.room() <= len(ends):
+            worker.full_at = max(worker.full_at, now)
+        if len({run.process for run in worker.running}) >= len(worker.processes):
+            worker.occupied_at = now
+        if (
+            worker.is_stopping
+            or len(worker.processes) < worker.plan.processes
+            or any(each.may_run_alone for each in messages)
+            or any(held.suspicion or each.has_lost_process for each, held in worker.waiting.items())
+        ):
+            worker.disturbed_at = now
+        for key, count in Counter(each.key for each in messages).items():
+            worker.queue_at[key[0]] = now
+            if count >= _key_slots(self._configs[key[0]][-1][1], key):
+                worker.key_at[key] = now
+
+    def _observe_prefetch(self, worker: Seen, queue: QueueId) -> None:
+        if prefetch := worker.plan.prefetch:
+            holdings = (each.holding for each in self.unsettled[queue])
+            if (
+                sum(bool(it and it.worker is worker and not it.ended_at) for it in holdings)
+                >= prefetch
+            ):
+                worker.barred_at[queue] = self._clock()
+
+    def started(self, worker: Seen, message: Tracked, count: int, process: int) -> Run:
+        """A handler has started on delivery number `count` of the message."""
+        now, holding = self._clock(), worker.waiting.get(message)
+        self._observe(worker)
+        if holding is not None and holding.count == count:
+            self._check_prompt(message, holding)
+            del worker.waiting[message]
+            self._check_overtaken(message, holding)
+            if (
+                holding.suspicion
+            ):  # The cluster logs each such start first, which takes a round trip.
+                worker.full_at = max(worker.full_at, now)
+            elif not worker.rounds or now - worker.rounds[-1] >= self._fetch:
+                worker.rounds.append(now)
+        message.since = None
+        self._record(f"{worker.name} starts {message.label}, delivery {count}")
+        run = Run(message, now, process)
+        worker.running.append(run)
+        worker.repeats.clear()
+        self._observe(worker)
+        self._check_running(worker, run, holding.at if holding else now)
+        return run
+
+    def finished(self, worker: Seen, run: Run) -> None:
+        self._observe(worker)
+        worker.running.remove(run)
+        worker.ends.append(self._clock())
+        worker.repeats.clear()
+
+    def process_died(self, worker: Seen, process: int) -> None:
+        """Call this before `finished`. The pool may run each of its messages again, and alone."""
+        worker.processes.remove(process)
+        for message, _, where in worker.running:
+            if where == process:
+                message.has_lost_process = True
+                if (held := message.holding) and held.worker is worker and held.ended_at is None:
+                    worker.waiting[message] = held
+
+    def _check_running(self, worker: Seen, run: Run, delivered_at: float) -> None:
+        message, key = run.message, run.message.key
+        text = f"{message.label} started in {worker}"
+        beside = [each.message for each in worker.running if each.process == run.process]
+        if len(beside) > worker.plan.concurrency:
+            self._violated("rule 3 (slots)", f"{text}, beyond its slots")
+        configs = self._configs[key[0]]
+        known = sum(at < delivered_at - LEARN_SECONDS for at, _ in configs)
+        allowed = max(_key_slots(config, key) for _, config in configs[max(known - 1, 0) :])
+        if sum(each.message.key == key for each in worker.running) > allowed:
+            self._violated("rule 3 (key)", f"{text}, and its key allows {allowed} at once")
+        for each in beside if worker.plan.processes and len(beside) > 1 else ():
+            if (held := each.holding) and held.worker is worker and held.suspicion >= ISOLATE:
+                self._violated("rule 4", f"{text}; the suspect {each.label} shares its process")
+
+    def _check_prompt(self, message: Tracked, holding: Holding) -> None:
+        is_late = self._clock() - holding.at > PROMPT_SECONDS + self._fetch
+        is_limited = _is_limited(message.partition.config)
+        if is_late and is_limited and not self._is_excused(message, holding):
+            self._violated(
+                "rule 2 (waits)",
+                f"{message.label} of a limited queue has waited since {holding.at:.2f} s in "
+                f"{holding.worker}",
+            )
+
+    def _check_overtaken(self, message: Tracked, holding: Holding) -> None:
+        worker, now = holding.worker, self._clock()
+        for other, held in worker.waiting.items():
+            if held.at >= holding.at or other.key[0] != message.key[0] or other.may_run_alone:
+                continue
+            times = held.overtaken = [at for at in held.overtaken if at > worker.key_at[other.key]]
+            if not times or now - times[-1] >= self._fetch:
+                times.append(now)
+            if len(times) > OVERTAKES_MAX and now - times[0] > self._patience:
+                self._violated(
+                    "rule 5 (key)",
+                    f"{other.label} was passed over {len(times)} times since {times[0]:.2f} s, "
+                    f"while its key was free, in {worker}",
+                )
+
+    # --- Waiting messages ------------------------------------------------------------------------
+
+    def scan(self) -> None:
+        """Call this every `SCAN_SECONDS`."""
+        live = [each for each in self.workers if not each.is_dead]
+        for worker in live:
+            self._observe(worker)
+            for message, holding in worker.waiting.items():
+                if (state := message.state) and state.is_unacked:
+                    self._check_prompt(message, holding)
+        for queue, name in self.names.items():
+            ready = list(self._ready(queue))
+            for worker in live:
+                if ready and name in worker.plan.queues and not worker.is_stopping:
+                    self._observe_prefetch(worker, queue)
+                    self._check_waits(worker, queue, ready)
+
+    def _ready(self, queue: QueueId) -> Iterator[tuple[Tracked, float, Seen | None]]:
+        """The messages that could start, each with since when, and with the worker that holds it."""
+        unsettled, in_flight = [], Counter[Key]()
+        for message in self.unsettled[queue]:
+            state = message.state
+            if state and state.is_unacked:
+                in_flight[message.key] += 1
+            else:
+                self._ended(message)
+            if not (state and state.ended):
+                unsettled.append(message)
+            elif not message.has_succeeded:
+                self._violated("lost", f"{message.label} was {state.ended}, and no handler did it")
+        self.unsettled[queue], keys = unsettled, set()
+        for message in unsettled:
+            held = message.holding
+            holder = held.worker if held and held.ended_at is None else None
+            is_behind = message.partition.config.ordering == BY_KEY and message.key in keys
+            keys.add(message.key)
+            since = None if is_behind else self._since(message, holder, in_flight[message.key])
+            message.since = since
+            if since is not None:
+                yield message, since, holder
+
+    def _since(self, message: Tracked, holder: Seen | None, in_flight: int) -> float | None:
+        config, state = message.partition.config, message.state
+        since = max(message.since or self._clock(), self._learned_at(message.position[0]))
+        if holder is not None:
+            is_waiting = message in holder.waiting and not (holder.is_dead or config.paused)
+            return since if is_waiting else None
+        open_since = self._open_since.get(message.position[:2])
+        if open_since is None or (state and state.due > message.partition.ticked):
+            return None
+        if config.max_in_flight_per_key or config.delivery_rate_per_key:
+            limit = config.max_in_flight_per_key or NEVER
+            if in_flight >= (limit if message.key[2] else max(limit // config.partitions, 1)):
+                return None
+            since = max(since, self._key_served_at[message.key])
+        return max(since, open_since) if _is_limited(config) else since
+
+    def _check_waits(
+        self, worker: Seen, queue: QueueId, ready: list[tuple[Tracked, float, Seen | None]]
+    ) -> None:
+        now, config = self._clock(), self._configs[queue][-1][1]
+        is_limited, recently = _is_limited(config), now - SCAN_SECONDS
+        is_plain = not (is_limited or config.ordering == BY_KEY)
+        obstacles, is_ahead = 0, True
+        for message, ready_since, holder in ready:
+            since = max(ready_since, worker.key_at[message.key])
+            if message.may_run_alone:
+                since = max(since, worker.occupied_at)
+            if message.may_run_alone and worker.occupied_at > recently:
+                obstacles += NEVER * (holder is None)
+            elif worker.key_at[message.key] > recently:
+                obstacles += 1
+            elif holder is worker:
+                barred_at = min(worker.barred_at[queue], worker.waiting[message].at)
+                self._check_wait(worker, message, max(since, barred_at), holder)
+            elif holder is None or not message.may_be_kept:
+                if is_ahead and obstacles > LOOK_PAST * is_plain:
+                    worker.barred_at[queue] = now
+                is_ahead &= holder is not None
+                self._check_wait(worker, message, max(since, worker.barred_at[queue]), holder)
+
+    def _check_wait(
+        self, worker: Seen, message: Tracked, since: float, holder: Seen | None
+    ) -> None:
+        overdue = self._clock() - self._patience
+        if since > overdue:
+            return
+        if worker.full_at < overdue:
+            kind, where = "on the server", "on the server"
+            if holder is not None:
+                is_behind = holder.key_at[message.key] > overdue
+                kind = "behind its key" if is_behind else "in a worker"
+                where = "in that worker" if holder is worker else f"in {holder}"
+            self._violated(
+                f"rule 1 ({kind})",
+                f"{message.label} could start since {since:.2f} s, and {worker} has had a free "
+                f"slot since {worker.full_at:.2f} s; the message is {where}",
+            )
+        if holder not in {None, worker}:
+            return
+        if (held := message.holding) and held.worker is not worker:
+            since = max(since, held.ended_at or 0)
+        since = max(since, worker.queue_at[message.key[0]], worker.disturbed_at)
+        rounds = len(worker.plan.queues) + 1
+        if len(worker.rounds) >= rounds and worker.rounds[-rounds] > since + self._patience:
+            self._violated(
+                "rule 5 (queue)",
+                f"{message.label} could start since {since:.2f} s, but {worker} has run nothing of "
+                f"its queue, and started others at least {rounds} times since "
+                f"{worker.rounds[-rounds]:.2f} s",
+            )
