@@ -9,6 +9,7 @@ from typing import Any, Final, Generic, Self
 
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
+from raftq.client.consuming.scheduler import share_readers
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
@@ -41,9 +42,8 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._error: Exception | None = None
         self._following: asyncio.Task[None] | None = None
         self._turn = 0
+        self._readers = 0
         self.is_closed = False
-        self.nacks_overdue = True
-        """Internal: as for `Consumer`."""
 
     @property
     def prefetch(self) -> int:
@@ -136,17 +136,29 @@ class FederatedConsumer(Generic[AnyFederated]):
             self._notify()
 
     async def _open_part(self, member: MemberClient) -> None:
-        with suppress(ConnectionFailed, QueueNotFound):
-            consumer: Consumer[Any] = member.consumer(self._queue, **self._options)
-            consumer.nacks_overdue = self.nacks_overdue
+        consumer: Consumer[Any] = member.consumer(self._queue, **self._options)
+        self._created(consumer)
+        try:
             self._parts[member] = await member.run(consumer.open())
-            if consumer.prefetch != self.prefetch:  # It was set meanwhile.
-                consumer.prefetch = self._options["prefetch"]
-            self._opened(consumer)
-            self._notify()
+        except (ConnectionFailed, QueueNotFound):
+            self._forget(consumer)
+            return
+        if consumer.prefetch != self.prefetch:  # It was set meanwhile.
+            consumer.prefetch = self._options["prefetch"]
+        self._notify()
 
-    def _opened(self, consumer: Consumer[AnyFederated]) -> None:
-        """For subclasses: a part's consumer has opened, and has no message yet."""
+    def _created(self, consumer: Consumer[AnyFederated]) -> None:
+        consumer.changed = self._share
+
+    def _forget(self, consumer: Consumer[AnyFederated]) -> None:
+        """For subclasses: a part's consumer has closed, or has not opened."""
+
+    def _share(self) -> None:
+        """Have the parts take turns at fetching for the callers that wait."""
+        consumers = [consumer for _, consumer in self._active]
+        slots = share_readers([each.feed for each in consumers], self._readers - len(self._taken))
+        for consumer in self._parts.values():
+            consumer.review(slots.get(consumer.feed, 0))
 
     def _drop_part(self, member: MemberClient) -> None:
         """Requeue what was prefetched from a part, and fetch no more."""
@@ -170,6 +182,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         # With `auto_ack` these are acknowledged already, so nobody else will get them.
         self._taken.extend(iter(consumer.take_ready, None))
         self._former.pop(consumer, None)
+        self._forget(consumer)
 
     def _notify(self) -> None:
         active = [part for part in self._parts.items() if part[0].problem is None]
@@ -177,6 +190,7 @@ class FederatedConsumer(Generic[AnyFederated]):
             self._active = active
             self._changed.set()
             self._changed = asyncio.Event()
+            self._share()
 
     def take_ready(self) -> AnyFederated | None:
         """Internal: the next message, if it needs no work on the event loop. Thread-safe."""
@@ -211,7 +225,13 @@ class FederatedConsumer(Generic[AnyFederated]):
             self._turn += 1
             gone: list[MemberClient] = []
             takes = [partial(self._take, *part, gone) for part in rotated(self._active, self._turn)]
-            await race([*takes, self._changed.wait])
+            self._readers += 1
+            try:
+                self._share()
+                await race([*takes, self._changed.wait])
+            finally:
+                self._readers -= 1
+                self._share()
             for member in gone:
                 self._drop_part(member)
         return self._taken.popleft()
@@ -221,6 +241,7 @@ class FederatedConsumer(Generic[AnyFederated]):
     ) -> None:
         try:
             self._taken.append(await anext(consumer))
+            self._share()
         except (StopAsyncIteration, QueueNotFound):
             if self._parts.get(member) is consumer:
                 gone.append(member)

@@ -2,8 +2,8 @@
 
     worker     the public class: its options, threads and event loop
     dispatch   on the client's thread: starts handlers, acks, nacks and shuts down
-    scheduler  picks the queue and the message that get a free slot
-    polled     what those two need of a consumer, of one cluster or of a federation
+               (`raftq.client.consuming.scheduler` decides what starts)
+    polled     what it needs of a consumer, of one cluster or of a federation
     handlers   on the application's threads or event loop: calls the function
     loading    imports a handler by name
     logs       escapes the text of exceptions

@@ -3,27 +3,22 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from raftq.backoff import Backoff
 from raftq.client import tracing
-from raftq.client.consuming.pace import pace_of
+from raftq.client.consuming.scheduler import Scheduler, must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import RaftqError
 from raftq.tasks import cancel_all
 from raftq.worker.logs import log
 from raftq.worker.polled import PolledConsumer
-from raftq.worker.scheduler import Feed, Scheduler
 from raftq.worker.shutdown import ShutdownDeadline
 
 DEFAULT_BACKOFF: Final = 1.0
 
-_FLUSH_SECONDS: Final = 5.0
 _OPTIONS_SECONDS: Final = 2.0
 """How often the queues' options are read again."""
 
@@ -59,6 +54,8 @@ class Job(NamedTuple):
     message: BaseMessage
     time_limit: float | None
     is_unsettled: Callable[[BaseMessage], bool]
+    is_alone: bool = False
+    """It is a suspect that must have a process to itself."""
 
     @property
     def overdue_reason(self) -> str:
@@ -113,19 +110,20 @@ class JobDispatcher:
         stats: WorkerStats,
         deadline: ShutdownDeadline,
     ) -> None:
-        self._feeds = list(map(Feed, consumers))
+        self._consumers = consumers
+        self._queues: dict[str, PolledConsumer] = {}
+        """The consumers that are open."""
         self._runner = runner
         self._policy = policy
         self._stats = stats
         self._deadline = deadline
         self._loop = asyncio.get_running_loop()
-        self._changed = asyncio.Event()
-        self._scheduler = Scheduler(
-            self._feeds,
-            self._changed.set,
-            is_isolated=runner.is_isolated,
-            is_prefetch_automatic=policy.is_prefetch_automatic,
-        )
+        self._scheduler = Scheduler(self._now, isolates=not runner.is_isolated)
+        for consumer in consumers:
+            consumer.join(self._scheduler, self._schedule)
+        self._is_due = False
+        self._starting: dict[BaseMessage, None] = {}
+        """Suspects whose START is being committed. The runner does not know of them yet."""
         self._running: set[asyncio.Task[None]] = set()
         self._is_stopping = False
         self._finished = asyncio.Event()
@@ -136,18 +134,20 @@ class JobDispatcher:
         self._deadline.start()
         if not self._is_stopping:
             self._is_stopping = True
-            self._scheduler.stop()
+            for consumer in self._consumers:
+                consumer.prefetch = 0
             self._runner.stop()
             log.info("stopping; %d handlers are still running", len(self._running))
         self._loop.call_later(self._deadline.left() if self._running else 0, self._finished.set)
 
     async def run(self) -> None:
         """Return after `stop`, or raise an error that reconnecting cannot cure."""
-        works = (self._dispatch, self._follow_options)
+        works = (self._open, self._follow_options)
         background = [asyncio.create_task(self._stop_on_error(work)) for work in works]
         try:
             await self._finished.wait()
         finally:
+            self._is_stopping = True
             await cancel_all([*background, *self._running])
             seconds = self._deadline.closing_seconds()
             await asyncio.gather(self._runner.close(seconds), self._close_consumers(seconds))
@@ -157,7 +157,7 @@ class JobDispatcher:
     async def _close_consumers(self, seconds: float) -> None:
         try:
             async with asyncio.timeout(seconds):
-                await asyncio.gather(*(feed.consumer.close() for feed in self._feeds))
+                await asyncio.gather(*(consumer.close() for consumer in self._consumers))
         except TimeoutError:
             log.warning("the cluster did not respond; unacknowledged messages will be redelivered")
 
@@ -171,74 +171,95 @@ class JobDispatcher:
         self._error = self._error or error
         self.stop()
 
-    async def _open(self, feed: Feed) -> None:
-        consumer = feed.consumer
-        consumer.nacks_overdue = False
-        await consumer.open()
-        info = consumer.hand_out_only(partial(self._scheduler.is_eligible, feed), self._changed)
-        feed.is_by_key = info.is_by_key
-        self._apply_options(feed, info)
-        log.info("consuming %r with concurrency %d", info.name, self._policy.slots)
+    def _now(self) -> int:
+        return int(self._loop.time() * SECOND_US)
 
-    def _apply_options(self, feed: Feed, info: QueueInfo) -> None:
-        pace = pace_of(info)
-        feed.is_limited = bool(pace and pace.is_limited)
-        has_parallel_keys = bool(pace and pace.has_parallel_keys)
-        if has_parallel_keys != feed.has_parallel_keys:
-            feed.has_parallel_keys = has_parallel_keys
-            self._changed.set()
-        feed.has_backoff = bool(info.config.get("backoff_us"))
-        feed.time_limit = self._policy.max_handling_time or info.max_handling_us / SECOND_US or None
+    async def _open(self) -> None:
+        await self._runner.open(self._schedule_soon, self._fail)
+        for consumer in self._consumers:
+            await consumer.open()
+            self._queues[consumer.info.name] = consumer
+            log.info("consuming %r with concurrency %d", consumer.info.name, self._policy.slots)
+            self._schedule()
 
     async def _follow_options(self) -> None:
         while True:
             await asyncio.sleep(_OPTIONS_SECONDS)
-            for feed in self._feeds:
-                if info := await feed.consumer.current_info():
-                    self._apply_options(feed, info)
+            for consumer in list(self._queues.values()):
+                consumer.info = await consumer.current_info() or consumer.info
 
-    async def _dispatch(self) -> None:
-        await self._runner.open(self._changed.set, self._fail)
-        for feed in self._feeds:
-            await self._open(feed)
-        scheduler = self._scheduler
-        while not self._is_stopping:
-            self._changed.clear()
-            while free := min(self._policy.slots - len(self._running), self._runner.free):
-                scheduler.resume()
-                taken = scheduler.take(free)
-                if taken is None:
-                    break
-                self._start(*taken)
-            scheduler.expect(free)
-            await self._changed.wait()
+    def _free(self) -> int:
+        """How many slots a suspect that runs alone takes is known only once the runner has it."""
+        if self._starting and any(map(must_run_alone, self._starting)):
+            return 0
+        return min(self._policy.slots - len(self._running), self._runner.free - len(self._starting))
 
-    def _start(self, feed: Feed, message: BaseMessage) -> None:
-        job = Job(message, feed.time_limit, feed.consumer.is_unsettled)
-        outcome = self._runner.start(job)
-        self._running.add(self._loop.create_task(self._handle(feed, job, outcome)))
+    def _schedule_soon(self) -> None:
+        """Handlers that end together share one round, and one receive."""
+        if not self._is_due:
+            self._is_due = True
+            self._loop.call_soon(self._schedule)
 
-    async def _handle(self, feed: Feed, job: Job, outcome: asyncio.Future[Outcome]) -> None:
-        message, started_at = job.message, self._loop.time()
+    def _schedule(self) -> None:
+        self._is_due = False
+        if self._is_stopping:
+            return
         try:
-            await self._settle(feed, message, await self._counted(feed, job, outcome))
-            if self._scheduler.is_isolating(message):
-                # Another queue's handler may crash the worker before this ack is committed.
-                with suppress(RaftqError, TimeoutError):
-                    await asyncio.wait_for(feed.consumer.flush(), _FLUSH_SECONDS)
+            while start := self._scheduler.next(free := self._free()):
+                self._scheduler.started(*start)
+                self._start(self._queues[start.feed.queue], start.message)
+            self._scheduler.share(max(free, 0))
+            for consumer in self._queues.values():
+                consumer.review()
+        except Exception as error:
+            self._fail(error)
+
+    def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
+        seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND_US
+        job = Job(message, seconds or None, consumer.is_unsettled, must_run_alone(message))
+        if message.source.suspicion:
+            self._starting[message] = None
+        outcome = None if message.source.suspicion else self._runner.start(job)
+        self._running.add(self._loop.create_task(self._handle(consumer, job, outcome)))
+
+    async def _handle(
+        self, consumer: PolledConsumer, job: Job, outcome: asyncio.Future[Outcome] | None
+    ) -> None:
+        message = job.message
+        try:
+            if outcome := outcome or await self._start_suspect(consumer, job):
+                await self._settle(consumer, message, await self._counted(consumer, job, outcome))
+                if message.source.suspicion and not self._runner.is_isolated:
+                    await consumer.finish_suspect(message)
         except Exception as error:
             self._fail(error)
         finally:
-            self._scheduler.finished(feed, message, self._loop.time() - started_at)
+            self._scheduler.ended(message)
             self._running -= {asyncio.current_task(self._loop)}
-            self._changed.set()
+            self._schedule_soon()
             if self._is_stopping and not self._running:
                 self._finished.set()
 
-    async def _counted(self, feed: Feed, job: Job, outcome: asyncio.Future[Outcome]) -> Outcome:
+    async def _start_suspect(
+        self, consumer: PolledConsumer, job: Job
+    ) -> asyncio.Future[Outcome] | None:
+        try:
+            if not await consumer.start_suspect(job.message):
+                return None
+            if not self._is_stopping:
+                return self._runner.start(job)
+            await consumer.settle_nack([job.message], delay=0, reason="", count=False, reject=False)
+            return None
+        finally:
+            del self._starting[job.message]
+            self._schedule_soon()
+
+    async def _counted(
+        self, consumer: PolledConsumer, job: Job, outcome: asyncio.Future[Outcome]
+    ) -> Outcome:
         try:
             if job.time_limit is not None and await self._runner.is_stuck(job, outcome):
-                await self._fail_stuck(feed, job)
+                await self._fail_stuck(consumer, job)
                 await outcome  # It keeps its slot and its key.
                 return job.overdue_reason
             reason = await outcome
@@ -253,7 +274,7 @@ class JobDispatcher:
             self._stats.failed += 1
         return reason
 
-    async def _fail_stuck(self, feed: Feed, job: Job) -> None:
+    async def _fail_stuck(self, consumer: PolledConsumer, job: Job) -> None:
         self._stats.failed += 1
         log.error(
             "the handler failed on %r: %s. It is still running; only a worker with processes "
@@ -261,12 +282,13 @@ class JobDispatcher:
             job.message,
             job.overdue_reason,
         )
-        if len(self._running) >= self._policy.slots:
-            self._scheduler.pause(self._feeds)
-        await self._settle(feed, job.message, job.overdue_reason)
+        self._scheduler.overdue(job.message)
+        self._schedule_soon()
+        await self._settle(consumer, job.message, job.overdue_reason)
 
-    async def _settle(self, feed: Feed, message: BaseMessage, reason: Outcome) -> None:
-        consumer = feed.consumer
+    async def _settle(
+        self, consumer: PolledConsumer, message: BaseMessage, reason: Outcome
+    ) -> None:
         if not consumer.is_unsettled(message):
             return
         # A handler process has the application's tracer, so it reports this span itself.
@@ -274,14 +296,14 @@ class JobDispatcher:
             if reason is None:
                 await consumer.settle_ack([message])
             else:
-                delay = self._delay(feed, message)
+                delay = self._delay(consumer, message)
                 await consumer.settle_nack(
                     [message], delay=delay, reason=reason, count=True, reject=False
                 )
 
-    def _delay(self, feed: Feed, message: BaseMessage) -> float:
+    def _delay(self, consumer: PolledConsumer, message: BaseMessage) -> float:
         first = self._policy.backoff
         if first is None:
-            first = 0.0 if feed.has_backoff else DEFAULT_BACKOFF
+            first = 0.0 if consumer.info.config.get("backoff_us") else DEFAULT_BACKOFF
         backoff = Backoff(first=first, limit=self._policy.max_backoff)
         return backoff.pause(message.delivery_count - 1) * self._policy.uniform(0.5, 1)

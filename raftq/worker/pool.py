@@ -7,7 +7,7 @@ The worker keeps each message until its handler has ended, so a dead process los
 3. A handler that exceeds its time limit fails, and its process is killed unless the handler can be
    cancelled. The process's other messages run again: together the first time, and then alone.
 4. If that process does not respond, any of its handlers may be blocking the rest, so rule 2 applies.
-5. A message that has killed a process runs alone when it is redelivered.
+5. A message that has killed a process runs alone when it is redelivered, as does an isolated suspect.
 """
 
 import asyncio
@@ -164,7 +164,8 @@ class ProcessPool:
         return self._setup.concurrency - len(child.calls)
 
     def start(self, job: Job) -> asyncio.Future[Outcome]:
-        call = _Call(job, self._loop.create_future(), _identity(job.message) in self._culprits)
+        is_alone = job.is_alone or _identity(job.message) in self._culprits
+        call = _Call(job, self._loop.create_future(), is_alone)
         self._waiting.append(call)
         self._assign()
         return call.outcome

@@ -29,10 +29,10 @@ from raftq.env.threads import RealThread
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]
 
 INTERNAL = {
-    *("put_back", "isolate_after", "current_info", "requeue_first_deliveries"),
+    *("put_back", "isolate_after", "current_info", "start_suspect", "finish_suspect"),
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
     *("batch_done", "other_outbox", "ended", "is_done", "stop", "try_send_many", "is_open"),
-    *("when_done", "hand_out_only", "poll", "expect", "has_buffered", "is_unsettled"),
+    *("when_done", "review", "is_unsettled"),
     "has_unsettled",
 }
 """Calls between the parts of the library."""

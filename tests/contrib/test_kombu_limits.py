@@ -11,7 +11,7 @@ from celery import Celery
 from kombu import Connection, Queue
 
 import raftq
-from raftq.client.consuming.pace import pace_of
+from raftq.client.consuming.feed import Feed
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.contrib.kombu import worker
 from raftq.contrib.kombu.slots import Slots
@@ -121,19 +121,48 @@ def reserve(state, task_id, *, running):
         state.active_requests.add(task_id)
 
 
+def feed_of(**config):
+    feed = Feed("q", lambda: 0, 10, 1_000)
+    feed.configure(QueueInfo("q", 1, (1,), config, 1))
+    return feed
+
+
+def free(slots, subscription, **config):
+    return slots.share({subscription: feed_of(**config)}, 0)[subscription]
+
+
+def test_limited_queues_do_not_ask_for_the_same_slot(celery_state):
+    async def scenario():
+        slots = Slots(lambda: None, lambda _: True)
+        feeds = {
+            BasicConsumer(print, no_ack=False, pool=celery_state.worker): feed_of(delivery_rate=5)
+            for _ in range(3)
+        }
+        first, second, _ = feeds.values()
+        assert list(slots.share(feeds, 0).values()) == [0, 0, 0]
+        second.report(True)
+        assert list(slots.share(feeds, 0).values()) == [0, 2, 0]
+        first.report(True)
+        assert list(slots.share(feeds, 0).values()) == [0, 2, 0]
+        second.report(True)
+        assert list(slots.share(feeds, 0).values()) == [1, 1, 0]
+
+    asyncio.run(scenario())
+
+
 def test_a_task_takes_a_slot_from_its_arrival_to_its_end(celery_state):
     async def scenario():
         slots, message = Slots(lambda: None, lambda _: True), object()
         own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
-        assert slots.free(own, 0) == 2
+        assert free(slots, own) == 2
         slots.received(message, own)
-        assert slots.free(own, 0) == 1
+        assert free(slots, own) == 1
         reserve(celery_state, "a", running=True)
         slots.passed_on(message, "a", has_eta=False)
-        assert slots.free(own, 0) == 1
+        assert free(slots, own) == 1
         celery_state.reserved_requests.clear()
         celery_state.active_requests.clear()
-        assert slots.free(own, 0) == 2
+        assert free(slots, own) == 2
 
     asyncio.run(scenario())
 
@@ -146,9 +175,9 @@ def test_a_task_in_celerys_timer_keeps_its_slot_only_briefly(celery_state):
         own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
         slots.received(message, own)
         slots.passed_on(message, "a", has_eta=True)
-        assert slots.free(own, 0) == 1
+        assert free(slots, own) == 1
         now[0] = 2.0
-        assert slots.free(own, 0) == 2
+        assert free(slots, own) == 2
 
     asyncio.run(scenario())
 
@@ -159,15 +188,14 @@ def test_one_task_may_wait_behind_those_of_an_unlimited_queue(celery_state):
         own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
         reserve(celery_state, "a", running=True)
         reserve(celery_state, "b", running=True)
-        assert slots.free(own, 0) == 0
+        assert free(slots, own) == 0
         reserve(celery_state, "c", running=False)
-        assert slots.free(own, 0) == 2
-        own.pace = pace_of(QueueInfo("q", 1, (1,), {"delivery_rate": 5}, 1))
-        assert slots.free(own, 0) == 1
+        assert free(slots, own) == 2
+        assert free(slots, own, delivery_rate=5) == 1
         slots.received(message, own)
         reserve(celery_state, "own", running=False)
         slots.passed_on(message, "own", has_eta=False)
-        assert slots.free(own, 0) <= 0
+        assert free(slots, own, delivery_rate=5) <= 0
 
     asyncio.run(scenario())
 

@@ -14,7 +14,7 @@ Rules:
 3. Credit is spread over all groups. If there is too little for that, it stays where messages last
    came from, and moves at random now and then, so that crowded groups do not keep the same workers.
    Right after a large delivery none is given, because its shares would split the next batches.
-4. A notification that cannot be used at once is passed on.
+4. A notification that cannot be used at once is passed on. The group still counts as ready.
 5. One group is taken from at a time, in rotation among those that have notified. The groups of a fair
    queue share what is wanted, in the order of `GroupTurns`.
 6. Any failure, or its age, ends the flow, once its receives have ended. The caller polls, and starts another.
@@ -42,6 +42,8 @@ GRACE_US: Final = 5_000
 
 CREDIT_US: Final = 20 * SECOND_US
 """How long credit stands. It bounds the time in which a frozen consumer can be sent a message."""
+
+_AHEAD_CREDIT_US: Final = 250_000
 
 FLOW_SECONDS: Final = 60.0
 """A flow ends after this long at most, which bounds the delay if a watch is lost."""
@@ -71,12 +73,16 @@ class Demand(Generic[AnyMessage]):
     wanted: Callable[[], int]
     """How many messages to ask for now; at most `room`."""
     wanted_bytes: Callable[[], int]
-    wanted_for_us: Callable[[], int]
-    """How long credit of that size may stand."""
     is_idle: Callable[[], bool]
     """Whether the application waits for a message."""
     accept: Callable[[list[AnyMessage], int], None]
     """Takes messages, and the microseconds that their receive took; 0 if it had to wait for them."""
+    is_ahead: Callable[[], bool] = lambda: False
+    """Whether what is wanted will soon be out of date, so that credit must not stand for long."""
+    is_watching: Callable[[], bool] = lambda: False
+    """Whether to keep the watches while nothing is wanted."""
+    report: Callable[[bool], None] = lambda _: None
+    """Hears whether any group is ready, after each notification and receive, except during a take."""
 
 
 @dataclass(slots=True)
@@ -225,13 +231,19 @@ class Flow(Generic[AnyMessage]):
 
     def wake(self) -> None:
         """The consumer may want more. What it wants is read in the next loop iteration."""
-        if (
-            self._is_running
-            and not (self._is_planning or self._is_taking)
-            and self._demand.wanted()
-        ):
+        if not self._is_running or self._is_planning or self._is_taking:
+            return
+        if self._demand.wanted() or (self._demand.is_watching() and self._unwatched()):
             self._is_planning = True
             self._start(self._plan())
+
+    def _unwatched(self) -> list[_Lane]:
+        standing = self._watches.standing
+        return [it for group, it in self._lanes.items() if not (it.is_ready or group in standing)]
+
+    def _report(self) -> None:
+        if self._is_running and not self._is_taking:
+            self._demand.report(any(lane.is_ready for lane in self._lanes.values()))
 
     def review(self, *, has_received: bool = False) -> None:
         """The consumer may want less: withdraw what it should no longer ask for."""
@@ -249,7 +261,8 @@ class Flow(Generic[AnyMessage]):
                 self._is_slow, self._busy_since = now - self._busy_since > GRACE_US, None
         else:
             self._busy_since = now if self._busy_since is None else self._busy_since
-            self._withdraw(now - self._busy_since, watches=has_received or not wanted)
+            is_watching = wanted or demand.is_watching()
+            self._withdraw(now - self._busy_since, watches=has_received or not is_watching)
         is_served = has_received and self._busy_since is not None
         self._pass_on(keep=self._next_ready() if wanted and not is_served else None)
 
@@ -284,12 +297,14 @@ class Flow(Generic[AnyMessage]):
         lane = self._lanes[group]
         lane.is_ready = lane.is_notified = True
         self._dequeue(lane)
+        self._report()
         self.review()
         self.wake()
 
     def _watch_ended(self, group: GroupId, error: WireError | None) -> None:
         if error is None:
             self._lanes[group].is_ready = True  # The node ended it early; a take finds out why.
+            self._report()
             self.wake()
         else:
             self._watch_failed(error)
@@ -306,15 +321,17 @@ class Flow(Generic[AnyMessage]):
         """Start the receives that are due. The first runs in this task, which saves an iteration."""
         self._is_planning = False
         self.review()
-        wanted = self._demand.wanted() if self._is_running else 0
-        if not wanted or self._is_taking:
+        if not self._is_running or self._is_taking:
             return
+        wanted = self._demand.wanted()
         try:
-            for group, lane in self._lanes.items():
-                if not lane.is_ready and group not in self._watches.standing:
-                    self._watches.send(group, _WATCH_US, session=lane.session.id, messages=wanted)
+            for lane in self._unwatched() if wanted or self._demand.is_watching() else ():
+                group, session = lane.session.group, lane.session.id
+                self._watches.send(group, _WATCH_US, session=session, messages=wanted or 1)
         except RaftqError as error:
             self._watch_failed(error)
+            return
+        if not wanted:
             return
         if turns := self._turns():
             turns.update()
@@ -368,7 +385,7 @@ class Flow(Generic[AnyMessage]):
         return given
 
     def _add_credit(self, lane: _Lane) -> bool:
-        wait_us = int(self._demand.wanted_for_us() * self._jitter)
+        wait_us = int((_AHEAD_CREDIT_US if self._demand.is_ahead() else CREDIT_US) * self._jitter)
         lane.credit = lane.session.credits.add(self._subscription, wait_us)
         if lane.credit is None:
             self._enqueue(lane)
@@ -436,6 +453,7 @@ class Flow(Generic[AnyMessage]):
             self._demand.accept(messages, 0 if credit else self._now() - begun)
             if turns := self._turns():
                 turns.update()
+        self._report()
         self.review(has_received=bool(messages))
         self.wake()
 

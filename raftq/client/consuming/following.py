@@ -102,10 +102,12 @@ class FollowingSettling(Settling):
                 stale += await self.send(deadline, here, some, action)
         return stale
 
-    def requeue(self, runs: Runs) -> None:
+    def requeue(self, runs: Runs, delay_us: int = 0) -> None:
         async def nack() -> None:
             with suppress(RaftqError):  # The visibility timeout requeues them.
-                await self.settle(runs, NACK, count=False, seconds=REQUEUE_SECONDS)
+                await self.settle(
+                    runs, NACK, time_us=delay_us, count=False, seconds=REQUEUE_SECONDS
+                )
 
         if runs:
             task = asyncio.get_running_loop().create_task(nack())

@@ -49,13 +49,11 @@ class KeepAlive(Generic[AnyMessage]):
         """When the next extension counts as late, because the event loop was blocked."""
         self._distrust_until = 0
         """Deliveries that arrive before this may have expired already."""
-        self.is_verifying = False
-        """No buffered message may reach the application until the next round has ended."""
 
     def begin(self, visibility_us: int) -> None:
         """Call this before `run`."""
         self._visibility_us = visibility_us
-        self.is_verifying = False
+        self._buffer.is_verifying = False
         self._late_at = self._now() + visibility_us // 2
 
     def extend_now(self) -> None:
@@ -66,7 +64,7 @@ class KeepAlive(Generic[AnyMessage]):
         """Messages have arrived."""
         now = self._now()
         if now >= self._late_at or now < self._distrust_until:
-            self.is_verifying = True
+            self._buffer.is_verifying = True
             self._is_due.set()
 
     async def run(self) -> None:
@@ -80,7 +78,7 @@ class KeepAlive(Generic[AnyMessage]):
             self._is_due.clear()
             now = self._now()
             if now - extended_at >= self._visibility_us:
-                self.is_verifying = True
+                self._buffer.is_verifying = True
                 self._buffer.recall()
             extended_at = now
             self._expect_extension(now)
@@ -89,7 +87,7 @@ class KeepAlive(Generic[AnyMessage]):
                 *(self._extend({target: items}, pause) for target, items in runs.items())
             )
             self._expect_extension(self._now())
-            self.is_verifying &= self._is_due.is_set()
+            self._buffer.is_verifying &= self._is_due.is_set()
             self._on_extended()
 
     def _expect_extension(self, now: int) -> None:

@@ -4,6 +4,7 @@ The cluster applies both when it delivers. They hold at the handler only if mess
 between, so such a consumer fetches for the callers that wait, and for a quick handler a few more.
 """
 
+import math
 from typing import Final, NamedTuple
 
 from raftq.client.transport.queue_info import QueueInfo
@@ -23,8 +24,10 @@ class Pace(NamedTuple):
     """It is paused, or has a rate or a limit of messages in flight."""
     ahead_max: int
     """The most messages to fetch that no caller waits for."""
-    has_parallel_keys: bool
-    """Its keys name tenants and imply no order, so a worker may run several messages of one."""
+    key_slots: float
+    """How many messages of one key a worker may run at once: more if keys name tenants."""
+    limits_keys: bool
+    """It limits the messages in flight of each key."""
     is_one_by_one: bool
     """A larger receive could spend the limit on messages that must wait for each other."""
 
@@ -47,11 +50,13 @@ def pace_of(info: QueueInfo) -> Pace | None:
     limits = [0] if config.get("paused") else [limit for limit in given if limit]
     if not (limits or is_fair(info)):
         return None
+    has_tenants = is_fair(info) or slots_per_key or key_burst
     return Pace(
         is_fair=is_fair(info),
         is_limited=bool(limits),
         ahead_max=min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in limits)]),
-        has_parallel_keys=bool(is_fair(info) or slots_per_key or key_burst) and not info.is_by_key,
+        key_slots=1 if info.is_by_key or not has_tenants else slots_per_key or math.inf,
+        limits_keys=bool(slots_per_key),
         is_one_by_one=bool(limits) and info.is_by_key and slots_per_key != 1,
     )
 

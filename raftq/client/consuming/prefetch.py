@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Final, Generic
 
 from raftq.client.message import AnyMessage
-from raftq.env import Clock
 from raftq.limits import MIB
 
 DEFAULT_PREFETCH: Final = 1_000
@@ -35,9 +34,21 @@ class PrefetchBuffer(Generic[AnyMessage]):
         self.ready: deque[AnyMessage] = deque()
         self.pending: deque[AnyMessage] = deque()
         """These need a check on the event loop before the application gets them."""
+        self.is_verifying = False
+        """Their deliveries may have ended, so none may reach the application for now."""
+        self.acked: deque[AnyMessage] = deque()
+        """With `auto_ack`, these come in place of `ready`."""
+        self.acking = 0
 
     def __len__(self) -> int:
         return len(self.ready) + len(self.pending)
+
+    def acknowledged(self) -> int:
+        """How many messages `auto_ack` has taken out that the application has not."""
+        return len(self.acked) + self.acking
+
+    def copy(self) -> deque[AnyMessage]:
+        return self.ready.copy() + self.pending
 
     def release(self) -> None:
         """Make the messages before the first suspect ready."""
@@ -69,27 +80,32 @@ class HandlingRate:
     few fetches.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, now: Callable[[], int]) -> None:
         self.taken = 0
-        self._clock = clock
-        self._horizon_us = _HORIZON_MIN_US
-        self._brief_us = _BRIEF_MIN_US
+        self.fetch_us = 0
+        """The shorter of the last two fetches, because an election can delay one by seconds."""
+        self.horizon_us = _HORIZON_MIN_US
+        self._now = now
+        self._last_fetch_us = 0
         self._samples: deque[tuple[int, int]] = deque()
 
     def fetched(self, took_us: int) -> None:
         """Note how long a fetch took."""
-        self._horizon_us = min(max(_HORIZON_FETCHES * took_us, _HORIZON_MIN_US), _HORIZON_MAX_US)
-        self._brief_us = min(max(_BRIEF_FETCHES * took_us, _BRIEF_MIN_US), self._horizon_us)
+        self.fetch_us, self._last_fetch_us = min(took_us, self._last_fetch_us), took_us
+        self.horizon_us = min(
+            max(_HORIZON_FETCHES * self.fetch_us, _HORIZON_MIN_US), _HORIZON_MAX_US
+        )
         self.recent()
 
     def briefly(self, recent: int) -> int:
         """The part of that many recent messages that keeps the application busy during a fetch."""
-        return recent * self._brief_us // self._horizon_us
+        brief_us = max(_BRIEF_FETCHES * self._last_fetch_us, _BRIEF_MIN_US)
+        return recent * min(brief_us, self.horizon_us) // self.horizon_us
 
     def recent(self) -> int:
-        now, samples = self._clock.monotonic(), self._samples
+        now, samples = self._now(), self._samples
         if not samples or now - samples[-1][0] >= _SAMPLE_US:
             samples.append((now, self.taken))
-        while samples[0][0] < now - self._horizon_us:
+        while samples[0][0] < now - self.horizon_us:
             samples.popleft()
         return self.taken - samples[0][1]

@@ -25,7 +25,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Generic
 
-from raftq.client.consuming.flow import CREDIT_US, Demand, Flow, Home
+from raftq.client.consuming.flow import Demand, Flow, Home
 from raftq.client.consuming.group_turns import GroupTurns
 from raftq.client.consuming.pace import is_fair
 from raftq.client.consuming.settle import requeue, runs_of
@@ -166,7 +166,6 @@ class Receiver(Generic[AnyMessage]):
             room=lambda: max_messages,
             wanted=lambda: max_messages,
             wanted_bytes=lambda: max_bytes,
-            wanted_for_us=lambda: CREDIT_US,
             is_idle=lambda: True,
             accept=accept,
         )

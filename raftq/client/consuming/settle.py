@@ -178,8 +178,8 @@ class Settling:
         self._seconds = seconds
         self.reattached = sessions.reattached
 
-    def requeue(self, runs: Runs) -> None:
-        requeue(self._sessions, runs)
+    def requeue(self, runs: Runs, delay_us: int = 0) -> None:
+        requeue(self._sessions, runs, delay_us=delay_us)
 
     async def ack_lazily(self, runs: Runs) -> None:
         """Ack, and let the leader wait for another log entry until `hurry`. Raises as `settle` does."""

@@ -6,7 +6,6 @@ import socket
 from collections import deque
 from collections.abc import Coroutine, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, Literal
 
 from raftq.client.client import AsyncClient
@@ -100,34 +99,40 @@ class UnackedDeliveries:
         # A worker is more often evicted than killed by a task, and running tasks one at a time
         # idles its pool. So only an attempt that could dead-letter a task is made alone.
         consumer.isolate_after(settings.delivery_limit)
-        consumer.free_slots = partial(self._free_slots, subscription)
+        consumer.changed = self._review
         subscription.prefetch = prefetch
         pump = asyncio.create_task(self._pump(consumer, subscription))
         self._consumers[subscription] = consumer, pump
+        self._review()
 
     async def _pump(self, consumer: Consumer[Message], subscription: BasicConsumer) -> None:
         try:
             async for message in consumer:
                 self._held[id(message)] = message, subscription
-                subscription.pace = consumer.pace
                 if subscription.pace:
                     self._slots.received(message, subscription)
+                    self._review()
                 subscription.waiting.append(message)
                 self._inbox.put(subscription)
         except Exception as error:
             subscription.error = error
             self._inbox.put(subscription)
 
-    def _free_slots(self, subscription: BasicConsumer) -> int:
-        if subscription in self._consumers:
-            subscription.pace = self._consumers[subscription][0].pace
-        others = [each for each in self._consumers if each.pool and not each.pace]
-        return self._slots.free(subscription, sum([len(each.waiting) for each in others]))
-
     def _review(self) -> None:
+        """Tell the consumers of fair and limited queues for how many slots to fetch."""
+        paced, untracked = {}, 0
         for subscription, (consumer, _) in self._consumers.items():
-            if consumer.pace:
-                consumer.prefetch = subscription.prefetch  # It counts the free slots again.
+            before, subscription.pace = subscription.pace, consumer.feed.pace
+            if subscription.pace:
+                paced[subscription] = consumer.feed
+            elif before:
+                consumer.feed.is_shared = False
+                consumer.review()
+            elif subscription.pool:
+                untracked += len(subscription.waiting)
+        if paced:
+            for subscription, slots in self._slots.share(paced, untracked).items():
+                self._consumers[subscription][0].review(slots)
 
     def passed_on(self, message: Message, headers: Mapping[str, Any]) -> None:
         """The message's callback has returned."""

@@ -6,9 +6,11 @@ Celery does not tell a transport when a task has ended, so its counts are polled
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from raftq.client.consuming.feed import Feed
+from raftq.client.consuming.scheduler import share_readers
 from raftq.client.message import Message
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.contrib.kombu.worker import CeleryWorker
@@ -63,25 +65,30 @@ class Slots:
         received = self._received.items()
         self._received = {key: owner for key, owner in received if owner is not subscription}
 
-    def free(self, subscription: BasicConsumer, untracked: int) -> int:
-        """How many more messages could start; negative if some wait.
+    def share(
+        self, feeds: Mapping[BasicConsumer, Feed[Message]], untracked: int
+    ) -> dict[BasicConsumer, int]:
+        """How many more messages of each queue could start; negative if some wait.
 
         `untracked` messages of other queues wait for their callbacks. While such queues keep the
-        pool full, this one must have messages waiting too, or it would never get a turn.
+        pool full, these must have messages waiting too, or they would never get a turn.
         """
         coming = Counter(self._received.values())
-        pool = subscription.pool
-        if pool is None:
-            return 1 - coming[subscription]
+        slots = {each: 1 - coming[each] for each in feeds}
+        pooled = {each: feed for each, feed in feeds.items() if each.pool}
+        if not pooled or (pool := next(iter(pooled)).pool) is None:
+            return slots
         waiting = self._unstarted(pool, coming)
         reserved, running = pool.counts()
-        free = pool.size() - reserved - coming.total()
         if reserved or coming or untracked:
             self._poll_later()
-        if untracked or reserved - running > waiting.total():
-            most = 1 if subscription.pace and subscription.pace.is_limited else pool.size()
-            return max(free, most - coming[subscription] - waiting[subscription])
-        return free
+        shares = share_readers(list(pooled.values()), pool.size() - reserved - coming.total())
+        for each, feed in pooled.items():
+            slots[each] = shares[feed]
+            if untracked or reserved - running > waiting.total():
+                most = 1 if feed.is_limited else pool.size()
+                slots[each] = max(slots[each], most - coming[each] - waiting[each])
+        return slots
 
     def _unstarted(self, pool: CeleryWorker, due: Counter[BasicConsumer]) -> Counter[BasicConsumer]:
         """Count the tasks that wait for the pool, and add those in Celery's timer to `due`."""

@@ -1,0 +1,49 @@
+"""`auto_ack`: acknowledges messages before the application gets them, so that none comes twice."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from raftq.client.consuming.acks import receipts_in
+from raftq.client.consuming.feed import Feed
+from raftq.client.message import AnyMessage, DeliveryReceipt
+from raftq.errors import StaleReceipt
+
+AHEAD_MAX: Final = 1_000
+"""The most messages acknowledged together."""
+
+
+async def acknowledge_ahead(
+    feed: Feed[AnyMessage],
+    asked: asyncio.Event,
+    ack: Callable[[Sequence[AnyMessage]], Awaitable[None]],
+    now: Callable[[], int],
+    wake: Callable[[], None],
+) -> None:
+    """Acknowledge the next messages when a reader has `asked`: more at once while it keeps up.
+
+    Raises: RaftqError.
+    """
+    buffer, count = feed.buffer, 1
+    done = took = 0
+    while True:
+        await asked.wait()
+        asked.clear()
+        if not buffer.pending or buffer.acked:
+            continue
+        begun = now()
+        count = min(2 * count, AHEAD_MAX) if begun - done < took else max(count // 2, 1)
+        some = [buffer.pending.popleft() for _ in range(min(count, len(buffer.pending)))]
+        feed.unacked.end(some)
+        buffer.acking = len(some)
+        stale: list[DeliveryReceipt] = []
+        try:
+            await ack(some)
+        except StaleReceipt as error:
+            stale = receipts_in(error)
+        buffer.acked += [message for message in some if message.receipt not in stale]
+        buffer.acking = 0
+        done = now()
+        took = done - begun
+        asked.clear()
+        wake()

@@ -1,0 +1,213 @@
+"""One consumer's part of scheduling: how many messages to ask for, and which to requeue.
+
+The scheduler (`scheduler.py`) says for how many slots a feed fetches. It fetches further ahead:
+
+- up to a fixed prefetch, if the user chose one;
+- otherwise as many messages as were started in the last quarter second;
+- on a fair or limited queue hardly at all (`pace.py`), whatever the prefetch allows.
+
+Like the scheduler, it does no I/O and sets no timer.
+"""
+
+from collections.abc import Callable
+from typing import Final, Generic
+
+from raftq.client.consuming.pace import Pace, pace_of
+from raftq.client.consuming.prefetch import DEFAULT_PREFETCH, HandlingRate, PrefetchBuffer
+from raftq.client.consuming.unacked import UnackedMessages
+from raftq.client.message import AnyMessage
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.limits import MAX_RECEIVE_BYTES
+
+TICK_US: Final = 100_000
+"""Waiting is counted in ticks, so the time for which a process was frozen does not count."""
+
+_PATIENCE_HORIZONS: Final = 2
+_SURPLUS_TICKS: Final = 2
+"""The patience for a message that was sent to an idle worker just as its last slot was taken."""
+
+
+class Feed(Generic[AnyMessage]):
+    """The messages that one consumer holds, and its demand for more.
+
+    A method that returns messages has taken them out of the buffer, and the caller requeues them.
+    """
+
+    def __init__(
+        self, queue: str, now: Callable[[], int], prefetch: int | None, prefetch_bytes: int
+    ) -> None:
+        self.queue = queue
+        self.buffer = PrefetchBuffer[AnyMessage]()
+        self.unacked = UnackedMessages()
+        self.rate = HandlingRate(now)
+        self._now = now
+        self._prefetch_bytes = prefetch_bytes
+        self.set_prefetch(prefetch)
+        self.pace: Pace | None = None
+        self.is_limited = False
+        self.is_by_key = False
+        self.is_strict = False
+        """It fetches nothing ahead from a limited queue, because it might have to requeue that."""
+        self.keeps_one = False
+        """While the application holds no message, one is kept for a caller that will not wait."""
+        self.slots = 0
+        """How many slots it fetches for. Negative if messages that it passed on still wait for one."""
+        self.slots_peak = 1
+        self.reserved = 0
+        """The slots that no other feed may use until this one's receive has ended."""
+        self.is_shared = False
+        """Other feeds compete for its slots."""
+        self.has_supply = False
+        """The queue is thought to have messages, and they come without waiting."""
+        self.is_blocked = False
+        """Every buffered message waits for its key."""
+        self.is_stalled = False
+        """Its handlers hang, so it holds nothing for them."""
+        self.is_available = True
+        self.served_at = 0
+        self.ahead = 0
+        """How many messages it fetches beyond its slots, as last computed."""
+        self._waited: dict[AnyMessage, int] = {}
+        self._supply_ticks = 0
+
+    # --- Events ------------------------------------------------------------------------------
+
+    def set_prefetch(self, prefetch: int | None) -> None:
+        self.prefetch = DEFAULT_PREFETCH if prefetch is None else prefetch
+        self.is_automatic = prefetch is None
+
+    def configure(self, info: QueueInfo) -> list[AnyMessage]:
+        """The queue's options are known, and may have changed."""
+        pace, before = pace_of(info), self.pace
+        self.is_by_key, self.is_limited = info.is_by_key, bool(pace and pace.is_limited)
+        if pace and self.is_limited and self.is_strict:
+            pace = pace._replace(ahead_max=0)
+        self.pace, self.is_blocked = pace, self.is_blocked and pace == before
+        if pace is None or pace == before:
+            return []
+        self.ahead = min(self.rate.briefly(self.rate.recent()), pace.ahead_max)
+        return self._keep(0 if info.config.get("paused") else self.slots + self.ahead)
+
+    def delivered(self, messages: list[AnyMessage], took_us: int) -> list[AnyMessage]:
+        """`took_us` is 0 for a receive that waited for the messages."""
+        self.rate.fetched(took_us)
+        self.unacked.add(messages)
+        self.buffer.pending += messages
+        self.is_blocked, self.reserved, self.served_at = False, 0, self._now()
+        if self.is_shared and not (took_us or self.ahead):
+            self._waited |= dict.fromkeys(messages, self._patience() - _SURPLUS_TICKS)
+        if self.pace and len(messages) > self.slots_peak + self.pace.ahead_max:
+            return self._keep(self.slots + self.ahead)  # They were asked for before the limit.
+        return self.surplus()
+
+    def fetch_for(self, slots: int, free: int) -> None:
+        """It gets this many of the free slots."""
+        self.slots = slots
+        if free > 0:
+            self.slots_peak, self.is_stalled = max(self.slots_peak, free), False
+
+    def report(self, has_supply: bool) -> None:
+        """The queue has notified it, or a receive has ended. No receive for its slots is in flight."""
+        self.has_supply, self.reserved, self._supply_ticks = has_supply, 0, 0
+
+    def tick(self, movable: list[AnyMessage]) -> list[AnyMessage]:
+        """Time has passed. `movable` are the buffered messages that another consumer could start.
+
+        Once one has waited too long, only those stay that the recent rate will reach shortly.
+        """
+        patience = self._patience()
+        if self.is_shared and self.has_supply and self.slots > 0:
+            self._supply_ticks += 1
+            if self._supply_ticks >= patience:  # Its group does not respond.
+                self.report(False)
+        self._waited = {each: self._waited.get(each, 0) + 1 for each in movable}
+        if max(self._waited.values(), default=0) < patience:
+            return []
+        leaving = set(movable[max(self.rate.recent(), self._least()) :])
+        return self.buffer.remove(leaving.__contains__) if leaving else []
+
+    def _least(self) -> int:
+        is_unused = self.unacked.count <= len(self.buffer)
+        return int(self.keeps_one and is_unused and not (self.is_shared or self.is_limited))
+
+    def _patience(self) -> int:
+        return _PATIENCE_HORIZONS * self.rate.horizon_us // TICK_US
+
+    def surplus(self) -> list[AnyMessage]:
+        """The buffered messages that exceed the prefetch."""
+        surplus = self.unacked.count - (0 if self.is_stalled else self.prefetch)
+        return self._keep(len(self.buffer) - surplus) if surplus > 0 else []
+
+    def _keep(self, messages: int) -> list[AnyMessage]:
+        buffered = self.buffer.recall()
+        return [buffered.pop() for _ in range(len(buffered) - max(messages, 0))][::-1]
+
+    # --- Its demand, which ignores the receives in flight ----------------------------------------
+
+    def wanted(self) -> int:
+        """How many messages to fetch now; 0 while a larger fetch later is better."""
+        room = self.prefetch - self.unacked.count
+        if room <= 0 or self.is_stalled:
+            return 0
+        slots, buffered = self.slots, len(self.buffer)
+        is_blocked = slots > 0 and self.is_blocked
+        is_early = 2 * room < self.prefetch or (self.is_automatic and 2 * buffered > self.ahead)
+        if is_early and buffered > slots and not (is_blocked or self.pace):
+            return 0
+        if self._is_full() and (buffered or slots <= 0):
+            return 0
+        if pace := self.pace:
+            most = 1 + self.ahead if pace.is_one_by_one else room
+            return max(min(self._wanted_at(pace), most, room), 0)
+        if not self.is_automatic:
+            return room
+        if is_blocked:
+            return min(max(slots, buffered), room)
+        return max(min(max(slots + self._recent(), self._least()) - buffered, room), 0)
+
+    def _recent(self) -> int:
+        """That each slot took one message says nothing about how fast the handlers are."""
+        self.ahead = max(self.rate.recent() - self.slots_peak, 0)
+        return self.ahead
+
+    def _wanted_at(self, pace: Pace) -> int:
+        slots, buffered = self.slots, len(self.buffer) + self.buffer.acknowledged()
+        if slots > 0 and self.is_blocked:
+            # A message that waits for its key gets the slot of the handler that has the key.
+            return min(slots, self.slots_peak - buffered) if pace.is_limited else slots
+        self.ahead = min(self.rate.briefly(self._recent()), pace.ahead_max)
+        is_early = 2 * (buffered - slots) > self.ahead
+        return 0 if is_early else slots + self.ahead - buffered
+
+    def room(self) -> int:
+        """The most messages that may arrive."""
+        room = 0 if self.is_stalled else self.prefetch - self.unacked.count
+        if self.pace and not self.pace.ahead_max:
+            return max(min(room, self._wanted_at(self.pace)), 0)
+        return room
+
+    def wanted_bytes(self) -> int:
+        return min((self._prefetch_bytes + 1) // 2, MAX_RECEIVE_BYTES)
+
+    def _is_full(self) -> bool:
+        return self.unacked.bytes + self.wanted_bytes() > self._prefetch_bytes
+
+    def is_idle(self) -> bool:
+        """Whether a slot waits for a message."""
+        return self.slots > (0 if self.is_blocked else len(self.buffer))
+
+    def is_ahead(self) -> bool:
+        """Whether its demand was sized by the recent rate, which will not hold for long."""
+        return bool(self.ahead and (self.is_automatic or self.pace))
+
+    def is_watching(self) -> bool:
+        """Whether it must learn of messages even without a slot, to claim its turn."""
+        return self.is_shared and self.prefetch > 0 and not self.is_stalled
+
+    def is_awaited(self) -> bool:
+        """Whether it would fill a slot with one receive, and cannot fill it otherwise."""
+        if not self.has_supply or self.is_stalled or self.unacked.count >= self.prefetch:
+            return False
+        buffered = len(self.buffer)
+        has_room = not (self._is_full() or (self.is_limited and buffered >= self.slots_peak))
+        return not buffered or (self.is_blocked and has_room)

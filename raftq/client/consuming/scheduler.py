@@ -1,0 +1,298 @@
+"""Decides which message starts next, for how many slots each feed fetches, and what goes back.
+
+It is pure: consumers, workers and the Celery transport tell it what has happened, and carry out what
+it returns. The rules that users rely on are in the guide to workers. They follow from these:
+
+1. A slot goes to the queue that occupies the fewest, and among those to the one whose handlers have
+   had the least time.
+2. If that queue has messages but none is buffered, the slot is kept for one receive. A limited
+   queue is asked only for slots that are *reserved* like that, and otherwise watched.
+3. A message that has waited half a second goes back, unless it waits for its key (`Feed.tick`).
+4. A handler keeps its key and its slot until it ends, even if it is overdue.
+5. A suspect that must run alone waits for the other handlers, and nothing else starts until it ends.
+   Where handlers have processes of their own, the pool isolates it instead.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from raftq.client.consuming.feed import Feed
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.wire.requests import ISOLATE
+
+_LEAD_MAX_US: Final = SECOND_US
+"""However long its handlers took, a queue waits for no more than this much of another's work."""
+
+_QUICK_US: Final = 10_000
+"""No slot is kept from handlers this quick: it is free again by the time that the receive ends."""
+
+_OFFERS_MAX: Final = 2
+"""How often messages that wait for their key are offered to other workers."""
+
+_OVERDUE_DELAY_US: Final = SECOND_US // 2
+_OVERDUE_DELAY_MAX_US: Final = 10 * SECOND_US
+"""Messages whose key a hanging handler has go back with a delay that doubles up to this.
+
+Without it they would return at once, and keep the messages behind them from this worker.
+"""
+
+
+class Start(NamedTuple):
+    """The decision to start a buffered message."""
+
+    feed: Feed[Any]
+    message: BaseMessage
+
+
+@dataclass(slots=True)
+class _Queue:
+    """What runs from one queue. In a federation, it has a feed for each part."""
+
+    running: int = 0
+    keys: Counter[object] = field(default_factory=Counter)
+    used_us: int = 0
+    last_us: int = _QUICK_US
+
+
+class _Handler(NamedTuple):
+    feed: Feed[Any]
+    key: object
+    since: int
+
+
+def must_run_alone(message: BaseMessage) -> bool:
+    return message.source.suspicion >= ISOLATE
+
+
+def share_slots(
+    feeds: Sequence[Feed[Any]], free: int, rank: Callable[[Feed[Any]], Any]
+) -> dict[Feed[Any], int]:
+    """Rule 2: for how many of the free slots each feed fetches. The lowest rank is served first."""
+    if len(feeds) == 1:
+        feeds[0].is_shared, feeds[0].reserved = False, 0
+        return {feeds[0]: free}
+    spare = free - sum([feed.reserved for feed in feeds])
+    awaited = sorted(filter(Feed.is_awaited, feeds), key=rank)
+    slots = {}
+    for position, feed in enumerate(awaited):
+        slots[feed] = max(-(-spare // (len(awaited) - position)), 0)
+        spare -= slots[feed]
+        feed.reserved += slots[feed] * feed.is_limited
+    for feed in feeds:
+        feed.is_shared = True
+        slots[feed] = min(
+            feed.reserved if feed.is_limited else slots.get(feed, max(spare, 0)), free
+        )
+    return slots
+
+
+def share_readers(feeds: Sequence[Feed[Any]], free: int) -> dict[Feed[Any], int]:
+    """`share_slots` for feeds that are iterated. They take turns, and what is buffered has its slot."""
+    if len(feeds) == 1:
+        return share_slots(feeds, free, id)
+    spare = free - sum([len(feed.buffer) for feed in feeds])
+    slots = share_slots(feeds, spare, attrgetter("served_at"))
+    return {feed: min(max(slots[feed], 0) + len(feed.buffer), free) for feed in feeds}
+
+
+class Scheduler:
+    """The scheduler of one worker, or of one consumer that is iterated.
+
+    An iterated consumer's slots are the callers that wait. It does not know when a handler ends, so
+    it reports `passed_on` in place of `started` and `ended`, and keys are up to the application.
+    """
+
+    def __init__(self, now: Callable[[], int], *, isolates: bool = True) -> None:
+        self.feeds: list[Feed[Any]] = []
+        self.isolation_us: int | None = None
+        """The longest wait by rule 5, for an application that may acknowledge in batches."""
+        self._now = now
+        self._isolates = isolates
+        self._queues = defaultdict[str, _Queue](_Queue)
+        self._running: dict[BaseMessage, _Handler] = {}
+        self._overdue: dict[BaseMessage, _Handler] = {}
+        self._free = 0
+        self._start_us = 0
+        """What the queue served last had used by then. An idle queue saves up no more than that."""
+        self._quick_until = 0
+        self._suspect: Start | None = None
+        """It waits to run alone."""
+        self._is_alone = False
+        self._isolating_since: int | None = None
+
+    # --- Starting ----------------------------------------------------------------------------
+
+    def next(self, free: int) -> Start | None:
+        """The message for one of the free slots, if any can start now."""
+        free -= sum([feed.reserved for feed in self.feeds])
+        start = self._choose(free) if free > 0 else None
+        if self._isolates:
+            if self._suspect and self._suspect.feed.unacked.holds(self._suspect.message):
+                start = self._suspect if self._may_start(self._suspect.feed) else None
+            else:
+                self._suspect = start if start and must_run_alone(start.message) else None
+        return None if free <= 0 or self._is_held() else start
+
+    def _choose(self, free: int) -> Start | None:
+        starts = [Start(feed, first) for feed in self.feeds if (first := self._first(feed))]
+        if not starts or len(self.feeds) == 1:
+            return starts[0] if starts else None
+        start = min(starts, key=lambda it: (not it.feed.is_limited, self._rank(it.feed)))
+        if start.feed.is_limited:  # The slot was reserved for it.
+            return start
+        load, *rest = self._rank(start.feed)
+        is_quick = self._queues[start.feed.queue].last_us < _QUICK_US
+        for feed in self.feeds:
+            if feed.is_available and feed.is_awaited() and (feed.is_limited or not is_quick):
+                its_load, *its_rest = self._rank(feed)
+                free -= max(load - its_load + (its_rest < rest), 0)
+        return start if free > 0 else None
+
+    @staticmethod
+    def _may_start(feed: Feed[Any]) -> bool:
+        return feed.is_available and not feed.buffer.is_verifying
+
+    def _first(self, feed: Feed[Any]) -> BaseMessage | None:
+        if not feed.buffer.pending or feed.is_blocked or not self._may_start(feed):
+            return None
+        keys = self._queues[feed.queue].keys
+        pending: Iterable[BaseMessage] = feed.buffer.pending
+        for message in pending:
+            if not keys or keys[_key(feed, message)] < _key_slots(feed):
+                return message
+        feed.is_blocked = True
+        return None
+
+    def _rank(self, feed: Feed[Any]) -> tuple[int, int, int]:
+        queue = self._queues[feed.queue]
+        return queue.running + feed.reserved, max(queue.used_us, self._start_us), feed.served_at
+
+    def passed_on(self, message: BaseMessage) -> None:
+        """The message from `next` has gone to the application."""
+        self._suspect, self._is_alone = None, self._isolates and must_run_alone(message)
+
+    def started(self, feed: Feed[Any], message: BaseMessage) -> None:
+        """The message from `next` has its slot and its key."""
+        self.passed_on(message)
+        now, queue, key = self._now(), self._queues[feed.queue], _key(feed, message)
+        feed.buffer.pending.remove(message)
+        feed.rate.taken += 1
+        feed.served_at = now
+        self._running[message] = _Handler(feed, key, now)
+        self._start_us = queue.used_us = max(queue.used_us, self._start_us)
+        self._quick_until = now + _QUICK_US * (queue.last_us < _QUICK_US)
+        queue.running += 1
+        if key is not None:
+            queue.keys[key] += 1
+
+    def overdue(self, message: BaseMessage) -> None:
+        """Its handler has exceeded the time limit, and cannot be stopped."""
+        self._overdue[message] = self._running.pop(message)
+        for feed in self.feeds:
+            feed.is_stalled = self._free <= 0 and not self.is_isolating
+
+    def ended(self, message: BaseMessage) -> None:
+        feed, key, since = (self._running if message in self._running else self._overdue).pop(
+            message
+        )
+        queue = self._queues[feed.queue]
+        queue.running -= 1
+        queue.last_us = self._now() - since
+        used_us = queue.used_us + queue.last_us + feed.rate.fetch_us * feed.is_limited
+        queue.used_us = min(used_us, self._start_us + _LEAD_MAX_US)
+        if (others := queue.keys.pop(key, 1) - 1) > 0:
+            queue.keys[key] = others
+        for each in self.feeds:
+            each.is_blocked &= key is None or each.queue != feed.queue
+            each.is_stalled = False
+
+    # --- Isolation ---------------------------------------------------------------------------
+
+    @property
+    def is_isolating(self) -> bool:
+        return self._is_alone or self._suspect is not None
+
+    def _is_held(self) -> bool:
+        """Whether rule 5 lets nothing start now."""
+        if self._suspect and not self._suspect.feed.unacked.holds(self._suspect.message):
+            self._suspect = None
+        if not self.is_isolating and self._isolating_since is None:
+            return False
+        if not self._running and all(each.unacked.count <= len(each.buffer) for each in self.feeds):
+            self._is_alone, self._isolating_since = False, None
+            return False
+        if self._isolating_since is None:
+            self._isolating_since = self._now()
+        waited_us = self._now() - self._isolating_since
+        return self.is_isolating and (self.isolation_us is None or waited_us < self.isolation_us)
+
+    # --- Fetching and requeuing --------------------------------------------------------------
+
+    def share(self, free: int) -> None:
+        """Have the feeds fetch for the slots that are still free."""
+        self._free = free = 0 if free > 0 and self._is_held() else free
+        slots = share_slots([feed for feed in self.feeds if feed.is_available], free, self._rank)
+        for feed in self.feeds:
+            feed.fetch_for(slots.get(feed, 0), free)
+            if not feed.is_available:
+                feed.reserved = 0
+            elif feed.is_shared and not (feed.slots or feed.is_limited) and feed.is_awaited():
+                feed.slots = int(self._now() < self._quick_until)
+
+    def offer(self, feed: Feed[Any], readers: int) -> None:
+        """`share` for a feed that is iterated."""
+        readers = 0 if readers > 0 and self._is_held() else readers
+        feed.fetch_for(readers, readers)
+
+    def tick(self, feed: Feed[Any]) -> Iterator[tuple[list[Any], int]]:
+        """Rule 3: the feed's messages to requeue, with their delays in microseconds.
+
+        Call it every `TICK_US` while `needs_tick`.
+        """
+        if self._overdue:
+            yield from self._behind_overdue(feed)
+        is_exempt = feed.buffer.is_verifying or not (feed.is_automatic or feed.pace)
+        yield feed.tick([] if is_exempt else list(self._movable(feed))), 0
+
+    def needs_tick(self, feed: Feed[Any]) -> bool:
+        is_awaited = feed.is_shared and feed.has_supply and feed.slots > 0
+        return bool(feed.buffer) or is_awaited or self.is_isolating
+
+    def _behind_overdue(self, feed: Feed[Any]) -> Iterator[tuple[list[Any], int]]:
+        hanging = Counter(it.key for it in self._overdue.values() if it.feed.queue == feed.queue)
+        full = {key for key, count in hanging.items() if count >= _key_slots(feed)} - {None}
+        if full and (messages := feed.buffer.remove(lambda each: _key(feed, each) in full)):
+            feed.is_blocked = False
+            doublings = min(max(each.delivery_count for each in messages) - 1, 8)
+            yield messages, min(_OVERDUE_DELAY_US << doublings, _OVERDUE_DELAY_MAX_US)
+
+    def _movable(self, feed: Feed[Any]) -> Iterator[BaseMessage]:
+        """The buffered messages, except for those that wait for their key.
+
+        On a queue without order, even those go once the whole worker is busy with long jobs. It is
+        not fetching then, so none of their successors can overtake them here.
+        """
+        keys, suspect = self._queues[feed.queue].keys, self._suspect and self._suspect.message
+        is_busy = self._free <= 0 and not (feed.is_by_key or feed.is_limited or feed.rate.recent())
+        stays: dict[object, bool] = {}
+        for message in feed.buffer.copy():
+            if keys and keys[key := _key(feed, message)] >= _key_slots(feed):
+                is_offered = is_busy and message.delivery_count <= _OFFERS_MAX
+                if stays.setdefault(key, not is_offered):
+                    continue
+            if message is not suspect:
+                yield message
+
+
+def _key(feed: Feed[Any], message: BaseMessage) -> object:
+    """Where the cluster treats a partition's messages without a key as one key, so does this."""
+    has_default = feed.is_by_key or (feed.pace and feed.pace.limits_keys)
+    return message.key or (message.partition if has_default else None)
+
+
+def _key_slots(feed: Feed[Any]) -> float:
+    return feed.pace.key_slots if feed.pace else 1
