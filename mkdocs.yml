@@ -133,4 +133,5 @@ nav:
       - 0022 Fair queues and limits: decisions/0022-fair-queues-and-limits.md
       - 0023 Slow is not dead: decisions/0023-slow-is-not-dead.md
       - 0024 One dispatcher: decisions/0024-one-dispatcher.md
+      - 0025 One scheduler: decisions/0025-one-scheduler.md
       - Differences from the Raft paper: decisions/raft-divergence.md

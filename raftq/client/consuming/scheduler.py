@@ -24,7 +24,7 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.wire.requests import ISOLATE
 
-_LEAD_MAX_US: Final = SECOND_US
+_LEAD_MAX_US: Final = SECOND_US // 4
 """However long its handlers took, a queue waits for no more than this much of another's work."""
 
 _QUICK_US: Final = 10_000
