@@ -450,7 +450,7 @@ class Rules:
         is_limited, recently = _is_limited(config), now - SCAN_SECONDS
         is_plain = not (is_limited or config.ordering == BY_KEY)
         obstacles, is_ahead = 0, True
-        for message, ready_since, holder in ready:
+        for message, ready_since, holder in sorted(ready, key=lambda each: each[2] is not worker):
             since = max(ready_since, worker.key_at[message.key])
             if message.may_run_alone:
                 since = max(since, worker.occupied_at)
