@@ -7,12 +7,9 @@ from raftq.sim.fleet.run import run_fleet
 
 pytestmark = pytest.mark.simulation
 
-old_scheduler = pytest.mark.xfail(strict=True, reason="the scheduler does not keep this rule yet")
-
 QUICK_BEHIND_LONG = [Work(2, "q", 30 if number == 150 else 0.01) for number in range(301)]
 
 
-@old_scheduler
 @pytest.mark.parametrize("kind", ["threads", "consumer"])
 def test_quick_jobs_behind_a_long_one_go_to_the_idle_worker(kind):
     plan = FleetPlan({"q": {}}, [WorkerPlan(("q",), kind)] * 2, QUICK_BEHIND_LONG)
@@ -24,7 +21,6 @@ def test_a_chosen_prefetch_may_keep_quick_jobs_behind_a_long_one():
     assert run_fleet(1, plan).violations == ()
 
 
-@old_scheduler
 def test_a_rated_queue_beside_a_backlog_gets_its_rate():
     plan = FleetPlan(
         {"reports": {}, "mails": {"delivery_rate": "12/m"}},
@@ -37,7 +33,6 @@ def test_a_rated_queue_beside_a_backlog_gets_its_rate():
     assert starts[6] - starts[0] < 41e6  # Each waits for a token, and then for a report to end.
 
 
-@old_scheduler
 def test_an_overdue_handler_keeps_its_key_on_a_queue_that_is_limited_per_key():
     plan = FleetPlan(
         {"q": {"max_in_flight_per_key": 1, "max_handling_time": 1}},
@@ -47,7 +42,6 @@ def test_an_overdue_handler_keeps_its_key_on_a_queue_that_is_limited_per_key():
     assert run_fleet(1, plan).violations == ()
 
 
-@old_scheduler
 def test_isolated_suspects_leave_the_other_processes_working():
     plan = FleetPlan(
         {"q": {}},
@@ -64,7 +58,6 @@ def test_a_backlog_starves_no_other_queue():
     assert run_fleet(1, plan).violations == ()
 
 
-@old_scheduler
 def test_drawn_fleets_keep_the_rules():
     assert {seed: found for seed in range(1, 9) if (found := run_fleet(seed).violations)} == {}
 

@@ -432,6 +432,8 @@ class Rules:
         since = max(message.since or self._clock(), self._learned_at(message.position[0]))
         if holder is not None:
             is_waiting = message in holder.waiting and not (holder.is_dead or config.paused)
+            if holder.plan.kind != "consumer":  # Key order includes a worker's own.
+                since = max(since, holder.key_at[message.key])
             return since if is_waiting else None
         open_since = self._open_since.get(message.position[:2])
         if open_since is None or (state and state.due > message.partition.ticked):
@@ -476,8 +478,7 @@ class Rules:
         if worker.full_at < overdue:
             kind, where = "on the server", "on the server"
             if holder is not None:
-                is_behind = holder.key_at[message.key] > overdue
-                kind = "behind its key" if is_behind else "in a worker"
+                kind = "in a worker"
                 where = "in that worker" if holder is worker else f"in {holder}"
             self._violated(
                 f"rule 1 ({kind})",
