@@ -51,6 +51,11 @@ def poison(whole_worker=False):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def quit_worker(until):
+    record("quit", until)
+    signal.raise_signal(signal.SIGQUIT)
+
+
 def refuse():
     raise Reject("refused", requeue=False)
 
@@ -78,7 +83,7 @@ def create(url, prefix, options, arguments, settings):
         worker_proc_alive_timeout=60,
     )
     app.conf.update(settings)
-    for function in (record, total, flaky, retry_after, poison, refuse):
+    for function in (record, total, flaky, retry_after, poison, quit_worker, refuse):
         is_bound = function in (flaky, retry_after)
         app.task(name=function.__name__, shared=False, bind=is_bound)(function)
     return app

@@ -179,7 +179,8 @@ def test_chords_and_chains(site):
     app = site.configure(result_backend=f"file://{site.directory}/results")
     site.worker("-c", 2)
     total, record = app.tasks["total"], app.tasks["record"]
-    canvas = chain(chord([total.s([n, n]) for n in range(4)], total.s(more=1)), record.s())
+    header = [total.s([n, n]) for n in range(4)]
+    canvas = chain(chord(header, total.s(more=1), app=app), record.s())
     assert canvas.delay().get(timeout=60) == 13
 
 

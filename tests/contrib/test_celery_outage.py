@@ -2,7 +2,9 @@
 
 import asyncio
 import math
+import os
 import signal
+import tempfile
 import time
 
 import pytest
@@ -16,6 +18,7 @@ from kombu.exceptions import OperationalError
 
 import raftq
 from raftq.contrib.kombu import hooks
+from raftq.contrib.kombu.worker import CeleryWorker
 from raftq.launcher.processes import Processes
 
 pytestmark = [pytest.mark.timeout(300)]
@@ -59,6 +62,15 @@ def test_how_long_a_publish_may_take(settings, options, seconds):
         app.conf.update(settings)
         policy = DEFAULTS["task_publish_retry_policy"]
         assert hooks.publish_seconds(app.conf, options, policy) == seconds
+
+
+def test_shared_memory_leaves_no_file_on_a_system_without_memfd(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    worker = CeleryWorker(None)
+    worker.note_failed_publish("a")
+    assert (worker.failed_to_publish("a", 0), worker.failed_to_publish("b", 0)) == (True, False)
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.cluster
@@ -128,6 +140,19 @@ def test_a_worker_stops_although_it_cannot_send_a_result(site, cluster, outage, 
     wait_for(lambda: site.events("done"))
     worker.send_signal(number)
     worker.wait(60)
+
+
+@pytest.mark.cluster
+@on_pools(["gevent"])
+def test_a_cold_shutdown_that_interrupts_a_greenlet_stops_the_worker(site, cluster):
+    """Celery's signal handler then runs in a task that it cancels."""
+    site.configure(result_backend="rpc://")
+    worker = site.worker()
+    site.send("quit_worker", "go")
+    wait_for(site.events)
+    cluster.pause("n1")
+    site.release()
+    worker.wait(40)
 
 
 def end_tasks_in_an_outage(site, cluster, worker, running):

@@ -4,8 +4,8 @@ import sys
 import time
 from types import SimpleNamespace
 
+import celery
 import pytest
-from celery import Celery
 from celery_brokers import Broker, new_prefix
 from celery_pools import PROCESSES, on_pools
 from celery_site import Site
@@ -68,6 +68,8 @@ def test_a_pool_that_is_resized(site):
 
 @on_pools([*PROCESSES, "gevent", "solo"])
 def test_an_autoscaled_pool_grows_to_its_maximum(site, pool):
+    if pool == "gevent" and celery.VERSION < (5, 7):
+        pytest.skip("this Celery's gevent pool does not use what it grows, with RabbitMQ either")
     site.worker("--autoscale", "3,1")
     fill(site, "go")
     assert_running(site, "go", 1 if pool == "solo" else 3)
@@ -78,7 +80,7 @@ def worker_with(monkeypatch):
     def worker_with(pool, reserved=(), active=()):
         state = SimpleNamespace(reserved_requests=reserved, active_requests=active)
         monkeypatch.setitem(sys.modules, "celery.worker.state", state)
-        return CeleryWorker(SimpleNamespace(app=Celery(set_as_current=False), pool=pool))
+        return CeleryWorker(SimpleNamespace(app=celery.Celery(set_as_current=False), pool=pool))
 
     return worker_with
 

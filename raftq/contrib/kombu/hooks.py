@@ -100,10 +100,27 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     worker.current = worker.CeleryWorker(sender)
     # billiard pickles this for every process that it spawns, now or as a replacement.
     current_process()._config["raftq"] = worker.current  # noqa: SLF001
+    if isinstance(sender.app.connection_for_read().transport, Transport):
+        _announce_cold_shutdowns(sender)
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     # With gossip, every worker's heartbeats are written to a queue of every other worker.
     if (conf.broker_transport_options or {}).get("gossip"):
         Gossip.compatible_transports = {*Gossip.compatible_transports, Transport.driver_type}
+
+
+def _announce_cold_shutdowns(controller: Any) -> None:
+    """Set the exit code as soon as the soft shutdown is over.
+
+    Celery's signal handler first cancels the tasks and publishes their states. In an outage that
+    would have no grace period, and its error would end the handler and leave the worker running.
+    """
+    wait = controller.wait_for_soft_shutdown
+
+    def wait_and_announce() -> None:
+        wait()
+        controller.state.should_terminate = 1
+
+    controller.wait_for_soft_shutdown = wait_and_announce
 
 
 def _on_task_error(sender: Any, task_id: str, exception: BaseException, **_: Any) -> None:
