@@ -390,7 +390,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     def join(self, scheduler: Scheduler, changed: Callable[[], None]) -> None:
         """Internal, before `open`: a worker takes the messages from its scheduler, and times them."""
         self._scheduler, self.changed, self._is_iterated = scheduler, changed, False
-        self.feed.is_strict, self.feed.keeps_one = True, False
+        self.feed.is_worker, self.feed.keeps_one = True, False
         scheduler.feeds.append(self.feed)
 
     def review(self, slots: int | None = None) -> None:

@@ -46,8 +46,7 @@ class Feed(Generic[AnyMessage]):
         self.pace: Pace | None = None
         self.is_limited = False
         self.is_by_key = False
-        self.is_strict = False
-        """It fetches nothing ahead from a limited queue, because it might have to requeue that."""
+        self.is_worker = False
         self.keeps_one = False
         """While the application holds no message, one is kept for a caller that will not wait."""
         self.slots = 0
@@ -57,6 +56,8 @@ class Feed(Generic[AnyMessage]):
         """The slots that no other feed may use until this one's receive has ended."""
         self.is_shared = False
         """Other feeds compete for its slots."""
+        self.is_contended = False
+        """One of them has messages. A limited feed, whose own go first, then fetches nothing ahead."""
         self.has_supply = False
         """The queue is thought to have messages, and they come without waiting."""
         self.is_blocked = False
@@ -80,7 +81,7 @@ class Feed(Generic[AnyMessage]):
         """The queue's options are known, and may have changed."""
         pace, before = pace_of(info), self.pace
         self.is_by_key, self.is_limited = info.is_by_key, bool(pace and pace.is_limited)
-        if pace and self.is_limited and self.is_strict:
+        if pace and pace.is_scarce and self.is_worker:
             pace = pace._replace(ahead_max=0)
         self.pace, self.is_blocked = pace, self.is_blocked and pace == before
         if pace is None or pace == before:
@@ -175,7 +176,8 @@ class Feed(Generic[AnyMessage]):
         if slots > 0 and self.is_blocked:
             # A message that waits for its key gets the slot of the handler that has the key.
             return min(slots, self.slots_peak - buffered) if pace.is_limited else slots
-        self.ahead = min(self.rate.briefly(self._recent()), pace.ahead_max)
+        most = 0 if self.is_contended and pace.is_limited else pace.ahead_max
+        self.ahead = min(self.rate.briefly(self._recent()), most)
         is_early = 2 * (buffered - slots) > self.ahead
         return 0 if is_early else slots + self.ahead - buffered
 

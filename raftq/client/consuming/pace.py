@@ -15,15 +15,19 @@ _AHEAD_MAX: Final = 500
 _LIMIT_FRACTION: Final = 16
 """A consumer fetches ahead at most this fraction of the smallest limit or burst."""
 
+_SCARCE_RATE: Final = 250
+"""One slot reaches a lower rate without fetching ahead, at a round trip and a sync for each message."""
+
 
 class Pace(NamedTuple):
     """What a queue's options mean for its consumers."""
 
-    is_fair: bool
     is_limited: bool
     """It is paused, or has a rate or a limit of messages in flight."""
     ahead_max: int
     """The most messages to fetch that no caller waits for."""
+    is_scarce: bool
+    """It has a rate so low that a worker must not risk spending it on a message that goes back."""
     key_slots: float
     """How many messages of one key a worker may run at once: more if keys name tenants."""
     limits_keys: bool
@@ -50,11 +54,12 @@ def pace_of(info: QueueInfo) -> Pace | None:
     limits = [0] if config.get("paused") else [limit for limit in given if limit]
     if not (limits or is_fair(info)):
         return None
+    rates = filter(None, (config.get("delivery_rate"), config.get("delivery_rate_per_key")))
     has_tenants = is_fair(info) or slots_per_key or key_burst
     return Pace(
-        is_fair=is_fair(info),
         is_limited=bool(limits),
         ahead_max=min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in limits)]),
+        is_scarce=any(parse_rate(rate, "delivery_rate") < _SCARCE_RATE for rate in rates),
         key_slots=1 if info.is_by_key or not has_tenants else slots_per_key or math.inf,
         limits_keys=bool(slots_per_key),
         is_one_by_one=bool(limits) and info.is_by_key and slots_per_key != 1,

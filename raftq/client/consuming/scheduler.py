@@ -238,6 +238,9 @@ class Scheduler:
         slots = share_slots([feed for feed in self.feeds if feed.is_available], free, self._rank)
         for feed in self.feeds:
             feed.fetch_for(slots.get(feed, 0), free)
+            if feed.is_limited:
+                others = (each for each in slots if each.queue != feed.queue)
+                feed.is_contended = any(each.has_supply or each.buffer for each in others)
             if not feed.is_available:
                 feed.reserved = 0
             elif feed.is_shared and not (feed.slots or feed.is_limited) and feed.is_awaited():
