@@ -5,8 +5,7 @@ import inspect
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar, Unpack
 
@@ -50,7 +49,7 @@ class HandlerRunner:
         self._timeouts: dict[BaseMessage, asyncio.Timeout] = {}
         self._thread_spans: dict[BaseMessage, Any] = {}
         """The spans of running plain functions, which cannot be cancelled."""
-        self._jobs: SimpleQueue[tuple[Job, Future[Outcome]] | None] = SimpleQueue()
+        self._jobs: SimpleQueue[tuple[Job, asyncio.Future[Outcome]] | None] = SimpleQueue()
         self._is_async = is_async(handler)
         self._threads = 0 if self._is_async or is_patched() else concurrency
         for number in range(self._threads):
@@ -61,16 +60,15 @@ class HandlerRunner:
 
     def start(self, job: Job) -> asyncio.Future[Outcome]:
         """Called on the client's thread."""
-        future: Future[Outcome]
         if self._is_async:
-            future = asyncio.run_coroutine_threadsafe(self._call_async(job), self._loop)
-        elif self._threads:
-            future = Future()
-            self._jobs.put((job, future))
+            call = asyncio.run_coroutine_threadsafe(self._call_async(job), self._loop)
+            return asyncio.wrap_future(call)
+        outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        if self._threads:
+            self._jobs.put((job, outcome))
         else:
-            future = Future()
-            self._loop.call_soon_threadsafe(self._start_greenlet, job, future)
-        return asyncio.wrap_future(future)
+            self._loop.call_soon_threadsafe(self._start_greenlet, job, outcome)
+        return outcome
 
     async def is_stuck(self, job: Job, outcome: asyncio.Future[Outcome]) -> bool:
         assert job.time_limit is not None
@@ -114,13 +112,15 @@ class HandlerRunner:
         while item := self._jobs.get():
             self._run(*item)
 
-    def _start_greenlet(self, job: Job, future: Future[Outcome]) -> None:
+    def _start_greenlet(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
         """Under gevent a thread is a greenlet of the thread that starts it."""
-        threading.Thread(target=self._run, args=(job, future), daemon=True).start()
+        threading.Thread(target=self._run, args=(job, outcome), daemon=True).start()
 
-    def _run(self, job: Job, future: Future[Outcome]) -> None:
-        if future.set_running_or_notify_cancel():
-            future.set_result(self._call_sync(job))
+    def _run(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
+        if not outcome.cancelled():
+            reason = self._call_sync(job)
+            with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
+                outcome.get_loop().call_soon_threadsafe(_resolve, outcome, reason)
 
     def _call_sync(self, job: Job) -> Outcome:
         try:
@@ -177,6 +177,11 @@ class HandlerRunner:
             return None
         log.error("the handler failed on %r", job.message, exc_info=error)
         return _reason(error)
+
+
+def _resolve(outcome: asyncio.Future[Outcome], reason: Outcome) -> None:
+    if not outcome.done():
+        outcome.set_result(reason)
 
 
 def _exit_fork(error: BaseException | None) -> None:

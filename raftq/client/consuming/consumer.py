@@ -281,7 +281,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if self._busy_since is None:
             self._busy_since = self._clock.monotonic()
             self._loop.call_soon(self._loop_ran)
-        if not self._ready:
+        elif not self._ready:
             self._wake_fetcher()
         if tracing.is_enabled:
             tracing.received(message)
@@ -333,6 +333,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     def _loop_ran(self) -> None:
         self._busy_since = None
+        self._wake_fetcher()
 
     async def _wait_for_message(self) -> AnyMessage:
         if self._receiver is None:
@@ -407,7 +408,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         elif self.feed.slots:
             self._acks.send_now()
         elif self._slots and not self._unacked.count and self._flow is not None:
-            self._flow.review(has_received=True)  # Another queue's message has taken the slot.
+            self._flow.has_received = True  # Another queue's message has taken the slot.
         self._slots = slots if self._is_iterated else self.feed.slots
         self._apply()
 
@@ -612,9 +613,13 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._gate.review(messages)
         self._requeue(self.feed.delivered(messages, took_us))
         self._wake()
-        self._tick_later()
-        if self._receiver is not None:
+        self._loop.call_soon(self._accepted)
+
+    def _accepted(self) -> None:
+        """What can wait until a handler has started."""
+        if self.is_open and self._receiver is not None:
             self._receiver.check_options()
+            self._apply()
 
     def _report(self, has_supply: bool) -> None:
         self.feed.report(has_supply)

@@ -24,6 +24,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, Final, Generic
 
 from raftq.client.consuming.group_turns import GroupTurns
@@ -76,7 +77,10 @@ class Demand(Generic[AnyMessage]):
     is_idle: Callable[[], bool]
     """Whether the application waits for a message."""
     accept: Callable[[list[AnyMessage], int], None]
-    """Takes messages, and the microseconds that their receive took; 0 if it had to wait for them."""
+    """Takes messages, and the microseconds that their receive took; 0 if it had to wait for them.
+
+    Their handler comes first: the flow does nothing more until the consumer calls `review` and `wake`.
+    """
     is_ahead: Callable[[], bool] = lambda: False
     """Whether what is wanted will soon be out of date, so that credit must not stand for long."""
     is_watching: Callable[[], bool] = lambda: False
@@ -115,6 +119,9 @@ class _Lane:
         """A notification is neither used nor passed on."""
         self.offer: Callable[[], None] | None = None
         """Set while it waits for its session to have room for more credit."""
+
+
+_is_ready: Final = attrgetter("is_ready")
 
 
 class Flow(Generic[AnyMessage]):
@@ -161,6 +168,8 @@ class Flow(Generic[AnyMessage]):
         self._is_taking = False
         self._is_planning = False
         self._is_running = False
+        self.has_received = False
+        """A slot was filled since the last review."""
         self._busy_since: int | None = None
         self._is_slow = True
         """The consumer was last busy for longer than the grace period."""
@@ -243,17 +252,18 @@ class Flow(Generic[AnyMessage]):
 
     def _report(self) -> None:
         if self._is_running and not self._is_taking:
-            self._demand.report(any(lane.is_ready for lane in self._lanes.values()))
+            self._demand.report(any(map(_is_ready, self._lanes.values())))
 
-    def review(self, *, has_received: bool = False) -> None:
+    def review(self) -> None:
         """The consumer may want less: withdraw what it should no longer ask for."""
         if not self._is_running:
             return
         demand, now = self._demand, self._now()
-        wanted = demand.wanted()
-        if self._asked > demand.room() or 0 < 2 * wanted < self._asked:
+        has_received, self.has_received, is_idle = self.has_received, False, demand.is_idle()
+        wanted = demand.wanted() if is_idle or self._asked or not has_received else 0
+        if self._asked and (self._asked > demand.room() or 0 < 2 * wanted < self._asked):
             self._revoke()
-        if wanted and demand.is_idle():
+        if wanted and is_idle:
             if self._busy_since is not None:
                 if now - self._busy_since > _POLL_AFTER_US and self._turns():
                     for group, lane in self._lanes.items():
@@ -261,8 +271,8 @@ class Flow(Generic[AnyMessage]):
                 self._is_slow, self._busy_since = now - self._busy_since > GRACE_US, None
         else:
             self._busy_since = now if self._busy_since is None else self._busy_since
-            is_watching = wanted or demand.is_watching()
-            self._withdraw(now - self._busy_since, watches=has_received or not is_watching)
+            watches = has_received or not (wanted or demand.is_watching())
+            self._withdraw(now - self._busy_since, watches=watches)
         is_served = has_received and self._busy_since is not None
         self._pass_on(keep=self._next_ready() if wanted and not is_served else None)
 
@@ -450,12 +460,14 @@ class Flow(Generic[AnyMessage]):
             if len(messages) >= _BULK_MESSAGES and len(self._lanes) > 1:
                 self._bulk_until = self._now() + _BULK_US
             self._choose_home(lane.session.group)
+            self.has_received = True
             self._demand.accept(messages, 0 if credit else self._now() - begun)
             if turns := self._turns():
                 turns.update()
         self._report()
-        self.review(has_received=bool(messages))
-        self.wake()
+        if not messages:
+            self.review()
+            self.wake()
 
     def _choose_home(self, group: GroupId) -> None:
         home, now = self._home, self._now()
