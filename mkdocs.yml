@@ -134,4 +134,5 @@ nav:
       - 0023 Slow is not dead: decisions/0023-slow-is-not-dead.md
       - 0024 One dispatcher: decisions/0024-one-dispatcher.md
       - 0025 One scheduler: decisions/0025-one-scheduler.md
+      - 0026 Early responses: decisions/0026-early-responses.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -187,6 +187,18 @@ class Costed(Protocol):
         ...
 
 
+@runtime_checkable
+class Predicting(Protocol):
+    """A state machine that can tell some replies in advance, so that the leader can prepare responses."""
+
+    def predict(self, meta: Meta, commands: Commands) -> Sequence[object] | None:
+        """The replies that `apply_all` would give now, without changing anything.
+
+        Each is either exact or None. The result is None if no reply is certain.
+        """
+        ...
+
+
 class Lead(NamedTuple):
     """A log time that was ahead of the wall clock, and what the wall clock showed then."""
 

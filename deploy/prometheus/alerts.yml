@@ -124,6 +124,14 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is over 10 s from the log time. Check NTP on all nodes."
 
+      - alert: RaftqWrongEarlyResponse
+        expr: raftq_group_wrong_early_responses_total > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} sent a wrong response for group {{ $labels.group }}. Report this bug with the node's log."
+
       - alert: RaftqCertificateExpiring
         expr: raftq_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 5m

@@ -41,6 +41,8 @@ _GROUP_COUNTERS = {
     "raftq_group_written_bytes": "Bytes written to the log since the node started.",
     "raftq_group_failed_snapshots": "Failed snapshots since the node started.",
     "raftq_group_log_time_alarms": "Entries appended here whose log time disagreed with the clocks.",
+    "raftq_group_early_responses": "Entries whose responses left at the commit, before they were applied.",
+    "raftq_group_wrong_early_responses": "Early responses that applying contradicted; any is a bug.",
 }
 
 
@@ -245,6 +247,8 @@ class NodeCollector(Collector):
                 "raftq_group_written_bytes": group.log.bytes_written,
                 "raftq_group_failed_snapshots": group.snapshotter.failures,
                 "raftq_group_log_time_alarms": group.log_time_alarm.count,
+                "raftq_group_early_responses": group.predictor.answered,
+                "raftq_group_wrong_early_responses": group.predictor.mismatches,
             }
             for name, value in values.items():
                 families[name].add_metric([str(group.group)], value)

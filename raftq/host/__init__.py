@@ -32,7 +32,8 @@ Rules
    Pending bytes are bounded; further proposals fail with Busy.
 3. A proposal completes exactly once: with the state machine's reply, or with an error whose `outcome`
    is ``not_applied`` only if it certainly was not applied. Weaker acknowledgement levels complete
-   earlier (`proposals/acks.py`). The commands of one proposal go into one entry, or none.
+   earlier (`proposals/acks.py`). A predicted response leaves at the commit, just before its entry is
+   applied (`proposals/predicted.py`). The commands of one proposal go into one entry, or none.
 4. A link is accepted only from a known member with its known incarnation, and not from a copy of it.
 5. A failed disk stops the node. A diverged or contradictory replica is quarantined: it stops taking
    part, reports why in its status, and deletes nothing. A replica with corrupted entries keeps

@@ -6,6 +6,9 @@ The guarantees depend on the order within an iteration:
 
 and after a completed sync: send the messages that waited for it -> commit -> apply -> respond.
 
+An entry whose responses were predicted does not wait for an iteration. The event that commits it also
+writes those responses, and then applies it (`proposals/predicted.py`).
+
 This module knows nothing of sockets or queues. Messages go out through `send`, and replies through
 the proposer's callback.
 """
@@ -29,6 +32,7 @@ from raftq.host.proposals.acks import APPLIED, Done, LogPosition
 from raftq.host.proposals.coalesced import CoalescedProposals
 from raftq.host.proposals.held import HeldProposals
 from raftq.host.proposals.pending import Proposal, Proposals, Redirect, Trailer
+from raftq.host.proposals.predicted import Candidate, Prediction, Predictor
 from raftq.host.proposals.reads import Reads
 from raftq.host.repair.coordinator import RepairCoordinator
 from raftq.host.snapshots.loader import SnapshotLoader
@@ -114,6 +118,10 @@ class GroupHooks(Protocol):
 
     def ready(self, group: "Group", ready: Ready) -> None:
         """The core returned `ready`, which has not been processed yet."""
+        ...
+
+    def answering(self, group: "Group", entry: Entry, predicted: Sequence[object]) -> None:
+        """The early responses to `entry` are about to be sent. `predicted` has None for other replies."""
         ...
 
     def applied(self, group: "Group", entry: Entry, replies: Sequence[object]) -> None:
@@ -204,12 +212,14 @@ class Group:
         self.is_scheduled = False
         self._clock = environment.clock
         self._draw = environment.entropy.below
+        self._loop = loop
         self._send = send
         self._schedule = schedule
         self._observer: Observer[Any] = observer  # The signature matches it with `machine`.
         self._hooks = hooks
         self.delays = delays
         self._proposals = Proposals()
+        self.predictor = Predictor(group, machine)
         self.held = HeldProposals()
         self._after: deque[tuple[WriteSeq, tuple[Message, ...]]] = deque()
         self.persisted = log.state.last_write
@@ -434,6 +444,8 @@ class Group:
         raft.step(message)
         if isinstance(message, (Append, Heartbeat)) and message.term == raft.term:
             self.lag.observe(message.commit_index, applied=self.applied_index, now=raft.now)
+        if self.predictor.prediction is not None:
+            self._apply_predicted(self.predictor.prediction)
         if type(message) not in REPLIES or self._has_work():
             self.wake()
 
@@ -582,6 +594,7 @@ class Group:
                 self._proposed_at[index] = now
                 proposals.proposed(LogPosition(index, raft.term, raft.log.last_chain, log_time))
                 self._drain()
+                self._predict_soon(index)
 
     def _position(self, index: Index) -> LogPosition | None:
         """The position of an applied entry, with zeros if it is compacted; None if not applied yet."""
@@ -644,6 +657,8 @@ class Group:
         self._tick_core()
         self.raft.persisted(seq)
         self._proposals.early.synced(self.raft.durable_index, self.raft.term)
+        if self.predictor.prediction is not None:
+            self._apply_predicted(self.predictor.prediction)
         if self._has_work():
             self.wake()
 
@@ -651,6 +666,42 @@ class Group:
         _log.error("disk failed", group=self.group, error=str(error))
         self.stop()
         self._observer.failed(self, error)
+
+    # --- Early responses ------------------------------------------------------------------------
+
+    def _predict_soon(self, index: Index) -> None:
+        """If the entry is the next to apply, predict it once this pass has sent what is waiting."""
+        if index == self.applied_index + 1 and (found := self._proposals.candidate(index)):
+            self._loop.call_soon(self._predict, found)
+
+    def _predict(self, candidate: Candidate) -> None:
+        index = candidate.position.index
+        is_waiting = (
+            self._proposals.candidate(index) is candidate and index > self.raft.commit_index
+        )
+        if is_waiting and index == self.applied_index + 1:
+            self.predictor.predict(candidate)
+
+    def _apply_predicted(self, prediction: Prediction) -> None:
+        """If the core has committed the predicted entry, apply it without waiting for an iteration."""
+        raft = self.raft
+        if raft.apply_next == prediction.position.index and (entries := raft.take_committed()):
+            try:
+                self._apply(entries)
+            except Exception as error:
+                self.crashed(error)
+            self.wake()
+
+    def _answer_early(self, entry: Entry) -> Prediction | None:
+        """Send the responses that were prepared for a committed entry; None if there are none."""
+        prediction, self.predictor.prediction = self.predictor.prediction, None
+        assert prediction is not None
+        if prediction.position.chain != entry.chain or self.raft.role is not Role.LEADER:
+            return None
+        if self._hooks is not None:
+            self._hooks.answering(self, entry, prediction.replies)
+        self.predictor.answer(prediction)
+        return prediction
 
     # --- Applying -----------------------------------------------------------------------------
 
@@ -665,6 +716,7 @@ class Group:
             self._admission.applied(last.index)
         if self.leading:
             self._ticks.applied()
+            self._predict_soon(Index(last.index + 1))
         self._observer.applied(self)
 
     def _apply_entry(self, entry: Entry) -> None:
@@ -672,8 +724,11 @@ class Group:
         assert is_whole(entry), "an entry with compacted bodies cannot be applied"
         replies: list[object] = []
         if entry.kind == COMMANDS:
+            answered = self.predictor.prediction and self._answer_early(entry)
             meta = Meta(entry.index, entry.term, entry.log_time, 0)
             replies, effects = self.machine.apply_all(meta, commands(entry))
+            if answered:
+                self.predictor.check(answered, replies)
             self._effects += effects
         elif entry.kind == NOOP:
             gap = Micros(max(entry.log_time - self._applied_log_time, 0))
@@ -716,9 +771,17 @@ class Group:
     def _fail_waiting(self) -> None:
         """Fail all waiting proposals and reads. Those already in the log may still commit."""
         self._proposed_at.clear()
+        self.predictor.prediction = None
         self._reads.fail(self.redirect)
         self._proposals.fail(unknown=self.redirect(applied=True), not_applied=self.redirect())
         self.held.release()
+
+    def crashed(self, error: Exception) -> None:
+        """A bug left this replica in an unknown state. The node's other groups keep running."""
+        self.quarantine(f"internal error: {error!r}")
+        self._loop.call_exception_handler(
+            {"message": "a Ready loop iteration failed", "exception": error}
+        )
 
     def quarantine(self, reason: str) -> None:
         """Stop taking part in the group, keep all data, and report the reason."""

@@ -263,11 +263,7 @@ class Host:
                     if group.raft.persistence.seq != written:
                         self._generations.wrote()
                 except Exception as error:
-                    # A bug left this replica in an unknown state. The other groups keep running.
-                    group.quarantine(f"internal error: {error!r}")
-                    self.loop.call_exception_handler(
-                        {"message": "a Ready loop iteration failed", "exception": error}
-                    )
+                    group.crashed(error)
         finally:
             self._is_only_group = False
             self._arm()

@@ -8,8 +8,9 @@ Rules:
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from numbers import Real
+from operator import attrgetter
 from typing import Any, Final
 
 from raftq.errors import InvalidArgument, InvalidQueueName
@@ -200,6 +201,11 @@ class QueueConfig:
         )
 
     @property
+    def is_predictable(self) -> bool:
+        """Whether every option that may affect a delivery has its default; see `queue.prediction`."""
+        return bool(_delivery_options(self) == _DEFAULT_DELIVERY_OPTIONS)
+
+    @property
     def is_sqs(self) -> bool:
         """Whether the queue follows the rules of Amazon SQS where those differ."""
         return self.semantics == SQS
@@ -235,6 +241,19 @@ class QueueConfig:
     def bytes_share(self, partition: Partition) -> int:
         """The partition's share of max_bytes; 0 is no limit."""
         return share(self.max_bytes, self.partitions, partition)
+
+
+_PREDICTABLE_OPTIONS: Final = frozenset((
+    "partitions", "min_partitions", "max_partitions", "partition_size", "retain", "retain_seconds_us",
+    "retain_bytes", "audit_retention_us", "visibility_timeout_us", "max_handling_time_us",
+    "delivery_limit", "dead_letter_queue", "on_expiry", "backoff_us", "max_message_bytes",
+    "compression", "colocate_with", "acks", "dedicated", "protected", "labels",
+))  # fmt: skip
+"""The options that predictions allow for. Any other, and so any new one, must have its default."""
+_delivery_options: Final = attrgetter(
+    *[each.name for each in fields(QueueConfig) if each.name not in _PREDICTABLE_OPTIONS]
+)
+_DEFAULT_DELIVERY_OPTIONS: Final = _delivery_options(QueueConfig())
 
 
 _LOG_BOUNDS: Final = ("retain_seconds_us", "retain_bytes")

@@ -12,7 +12,7 @@ from raftq.batch import IMPORTED, PUBLISH, Buffer
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta, Moved
-from raftq.queue import commands, feature_level
+from raftq.queue import commands, feature_level, prediction
 from raftq.queue.administration import (
     compat,
     operations,
@@ -170,6 +170,9 @@ class QueueMachine:
             replies.append(applied.reply)
             effects += applied.effects
         return replies, effects
+
+    def predict(self, meta: Meta, commands: Commands) -> list[object] | None:
+        return prediction.predict(self._state, meta, commands)
 
     def _apply_numbered(self, meta: Meta, kind: int, command: Any) -> Result[StoredReply]:
         by = command.by

@@ -293,7 +293,7 @@ class Raft(Replica):
             self.send_now += self.send_after
             self.send_after = []
         may_apply = self.apply_next <= self.commit_index and not follower.applies_later(self)
-        apply = self._next_to_apply() if may_apply else ()
+        apply = self._next_to_apply(APPLY_ENTRIES) if may_apply else ()
         if not (
             write is not None
             or self.send_now
@@ -328,11 +328,19 @@ class Raft(Replica):
             self.snapshot_chunks = []
         return ready
 
-    def _next_to_apply(self) -> tuple[Entry, ...]:
+    def take_committed(self) -> tuple[Entry, ...]:
+        """On a leader: the next committed entry, if any, as the next `Ready.apply` would begin.
+
+        No Ready will hold it. Apply it and call `applied` before any other call.
+        """
+        is_intact = self.role is Role.LEADER and self.diverged is None and not self.log.damaged
+        return self._next_to_apply(1) if is_intact and self.apply_next <= self.commit_index else ()
+
+    def _next_to_apply(self, most: int) -> tuple[Entry, ...]:
         """The next committed entries to apply, up to the size of one append."""
         log = self.log
         start = self.apply_next
-        stop = Index(min(self.commit_index + 1, start + APPLY_ENTRIES))
+        stop = Index(min(self.commit_index + 1, start + most))
         if start == self.unreadable:
             return ()
         try:

@@ -8,7 +8,8 @@ The shell must:
    *synced*, and never earlier. A seq identifies one write; an index does not, as it can be rewritten.
 3. Send `send_now` at once. Send `send_after` once every write with seq <= `after_seq` is persisted;
    there is no deadline and no other ordering requirement.
-4. Apply `apply` in order, then call `applied` with the last index.
+4. Apply `apply` in order, then call `applied` with the last index. Between two Readys, a leader's
+   shell may do the same with the result of `take_committed`.
 5. If `snapshot` is set, restore the state machine from it before `apply`. The write resets the log.
 6. Serve a read in `reads` once the state machine has applied its index. The core drops unconfirmed
    reads when it stops leading, so the shell must fail them.

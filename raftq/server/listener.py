@@ -599,6 +599,7 @@ class ClientConnection(BufferedProtocol):
                     self._context.loop.call_soon(self._transport.close)
 
         request = self._requests[stream] = Request(frame.kind, frame.body, answer)
+        request.flush = self.flush
         if not self._policy.is_open:
             request.user_id, request.principal = self._guard.user_id, self._guard.user
         return request

@@ -310,6 +310,8 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan]] = {
     "last-batches-skipped": _plan(scenario=copying_is_slow, operations=2_000, moves=True),
     "refill-on-election": _plan(scenario=leaders_take_turns, operations=2_000, limits=True),
     "slot-not-counted": _plan(scenario=nothing_fails, limits=True),
+    "prediction-skips-requeued": _plan(scenario=nothing_fails, operations=2_000),
+    "answered-before-commit": _plan(scenario=nothing_fails),
     "fixed-silence-limit": Conditions.parse("groups=1 client_round_trip=700ms"),
     "upload-not-reported": Conditions.parse("groups=1 client_mbit=4 message=400KB"),
     "fixed-attempt-limit": Conditions.parse("groups=1 client_mbit=4 message=4MB"),

@@ -45,6 +45,8 @@ tests:
         values: 0+60x70
       - series: 'raftq_group_log_time_alarms_total{job="raftq",instance="n1",group="1"}'
         values: 0x29 1+1x40
+      - series: 'raftq_group_wrong_early_responses_total{job="raftq",instance="n1",group="1"}'
+        values: 0x29 1x40
       - series: 'raftq_tls_certificate_expiry_timestamp_seconds{job="raftq",instance="n1"}'
         values: 1211400x70
       - series: 'raftq_queue_oldest_message_age_seconds{job="raftq",instance="n1",queue="jobs",subscription="default"}'
@@ -80,6 +82,7 @@ tests:
           - {labels: '{alertname="RaftqProcessStarved"}', value: 1}
           - {labels: '{alertname="RaftqSlowCommits"}', value: 1}
           - {labels: '{alertname="RaftqClockSkew"}', value: 1}
+          - {labels: '{alertname="RaftqWrongEarlyResponse"}', value: 1}
           - {labels: '{alertname="RaftqCertificateExpiring"}', value: 1}
           - {labels: '{alertname="RaftqQueueBacklogOld"}', value: 1}
           - {labels: '{alertname="RaftqQueueHasNoConsumers"}', value: 1}

@@ -38,6 +38,9 @@ class Ranges:
     def ready(self, group, ready):
         pass
 
+    def answering(self, group, entry, predicted):
+        pass
+
     def applied(self, group, entry, replies):
         if group.leading and entry.kind == COMMANDS:
             self.kinds.append([header[0] for header, _ in commands(entry)])

@@ -10,7 +10,7 @@ position, not the state machine's reply, and is not notified again.
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from raftq.ids import Index, Micros, Term
 from raftq.observability.logs import logger
@@ -36,6 +36,18 @@ Done = Callable[[object, LogPosition | None], None]
 
 Propose = Callable[[bytes, Done], None]
 """Proposes a command of the replica itself. It has no body and may use the disk reserve."""
+
+
+class Response(Protocol):
+    """An early response, encoded (`predicted.py`). Preparing it has had no effect on its request."""
+
+    def send(self) -> None:
+        """Respond to the request. The bytes may stay in a buffer until `flush`."""
+        ...
+
+    def flush(self) -> None:
+        """Write the buffer to the socket."""
+        ...
 
 
 def respond(done: Done, reply: object, position: LogPosition | None) -> None:

@@ -4,10 +4,11 @@ Each ordinary proposal costs the leader an object, callbacks and a pass through 
 ones that arrive close together share that cost. The set grows until the next entry is built.
 """
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from raftq.errors import Timeout
-from raftq.host.proposals.acks import LogPosition
+from raftq.host.proposals.acks import LogPosition, Response
 from raftq.ids import Index, Micros
 from raftq.machine import Admission
 from raftq.raft import Command
@@ -34,6 +35,10 @@ class CoalescedProposals(Protocol):
 
     def refuse_late(self, now: Micros) -> None:
         """Before `enter`: remove the members that have timed out, and fail them with `too_late`."""
+        ...
+
+    def prepare(self, replies: Sequence[object], position: LogPosition) -> Sequence[Response]:
+        """Encode the responses, given each member's predicted reply. `complete` still follows."""
         ...
 
     def complete(self, result: object, position: LogPosition | None) -> None:

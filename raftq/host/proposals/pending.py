@@ -28,6 +28,7 @@ from typing import NamedTuple
 from raftq.errors import RaftqError
 from raftq.host.proposals.acks import APPLIED, Done, EarlyAcks, LogPosition, respond
 from raftq.host.proposals.coalesced import CoalescedProposals, too_late
+from raftq.host.proposals.predicted import Candidate, as_candidate
 from raftq.ids import NEVER, Index, Micros, Term
 from raftq.limits import (
     HOLD_BYTES,
@@ -106,6 +107,7 @@ class _Entry(NamedTuple):
     unapplied: int
     """How many proposers wait until it is applied."""
     size: int
+    candidate: Candidate | None
 
 
 class Proposals:
@@ -132,6 +134,7 @@ class Proposals:
         self._taken_unapplied = 0
         """How many of these wait until it is applied."""
         self._taken_bytes = 0
+        self._taken_commands: Sequence[Command] = ()
         self._in_log: deque[_Entry] = deque()
         self._in_log_bytes = 0
         self._in_flight = 0
@@ -282,7 +285,7 @@ class Proposals:
             self._taken.append(last[1])
             if self._taken_coalesced is not None:
                 self._taken_coalesced.has_trailer = True
-        self._taken_bytes = size
+        self._taken_bytes, self._taken_commands = size, batch
         return batch
 
     def _join_original(
@@ -298,13 +301,19 @@ class Proposals:
         coalesced, self._taken_coalesced = self._taken_coalesced, None
         waiters, self._taken = self._taken, []
         count, self._taken_unapplied = self._taken_unapplied, 0
-        size = self._taken_bytes
+        size, commands, self._taken_commands = self._taken_bytes, self._taken_commands, ()
         if coalesced is not None:
             count += len(coalesced)
-        self._in_log.append(_Entry(position.index, position.term, coalesced, waiters, count, size))
+        found = as_candidate(position, commands, coalesced, waiters)
+        entry = _Entry(position.index, position.term, coalesced, waiters, count, size, found)
+        self._in_log.append(entry)
         self._in_log_bytes += size
         self._in_flight += count
         self.early.entered(position)
+
+    def candidate(self, index: Index) -> Candidate | None:
+        """The oldest unapplied entry of proposals, if it is at `index` and worth predicting."""
+        return self._in_log[0].candidate if self._in_log and self._in_log[0].at == index else None
 
     def applied(
         self,
@@ -319,7 +328,7 @@ class Proposals:
         """
         is_ours = True
         if self._in_log and self._in_log[0].at == entry.index:
-            _, term, coalesced, waiters, count, size = self._in_log.popleft()
+            _, term, coalesced, waiters, count, size, _ = self._in_log.popleft()
             self._in_log_bytes -= size
             self._in_flight -= count
             is_ours = term == entry.term

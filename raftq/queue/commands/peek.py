@@ -3,9 +3,10 @@
 from collections.abc import Iterable
 from typing import Final
 
-from raftq.ids import QueueId
+from raftq.ids import QueueId, SessionId
 from raftq.machine import Buffer
 from raftq.queue.commands import layout
+from raftq.queue.commands.origin import By
 
 _ACKING: Final = frozenset((layout.ACK, layout.COMMIT))
 _ITEMS_MAX: Final = 64
@@ -24,6 +25,12 @@ def acked_queues(commands: Iterable[tuple[bytes, Buffer]]) -> dict[QueueId, int]
         for queue, _, _, _, start, stop in layout.ITEM_STRUCT.iter_unpack(items):
             acked[queue] = acked.get(queue, 0) + stop - start
     return acked
+
+
+def sender(header: bytes) -> By:
+    """The session and number of a session command."""
+    session, attachment, number, wanted = layout.BY_STRUCT.unpack_from(header)[4:]
+    return By(SessionId(session), attachment, number, wanted)
 
 
 def nacked_messages(header: bytes) -> int:

@@ -2,15 +2,18 @@
 
 The leader proposes DELIVER when it expects ready messages, but only apply picks the ranges. So a nack or an
 expiry just before it in the log is taken into account.
+
+`predict_deliver` repeats the simplest case without changing anything. Keep the two in step.
 """
 
+from collections.abc import Mapping, Sequence
 from itertools import repeat
 from operator import itemgetter
 from typing import Final
 
 from raftq import levels
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
-from raftq.ids import Micros
+from raftq.ids import Micros, QueueId
 from raftq.limits import MAX_IN_FLIGHT_MESSAGES
 from raftq.machine import Applied, Meta
 from raftq.queue.commands import By, Deliver, Taker
@@ -19,6 +22,7 @@ from raftq.queue.consuming.limited import take_messages, turns
 from raftq.queue.consuming.overdue import too_many_in_flight
 from raftq.queue.effects import Effect, Result
 from raftq.queue.ordering.priorities import PriorityQueue
+from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.replies import Delivered, Delivery, Range, Received, StoredReply, TakerResult
 from raftq.queue.state import deliveries as in_flight
 from raftq.queue.state.deliveries import InFlight
@@ -33,6 +37,9 @@ from raftq.queue.structures.spans import Span
 
 _RANGE_FIELDS: Final = itemgetter(0, 1, 2)
 _SCATTERED_MESSAGES_MIN: Final = 32
+
+Arrivals = dict[Partition, tuple[int, int]]
+"""What an entry publishes before its DELIVER: the number of messages, and a bound on the size of each."""
 
 
 def begin_command(state: State, meta: Meta, kind: int, by: By) -> Session | StoredReply:
@@ -50,6 +57,17 @@ def begin_command(state: State, meta: Meta, kind: int, by: By) -> Session | Stor
         return refused
     answered = session.answer(by.number, kind)
     return session if answered is None else answered
+
+
+def is_new_command(state: State, by: By, earlier: Sequence[By]) -> bool:
+    """Whether `begin_command` is certain to let the command run, after the `earlier` ones of its entry."""
+    session = state.sessions.get(by.session)
+    if session is None or by.attachment != session.attachment or by.number in session.replies:
+        return False
+    for other in earlier:
+        if other.session == by.session and (other.number == by.number or other.wanted > by.number):
+            return False
+    return out_of_window(session, by) is None
 
 
 def deliver(state: State, meta: Meta, command: Deliver) -> Result[Delivered]:
@@ -94,7 +112,9 @@ def moved_away(state: State, queue: int) -> RaftqError | None:
     return next((each.error() for each in state.transits.values() if each.queue == queue), None)
 
 
-def _in_rotation(state: State, taker: Taker, session: Session) -> list[Partition]:
+def _in_rotation(
+    state: State, taker: Taker, session: Session, rotation: Mapping[tuple[QueueId, str], int]
+) -> list[Partition]:
     """The partitions that the taker accepts, starting with the next in the rotation."""
     hosted = state.queues.get(taker.queue, [])
     if session.guest:  # It leaves with its partition, so it must hold nothing of another.
@@ -104,7 +124,7 @@ def _in_rotation(state: State, taker: Taker, session: Session) -> list[Partition
         hosted = [partition for partition in hosted if partition.number in accepted]
     if len(hosted) < 2:
         return hosted
-    turn = state.shared.rotation.get((taker.queue, taker.subscription), 0)
+    turn = rotation.get((taker.queue, taker.subscription), 0)
     first = next((at for at, partition in enumerate(hosted) if partition.number >= turn), 0)
     return hosted[first:] + hosted[:first]
 
@@ -114,7 +134,8 @@ def _pick(
 ) -> list[Delivery]:
     messages, message_bytes = taker.max_messages, taker.max_bytes
     deliveries: list[Delivery] = []
-    for turn in turns(_in_rotation(state, taker, session), taker.subscription, messages):
+    hosted = _in_rotation(state, taker, session, state.shared.rotation)
+    for turn in turns(hosted, taker.subscription, messages):
         partition, subscription, _ = turn
         if not subscription.ready_queue.messages:
             continue
@@ -163,6 +184,75 @@ def _pick(
         if not messages or message_bytes <= 0:
             break
     return deliveries
+
+
+def predict_deliver(
+    state: State, meta: Meta, command: Deliver, arrivals: Arrivals, acks: Sequence[By]
+) -> Delivered | None:
+    """The reply of `deliver` after these publishes and acks; None unless it is certain.
+
+    It is certain if each taker is a new request that gets messages, all of them for the first time,
+    from plain FIFO queues, and well within its byte limit. An ack cannot change what those deliver.
+    """
+    earlier, number = list(acks), state.shared.next_delivery
+    rotation: dict[tuple[QueueId, str], int] = {}
+    taken: dict[Subscription, int] = {}
+    results = []
+    for taker in command.takers:
+        by = By(taker.session, taker.attachment, taker.number, taker.wanted)
+        if not is_new_command(state, by, earlier):
+            return None
+        earlier.append(by)
+        key = (taker.queue, taker.subscription)
+        rotation.setdefault(key, state.shared.rotation.get(key, 0))
+        hosted = _in_rotation(state, taker, state.sessions[taker.session], rotation)
+        picked = _predict_pick(taker, hosted, arrivals, taken)
+        if not picked:
+            return None
+        rotation[key] = picked[0][0].number + 1
+        deliveries = []
+        for partition, found in picked:
+            visibility = taker.visibility_us or partition.config.visibility_timeout_us
+            where = (partition.queue, partition.number, taker.subscription)
+            deliveries.append(
+                Delivery(number, *where, Micros(meta.log_time + visibility), (found,))
+            )
+            number += 1
+        results.append(TakerResult(taker.session, taker.number, tuple(deliveries)))
+    return Delivered(tuple(results))
+
+
+def _predict_pick(
+    taker: Taker, hosted: list[Partition], arrivals: Arrivals, taken: dict[Subscription, int]
+) -> list[tuple[Partition, Range]] | None:
+    """The ranges that `_pick` gives the taker after the messages in `taken`, to which it adds them."""
+    messages, message_bytes = taker.max_messages, taker.max_bytes
+    picked = []
+    for partition in hosted:
+        subscription = partition.subscriptions.get(taker.subscription)
+        if subscription is None or not (partition.is_plain and partition.config.is_predictable):
+            return None
+        ready = subscription.ready_queue
+        if type(ready) is not FifoQueue or subscription.throttle or subscription.sweeps:
+            return None
+        arrived, size_bound = arrivals.get(partition, (0, 0))
+        new = ready.new_range_after(partition.next_offset, arrived)
+        if new is None:
+            return None
+        before = taken.get(subscription, 0)
+        start = new[0] + before
+        count = min(messages, new[1] - start)
+        if not count:
+            continue
+        message_bytes -= count * max(size_bound, partition.sizes.size_bound)
+        # The first message of a receive may exceed the byte limit.
+        fits = message_bytes > 0 or taker.max_messages == 1
+        if not fits or subscription.in_flight_messages + before >= MAX_IN_FLIGHT_MESSAGES:
+            return None
+        messages -= count
+        taken[subscription] = before + count
+        picked.append((partition, Range(start, start + count, 1)))
+    return picked
 
 
 def _take_scattered(

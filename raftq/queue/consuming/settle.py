@@ -194,6 +194,16 @@ def ack(state: State, _: Meta, command: Ack) -> Result[Settled]:
     return Applied(stale.reply(), tuple(freed))
 
 
+def predict_ack(state: State, command: Ack) -> Settled | None:
+    """The reply of `ack` if it names one range that its delivery holds; otherwise None."""
+    held = find_held(state, command.items[0]) if len(command.items) == 1 else None
+    if held is None or not held.partition.config.is_predictable:
+        return None
+    start, stop = command.items[0][4:]
+    is_held = any(span.start <= start and stop <= span.stop for span in held.flight.held)
+    return Settled(()) if is_held else None
+
+
 def _ack_in_bulk(
     state: State, items: Sequence[Item], changed: dict[Partition, None]
 ) -> Iterator[Item]:

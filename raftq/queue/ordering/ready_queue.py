@@ -204,6 +204,14 @@ class FifoQueue:
         self.last = stop
         self.messages += stop - start
 
+    def new_range_after(self, start: int, count: int) -> tuple[int, int] | None:
+        """The new range after `count` messages are published at `start`; None if others come before it."""
+        if self.waiting:
+            return None
+        if not count or start == self.last:
+            return self.first, self.last + count
+        return (start, start + count) if self.first == self.last else None
+
     def postpone(self, start: int, stop: int) -> None:
         """Delayed messages are not tracked until `wake`."""
 

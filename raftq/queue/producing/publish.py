@@ -26,6 +26,7 @@ from raftq.ids import Offset
 from raftq.machine import Applied, Commands, Meta
 from raftq.queue.config import REJECT, QueueConfig
 from raftq.queue.consuming import eviction, fairness
+from raftq.queue.consuming.deliver import Arrivals
 from raftq.queue.effects import Effect, Result
 from raftq.queue.producing import delivery_options, overflow
 from raftq.queue.replies import Published
@@ -129,6 +130,27 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
     if config.overflow != REJECT and eviction.is_over(partition):
         effects = (*effects, *overflow.make_room(state, partition, now, excess))
     return Applied(Published(base_offset, count, False, repeated), effects)
+
+
+def predict_publish(
+    state: State, stamp_header: bytes, body: Buffer, arrivals: Arrivals
+) -> Published | None:
+    """The reply of `publish` after `arrivals`, to which it adds the batch; None unless it is plain."""
+    (
+        codec, flags, count, payload_bytes, queue, number, _, _, _, _, delay, ttl, priority, _,
+    ) = _FIELDS.unpack_from(body)  # fmt: skip
+    partition = state.partitions.get((queue, number))
+    if partition is None or not (partition.takes_plain and partition.config.is_predictable):
+        return None
+    arrived, size_bound = arrivals.get(partition, (0, 0))
+    offset = Offset(partition.next_offset + arrived)
+    if (
+        codec or flags >= DUE or delay or ttl or priority
+        or stamp_header != encode_stamp(queue, number, offset, count, partition.arrival)
+    ):  # fmt: skip
+        return None
+    arrivals[partition] = (arrived + count, max(size_bound, payload_bytes // count + 1))
+    return Published(offset, count, False)
 
 
 def _choose_ready_queues(partition: Partition, header: Header, body: Buffer) -> None:

@@ -15,8 +15,8 @@ Invariants:
    ordinary request becomes one at admission. Other unanswered requests may be overtaken.
 """
 
-from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol, cast
 
 from raftq import batch
 from raftq.errors import RaftqError
@@ -25,6 +25,7 @@ from raftq.ids import NEVER, GroupId, Index, Micros, Partition, ProducerId, Queu
 from raftq.limits import TARGET_ENTRY_BYTES
 from raftq.machine import Admission, Buffer
 from raftq.queue.producing.admit import QueueAdmission
+from raftq.queue.replies import Published
 from raftq.raft import Command
 from raftq.server.context import NodeContext
 from raftq.server.routing.router import Router
@@ -64,6 +65,10 @@ class _Member(NamedTuple):
     """The publish times out unless it is in the log by then (monotonic microseconds)."""
     header: batch.Header
     body: bytes
+
+
+_Answers = dict[ReplySink, dict[int, Buffer]]
+"""Encoded responses, by connection and stream."""
 
 
 class PublishCoalescer:
@@ -148,7 +153,7 @@ class PublishCoalescer:
 
 
 class CoalescedPublishes:
-    """One group's set of coalesced publishes. Implements the host's `CoalescedProposals`."""
+    """One group's set of coalesced publishes. Implements the host's `CoalescedProposals` and `Response`."""
 
     def __init__(
         self,
@@ -170,6 +175,8 @@ class CoalescedPublishes:
         self._members: list[_Member] = []
         self._earliest_deadline = NEVER
         """No member times out before this."""
+        self._prepared: _Answers = {}
+        self._is_answered = False
 
     def __len__(self) -> int:
         return len(self._members)
@@ -229,31 +236,48 @@ class CoalescedPublishes:
             publish = requests.Publish(acks, timeout_ms, memoryview(body))
             connection.request(stream, FrameKind.PUBLISH, *requests.encode_publish(publish))
 
+    def prepare(
+        self, replies: Sequence[object], position: LogPosition
+    ) -> "list[CoalescedPublishes]":
+        self._prepared = self._encode(replies, position)
+        return [self]
+
+    def send(self) -> None:
+        self._is_answered = True
+        for connection, frames in self._prepared.items():
+            connection.answer(frames, at_once=True)
+
+    def flush(self) -> None:
+        """`send` has written everything."""
+
     def complete(self, replies: object, position: LogPosition | None) -> None:
         if isinstance(replies, RaftqError):
             self._on_closed(self)
-            _refuse(self._members, replies)
+            _refuse([] if self._is_answered else self._members, replies)
             return
         assert isinstance(replies, list)
         assert position is not None, "an applied entry has a log position"
-        group, where = self.group.group, (position.index, position.term, position.chain)
-        answers: dict[ReplySink, dict[int, Buffer]] = {}
+        if not self._is_answered:
+            for connection, frames in self._encode(replies, position).items():
+                connection.answer(frames, at_once=not self.has_trailer)
         accepted: dict[tuple[QueueId, Partition], list[int]] = {}
-        for member, reply in zip(self._members, replies, strict=True):
+        for member in self._members:
             header = member.header
-            count, partition = header.count, header.partition
-            answers.setdefault(member.connection, {})[member.stream] = (
-                requests.encode_published_frame(
-                    member.stream, group, partition, reply.base_offset, count, where
-                )
-            )
-            counts = accepted.setdefault((header.queue, partition), [0, 0])
-            counts[0] += count
+            counts = accepted.setdefault((header.queue, header.partition), [0, 0])
+            counts[0] += header.count
             counts[1] += header.payload_bytes
-        for connection, frames in answers.items():
-            connection.answer(frames, at_once=not self.has_trailer)
         for (queue, partition), (messages, size) in accepted.items():
             self._stats.published(queue, partition, messages, size)
+
+    def _encode(self, replies: Sequence[object], position: LogPosition) -> _Answers:
+        group, where = self.group.group, (position.index, position.term, position.chain)
+        answers: _Answers = {}
+        for member, reply in zip(self._members, cast("list[Published]", replies), strict=True):
+            header, stream = member.header, member.stream
+            answers.setdefault(member.connection, {})[stream] = requests.encode_published_frame(
+                stream, group, header.partition, reply.base_offset, header.count, where
+            )
+        return answers
 
 
 def _refuse(members: list[_Member], error: RaftqError) -> None:

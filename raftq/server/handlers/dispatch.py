@@ -10,7 +10,8 @@ Rules:
 1. The leader only predicts what is ready; applying DELIVER decides who gets it. Credit that got
    nothing waits again, at the front.
 2. No receive is in two DELIVER commands at once, and one that is in a DELIVER is answered only with
-   its result. So the response to a cancelled receive says for certain what it got.
+   its result, which may be sent early if it is certain (`host/proposals/predicted.py`). So the
+   response to a cancelled receive says for certain what it got.
 3. Credit comes before watches, and each is served oldest first.
 4. One watch is notified for each uncovered message. A client that cannot use its notification
    passes it on. If it does neither, a timer notifies the next.
@@ -25,6 +26,7 @@ from raftq import levels
 from raftq.errors import RaftqError
 from raftq.host import Group, LogPosition
 from raftq.host.proposals.acks import Done
+from raftq.host.proposals.predicted import Preparing
 from raftq.ids import GroupId, Index, Micros, QueueId
 from raftq.limits import APPLY_BUDGET_MICROS
 from raftq.machine import Admission, Admitted
@@ -36,6 +38,7 @@ from raftq.raft import Command
 from raftq.server.context import NodeContext
 from raftq.server.handlers.delivered_batches import OwnEntry
 from raftq.server.handlers.waiting import Timeouts, Waiter, Waiters
+from raftq.server.routing.answering import EarlyResponse
 from raftq.server.routing.request import Request
 from raftq.wire import requests
 from raftq.wire.errors import Moved
@@ -57,16 +60,18 @@ _ALL: Final = 1 << 62
 
 NOTHING: Final = requests.encode_delivered(requests.Delivered((), ()))
 
-Respond = Callable[[Group, Request, tuple[Delivery, ...], OwnEntry | None], None]
+Respond = Callable[[Waiter, tuple[Delivery, ...], OwnEntry | None], None]
+Prepare = Callable[[Waiter, tuple[Delivery, ...], OwnEntry | None], EarlyResponse | None]
 
 
 class ReceiveDispatcher:
     """Keeps the waiting receives of the groups that this node leads."""
 
-    def __init__(self, context: NodeContext, respond: Respond) -> None:
+    def __init__(self, context: NodeContext, respond: Respond, prepare: Prepare) -> None:
         self._context = context
         self._loop = context.loop
         self._respond = respond
+        self._prepare = prepare
         self._timeouts = Timeouts(context, self._stop_waiting)
         self._groups: dict[GroupId, dict[QueueId, dict[str, Waiters]]] = {}
         self._chosen: dict[Group, list[Waiter]] = {}
@@ -314,7 +319,21 @@ class ReceiveDispatcher:
     def _command(self, chosen: list[Waiter], entry: OwnEntry | None = None) -> tuple[bytes, Done]:
         level = chosen[0].waiters.machine.level
         header = commands.encode_deliver([_taker(waiter, level) for waiter in chosen])
-        return header, partial(self._applied, chosen, entry)
+        applied, prepare = (
+            partial(self._applied, chosen, entry),
+            partial(self._predicted, chosen, entry),
+        )
+        return header, Preparing(applied, prepare, is_urgent=True)
+
+    def _predicted(
+        self, chosen: list[Waiter], entry: OwnEntry | None, reply: object, _position: LogPosition
+    ) -> list[EarlyResponse]:
+        assert isinstance(reply, Delivered)
+        responses = []
+        for waiter, (_, _, deliveries, _) in zip(chosen, reply.results, strict=True):
+            if deliveries and (response := self._prepare(waiter, deliveries, entry)):
+                responses.append(response)
+        return responses
 
     def _applied(
         self,
@@ -335,7 +354,8 @@ class ReceiveDispatcher:
         else:
             assert isinstance(reply, RaftqError)
             for waiter in chosen:
-                waiter.request.fail(reply)
+                if not waiter.request.is_answered:
+                    waiter.request.fail(reply)
         for waiters, notify in changed.items():
             if not (waiters.credits or waiters.watches):
                 self._forget_if_unused(waiters)
@@ -358,10 +378,10 @@ class ReceiveDispatcher:
         for waiter, (_, _, deliveries, error) in zip(chosen, reply.results, strict=True):
             waiters, request = waiter.waiters, waiter.request
             taken = sum([stop - start for each in deliveries for start, stop, _ in each.ranges])
-            if error is not None:
+            if deliveries or request.is_answered:
+                self._respond(waiter, deliveries, entry)
+            elif error is not None:
                 request.fail(error)
-            elif deliveries:
-                self._respond(waiters.group, request, deliveries, entry)
             elif waiter.epoch != waiters.epoch:
                 request.fail(Moved())
             elif waiter.receive.wait_us and waiters.group.leading and not request.is_cancelled:

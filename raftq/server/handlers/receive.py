@@ -4,6 +4,7 @@ A receive that waits is held in the leader's memory (`dispatch.py`). It costs no
 with its connection, its timeout or the leadership.
 """
 
+from contextlib import suppress
 from functools import partial
 
 from raftq import levels
@@ -26,6 +27,8 @@ from raftq.server.handlers.dispatch import NOTHING, ReceiveDispatcher
 from raftq.server.handlers.relay.receives import RelayedReceives
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.standbys import check_in_service
+from raftq.server.handlers.waiting import Waiter
+from raftq.server.routing.answering import EarlyResponse
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -53,7 +56,7 @@ class ReceiveHandler:
         self._calls = calls
         self._stats = stats
         self._recent = OpenBatches()
-        self.dispatcher = ReceiveDispatcher(context, self._respond)
+        self.dispatcher = ReceiveDispatcher(context, self._respond, self._prepare)
         self._ended: dict[Key, None] = {}
         """Recently deleted subscriptions, which their former consumers must not create again."""
         self.delivery_ages = Histogram()
@@ -187,21 +190,35 @@ class ReceiveHandler:
         else:
             request.answer(FrameKind.DELIVERED, *NOTHING)
 
-    def _respond(
-        self,
-        group: Group,
-        request: Request,
-        deliveries: tuple[Delivery, ...],
-        entry: OwnEntry | None,
-    ) -> None:
+    def _prepare(
+        self, waiter: Waiter, deliveries: tuple[Delivery, ...], entry: OwnEntry | None
+    ) -> EarlyResponse | None:
+        """Encode the response to a predicted delivery; None leaves it to `_respond`."""
+        if waiter.request.flush is None:
+            return None
         reply = just_published(entry, deliveries) if entry else None
-        try:
-            reply = reply or stored(group, deliveries, self._recent)
-        except RaftqError as damage:
-            request.fail(damage)
-            return
-        request.answer(FrameKind.DELIVERED, *requests.encode_delivered(reply))
-        if reply.batches:
+        if reply is None and _are_applied(waiter.waiters.machine, deliveries):
+            with suppress(RaftqError):
+                reply = stored(waiter.waiters.group, deliveries, self._recent)
+        if reply is None:
+            return None
+        waiter.prepared = reply
+        return EarlyResponse(waiter.request, FrameKind.DELIVERED, requests.encode_delivered(reply))
+
+    def _respond(
+        self, waiter: Waiter, deliveries: tuple[Delivery, ...], entry: OwnEntry | None
+    ) -> None:
+        """Respond with applied deliveries, unless that was done early, and count them."""
+        group, request, reply = waiter.waiters.group, waiter.request, waiter.prepared
+        if not request.is_answered:
+            reply = just_published(entry, deliveries) if entry else None
+            try:
+                reply = reply or stored(group, deliveries, self._recent)
+            except RaftqError as damage:
+                request.fail(damage)
+                return
+            request.answer(FrameKind.DELIVERED, *requests.encode_delivered(reply))
+        if reply is not None and reply.batches:
             self.delivery_ages.observe(max(group.raft.log_time() - reply.batches[0].log_time, 0))
         for _, queue, partition, subscription, _, ranges, _ in deliveries:
             messages = sum([stop - start for start, stop, _ in ranges])
@@ -267,6 +284,15 @@ class ReceiveHandler:
     def _deposed(self, group: Group) -> None:
         self._ended = {key: None for key in self._ended if key[0] != group.group}
         self.dispatcher.deposed(group)
+
+
+def _are_applied(machine: QueueMachine, deliveries: tuple[Delivery, ...]) -> bool:
+    """Whether applied entries hold the messages. The log's index may not have later ones yet."""
+    return all(
+        stop <= (machine.next_offset(each.queue, each.partition) or 0)
+        for each in deliveries
+        for _, stop, _ in each.ranges
+    )
 
 
 def _is_blocked(machine: QueueMachine, receive: requests.Receive) -> bool:

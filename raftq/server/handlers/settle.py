@@ -1,6 +1,9 @@
 """Handles SETTLE: acks, nacks, starts or extends offset ranges of deliveries."""
 
+from functools import partial
+
 from raftq.host import Group, LogPosition
+from raftq.host.proposals.predicted import Preparing
 from raftq.ids import Offset, Partition
 from raftq.limits import MAX_ACK_RANGES
 from raftq.queue import commands
@@ -10,7 +13,7 @@ from raftq.server.context import machine_of
 from raftq.server.handlers.lazy_acks import hold_micros
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.relay.settles import away_partitions, settle_away
-from raftq.server.routing.answering import answer_with
+from raftq.server.routing.answering import EarlyResponse, answer_with
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
@@ -45,13 +48,15 @@ class SettleHandler:
                 requests.Item(partition, delivery, Offset(start), Offset(stop))
                 for _, partition, delivery, start, stop in reply.stale
             )
-            if away := away_partitions(self._relay, group, settle, reply):
-                self._settle_away(group, request, settle, stale, away)
-                return
-            request.answer(FrameKind.SETTLED, *requests.encode_settled(requests.Settled(stale)))
+            if not request.is_answered:  # Otherwise it had an early response.
+                if away := away_partitions(self._relay, group, settle, reply):
+                    self._settle_away(group, request, settle, stale, away)
+                    return
+                request.answer(FrameKind.SETTLED, *requests.encode_settled(requests.Settled(stale)))
             self._count(settle, stale)
 
-        command, done = command_of(settle), answer_with(request, settled)
+        command = command_of(settle)
+        done = Preparing(answer_with(request, settled), partial(_prepare, request), is_urgent=False)
         if not request.is_cancelled and (hold := hold_micros(group, settle)):
             request.on_cancel = group.hurry
             group.propose_lazily(command, done, within=hold)
@@ -88,6 +93,13 @@ class SettleHandler:
             settled[partition] -= stop - start
         for partition, messages in settled.items():
             self._stats.counts.settled(settle.queue, partition, settle.subscription, messages)
+
+
+def _prepare(request: Request, reply: object, _position: LogPosition) -> list[EarlyResponse]:
+    if request.flush is None or not isinstance(reply, Settled) or reply.stale:
+        return []
+    parts = requests.encode_settled(requests.Settled(()))
+    return [EarlyResponse(request, FrameKind.SETTLED, parts)]
 
 
 def _names_a_receive(settle: requests.Settle) -> bool:

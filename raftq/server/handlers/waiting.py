@@ -13,7 +13,7 @@ from raftq.ids import QueueId, SessionId
 from raftq.queue.config import BY_KEY
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.request import Request
-from raftq.wire.requests import Receive
+from raftq.wire.requests import Delivered, Receive
 
 _SLACK_BITS: Final = 5
 """A timeout is late by at most a sixteenth of the wait."""
@@ -24,7 +24,8 @@ class Waiter:
     """One receive. It is a *watch* if it is notify-only, and otherwise *credit*."""
 
     __slots__ = (
-        "deadline", "epoch", "is_capped", "is_delivering", "receive", "request", "share", "waiters",
+        "deadline", "epoch", "is_capped", "is_delivering", "prepared", "receive", "request", "share",
+        "waiters",
     )  # fmt: skip
 
     def __init__(self, request: Request, receive: Receive, waiters: "Waiters", now: int) -> None:
@@ -41,6 +42,8 @@ class Waiter:
         """How many messages that command is expected to give it."""
         self.is_capped = False
         """The command allows it only its share, to leave the rest to others."""
+        self.prepared: Delivered | None = None
+        """The content of the early response that was prepared for it."""
 
 
 class Waiters:

@@ -1,10 +1,28 @@
-"""The data path's callback that turns the result of a proposal into a response."""
+"""How the data path turns the result of a proposal, or its prediction, into a response."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from raftq.errors import RaftqError
 from raftq.host import Done, LogPosition
+from raftq.machine import Buffer
 from raftq.server.routing.request import Request
+
+
+class EarlyResponse(NamedTuple):
+    """Implements the host's `Response` for a request that has a `flush`."""
+
+    request: Request
+    kind: int
+    parts: Sequence[Buffer]
+
+    def send(self) -> None:
+        if not (self.request.is_cancelled or self.request.is_answered):
+            self.request.answer(self.kind, *self.parts)
+
+    def flush(self) -> None:
+        assert self.request.flush is not None
+        self.request.flush()
 
 
 def answer_with(request: Request, answer: Callable[[object, LogPosition], None]) -> Done:
@@ -15,7 +33,8 @@ def answer_with(request: Request, answer: Callable[[object, LogPosition], None])
 
     def done(reply: object, position: LogPosition | None) -> None:
         if isinstance(reply, RaftqError):
-            request.fail(reply)
+            if not request.is_answered:  # Otherwise it had an early response.
+                request.fail(reply)
             return
         assert position is not None, "an applied entry has a log position"
         try:

@@ -20,6 +20,7 @@ class Request:
     __slots__ = (
         "_answer",
         "body",
+        "flush",
         "hops",
         "is_cancelled",
         "is_forwarded",
@@ -52,6 +53,8 @@ class Request:
         """The decoded body of a RECEIVE, once it has been validated."""
         self.name_queues: Callable[[str, Callable[[str], bool], object], str] | None = None
         """Replaces queue ids in an error text with names; see `MetadataView.name_queues`."""
+        self.flush: Callable[[], None] | None = None
+        """Writes the buffered responses to the caller's socket; None if the caller is this node."""
         self._answer: Answer | None = answer
 
     @property

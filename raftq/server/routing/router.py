@@ -203,7 +203,7 @@ class Router:
             link.send(FrameKind.FORWARDED, *out, stream=stream)
 
         request = Request(inner.kind, memoryview(inner.body), answer, hops=max(inner.hops, 1))
-        request.user_id = inner.user_id
+        request.user_id, request.flush = inner.user_id, link.flush
         self._forwarded[key] = request
         if inner.kind == FrameKind.READ and link.is_congested:
             # A read can return megabytes, which would delay Raft messages on the same link.

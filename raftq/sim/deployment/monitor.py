@@ -20,6 +20,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.raft import Entry, Message, Ready, Role, Write
 from raftq.raft.entry import COMMANDS, MEMBERSHIP, commands
 from raftq.raft.messages import AppendReply, SnapshotReply, TimeoutNow, VoteReply, VoteRequest
+from raftq.sim.checks.early_responses import EarlyResponses
 from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.log_time import LogTimeRules
 from raftq.sim.checks.prefetch import PrefetchLimit
@@ -51,6 +52,7 @@ class Monitor:
         self.quorum = CommitQuorum()
         self.members = MembershipRules()
         self.log_time = LogTimeRules()
+        self.early_responses = EarlyResponses()
         self.homes = Homes()
         self.models: dict[GroupId, QueueModel] = {}
         self.has_queue_models = True
@@ -89,6 +91,7 @@ class Monitor:
     def ready(self, group: Group, ready: Ready) -> None:
         with self.recording():
             node, raft = _replica_name(group), group.raft
+            self.early_responses.nothing_is_owed()
             if ready.write is not None:
                 self._wrote(node, group, ready.write)
             self._promised(node, group, ready)
@@ -100,10 +103,19 @@ class Monitor:
                 self._led[node, group.group] = raft.term
                 self._elected(node, group)
 
+    def answering(self, group: Group, entry: Entry, predicted: Sequence[object]) -> None:
+        with self.recording():
+            node = _replica_name(group)
+            self.durability.synced(node, group.group, group.persisted)
+            self._counted_itself(node, group)
+            self._committed(node, group, entry.index)
+            self.early_responses.sent(node, group.group, entry.index, predicted)
+
     def applied(self, group: Group, entry: Entry, replies: Sequence[object]) -> None:
         with self.recording():
             node, number = _replica_name(group), group.group
             self.entries_applied += 1
+            self.early_responses.applied(node, number, entry.index, replies)
             self.agreement.applied(node, number, entry.index)
             self.agreement.committed(node, number, entry.index, entry.chain)
             if group.raft.role is Role.LEADER:
@@ -212,9 +224,12 @@ class Monitor:
                     self.handed_over[number, message.term] = True
                 elif _is_vote(message):
                     durability.voted(node, number, message.term, after=after)
+        self._counted_itself(node, group)
+
+    def _counted_itself(self, node: str, group: Group) -> None:
         counted = group.raft.matches.get(group.replica)
         if counted is not None:
-            durability.acknowledged(node, number, Index(counted), after=now)
+            self.durability.acknowledged(node, group.group, Index(counted), after=group.persisted)
 
     def _elected(self, node: str, group: Group) -> None:
         raft = group.raft

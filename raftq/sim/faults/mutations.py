@@ -18,7 +18,9 @@ from raftq.client.transport.patience import Patience
 from raftq.client.transport.watchdog import Watchdog
 from raftq.errors import SessionExpired
 from raftq.host.delays.monitor import DelayMonitor
+from raftq.host.group import Group
 from raftq.host.leader import transfer
+from raftq.host.proposals.predicted import Candidate
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
@@ -28,6 +30,7 @@ from raftq.queue.commands.move import UNFENCE, Move, encode_move
 from raftq.queue.moving import loading
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.key_backlog import KeyBacklog
+from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.state.group import State
 from raftq.raft import Message, Raft, changes, commit, election, follower, replication
@@ -204,6 +207,20 @@ def _one_more_slot(original: Function, queue: FairQueue, backlog: KeyBacklog) ->
     return room
 
 
+def _ignore_requeued(original: Function, queue: FifoQueue, start: int, count: int) -> object:
+    waiting, queue.waiting = queue.waiting, FifoQueue().waiting
+    found = original(queue, start, count)
+    queue.waiting = waiting
+    return found
+
+
+def _answer_at_once(original: Function, group: Group, candidate: Candidate) -> None:
+    original(group, candidate)
+    if group.predictor.prediction is not None:
+        index = candidate.position.index
+        group._answer_early(group.raft.log.entries(index, Index(index + 1), 1)[0])
+
+
 async def _denies(*_args: object) -> bool:
     return False
 
@@ -288,6 +305,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "refill_on_election": [Wrap(tick, "leader_changed", _refill_all)],
     # One of a key's messages in flight does not count against its limit.
     "slot_not_counted": [Wrap(FairQueue, "_room", _one_more_slot)],
+    # A delivery is predicted from the new messages, although requeued ones come first.
+    "prediction_skips_requeued": [Wrap(FifoQueue, "new_range_after", _ignore_requeued)],
+    # A predicted response is sent as soon as it is prepared.
+    "answered_before_commit": [Wrap(Group, "_predict", _answer_at_once)],
     # A client drops a node after half a second of silence, whatever it has measured.
     "fixed_silence_limit": [Wrap(Patience, "silence_allowed", _returns(0.0))],
     # And a node is silent while an upload arrives.

@@ -1,0 +1,138 @@
+"""Early responses: prepared while an entry waits for its quorum, and written before it is applied.
+
+A leader has nothing to do between appending an entry and its commit. If the state machine can tell
+what applying the entry will reply (`raftq.machine.Predicting`), the proposers encode their responses
+in that time.
+
+Rules:
+1. A prediction is made only when every earlier entry is applied. So it depends on the log alone.
+2. Its responses are sent only as the first step of applying that very entry, which the core has
+   handed out as committed, and only by a leader. Nothing runs between that step and the next.
+3. The proposers' callbacks still run with the real replies, and do everything except respond.
+4. Each prediction is compared with the real replies. After a mismatch the replica predicts no more.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from raftq.host.proposals.acks import Done, LogPosition, Response
+from raftq.host.proposals.coalesced import CoalescedProposals
+from raftq.ids import GroupId
+from raftq.machine import Meta, Predicting
+from raftq.observability.logs import logger
+from raftq.raft import Command
+
+_log = logger("raftq.host")
+
+PREDICTED_COMMANDS_MAX: Final = 16
+"""A longer entry means that the leader is busy, and then a prediction only adds work."""
+
+Prepare = Callable[[object, LogPosition], Sequence[Response]]
+"""Given a predicted reply, returns the responses that are certain to follow from it; perhaps none."""
+
+
+class Preparing:
+    """A proposer's callback that can also prepare its responses."""
+
+    __slots__ = ("_done", "is_urgent", "prepare")
+
+    def __init__(self, done: Done, prepare: Prepare, *, is_urgent: bool) -> None:
+        self._done = done
+        self.prepare = prepare
+        self.is_urgent = is_urgent
+        """Whether it is worth a prediction by itself, as the last command of an entry."""
+
+    def __call__(self, reply: object, position: LogPosition | None) -> None:
+        self._done(reply, position)
+
+
+class Candidate(NamedTuple):
+    """An appended entry that is worth predicting."""
+
+    position: LogPosition
+    commands: Sequence[Command]
+    coalesced: CoalescedProposals | None
+    """Its commands are the first ones. None if they are answered after the entry is applied."""
+    waiters: Sequence[Done]
+    """The callbacks of the last commands."""
+
+    def prepare(self, replies: Sequence[object]) -> list[Response]:
+        responses: list[Response] = []
+        first = len(replies) - len(self.waiters)
+        if self.coalesced is not None and None not in replies[:first]:
+            responses += self.coalesced.prepare(replies[:first], self.position)
+        for done, reply in zip(self.waiters, replies[first:], strict=True):
+            if reply is not None and isinstance(done, Preparing):
+                responses += done.prepare(reply, self.position)
+        return responses
+
+
+def as_candidate(
+    position: LogPosition,
+    commands: Sequence[Command],
+    coalesced: CoalescedProposals | None,
+    waiters: Sequence[Done],
+) -> Candidate | None:
+    """The entry, if it is short and ends with an urgent command or has coalesced ones."""
+    if len(commands) > PREDICTED_COMMANDS_MAX:
+        return None
+    if waiters and isinstance(last := waiters[-1], Preparing) and last.is_urgent:
+        return Candidate(position, commands, None, waiters)  # The others must not delay it.
+    return Candidate(position, commands, coalesced, waiters) if coalesced else None
+
+
+class Prediction(NamedTuple):
+    """The replies to one entry, with None for those that are not predicted, and their responses."""
+
+    position: LogPosition
+    replies: Sequence[object]
+    responses: Sequence[Response]
+
+
+class Predictor:
+    """One replica's prediction for its next entry to apply."""
+
+    def __init__(self, group: GroupId, machine: object) -> None:
+        self._group = group
+        self._machine = machine if isinstance(machine, Predicting) else None
+        self.prediction: Prediction | None = None
+        self.answered = 0
+        """The entries whose responses were sent early."""
+        self.mismatches = 0
+
+    def predict(self, candidate: Candidate) -> None:
+        """Every entry before the candidate must be applied."""
+        if self._machine is None or self.mismatches:
+            return
+        position = candidate.position
+        meta = Meta(position.index, position.term, position.log_time, 0)
+        try:
+            replies = self._machine.predict(meta, candidate.commands)
+            if replies is not None and (responses := candidate.prepare(replies)):
+                self.prediction = Prediction(position, replies, responses)
+        except Exception:  # Nothing has changed, so the entry is answered after it is applied.
+            _log.exception("prediction failed", group=self._group)
+
+    def answer(self, prediction: Prediction) -> None:
+        """Write the responses. Their entry is committed, and must be applied next."""
+        self.answered += 1
+        try:
+            for response in prediction.responses:
+                response.send()
+            for response in prediction.responses:
+                response.flush()
+        except Exception:  # As in `respond`: a proposer's bug must not stop the group.
+            _log.exception("proposal callback failed")
+
+    def check(self, prediction: Prediction, replies: Sequence[object]) -> None:
+        """Compare a prediction that was answered with the replies that applying gave."""
+        for predicted, reply in zip(prediction.replies, replies, strict=True):
+            if predicted is not None and predicted != reply:
+                self.mismatches += 1
+                _log.error(
+                    "an early response was wrong; this replica sends no more until it restarts",
+                    group=self._group,
+                    index=prediction.position.index,
+                    sent=repr(predicted),
+                    applied=repr(reply),
+                )

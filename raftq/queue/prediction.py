@@ -1,0 +1,57 @@
+"""Tells what applying an entry will reply, for the few kinds of entry where that is certain.
+
+Those are plain publishes and acks, followed by at most one DELIVER. Each part of the prediction is
+next to the code that it predicts. Everything is an allow-list: another kind of command, or a queue
+option that `QueueConfig.is_predictable` does not name, means no prediction.
+
+Predicting changes no state, and only a leader does it, so it can change without a feature level.
+"""
+
+from raftq.batch import PUBLISH
+from raftq.errors import RaftqError
+from raftq.machine import Commands, Meta
+from raftq.queue.commands import By, Deliver, layout, peek
+from raftq.queue.commands.core import Ack
+from raftq.queue.commands.reader import decode
+from raftq.queue.consuming.deliver import Arrivals, is_new_command, predict_deliver
+from raftq.queue.consuming.settle import predict_ack
+from raftq.queue.producing.publish import predict_publish
+from raftq.queue.state.group import State
+
+
+def predict(state: State, meta: Meta, commands: Commands) -> list[object] | None:
+    """See `raftq.machine.Predicting`."""
+    if state.transits or state.guests or state.releasing or state.shared.unfinished_tick:
+        return None
+    replies: list[object] = [None] * len(commands)
+    arrivals: Arrivals = {}
+    acks: list[int] = []
+    for position, (header, body) in enumerate(commands):
+        if header[0] == PUBLISH:
+            replies[position] = predict_publish(state, header, body, arrivals)
+            if replies[position] is None:
+                return None
+        elif header[0] == layout.ACK:
+            acks.append(position)
+        elif header[0] != layout.DELIVER or position != len(commands) - 1:
+            return None
+    last, _ = commands[-1]
+    if last[0] != layout.DELIVER:
+        return replies
+    try:
+        deliver = decode(last)
+        assert isinstance(deliver, Deliver)
+        earlier = [peek.sender(commands[position][0]) for position in acks]
+        replies[-1] = predict_deliver(state, meta, deliver, arrivals, earlier)
+        if len(acks) == 1 and any(each.session == earlier[0].session for each in deliver.takers):
+            # Its response shares a write with the delivery. Other acks are in no hurry.
+            replies[acks[0]] = _predict_only_ack(state, commands[acks[0]][0], earlier[0])
+    except RaftqError:
+        return None  # Apply refuses the command.
+    return None if replies[-1] is None else replies
+
+
+def _predict_only_ack(state: State, header: bytes, by: By) -> object:
+    ack = decode(header)
+    assert isinstance(ack, Ack)
+    return predict_ack(state, ack) if is_new_command(state, by, ()) else None

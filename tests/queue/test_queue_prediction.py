@@ -1,0 +1,195 @@
+"""A prediction is exactly what applying then replies, changes nothing, and is made only where certain."""
+
+from collections import Counter
+from dataclasses import fields
+from random import Random
+
+import pytest
+from queue_world import DEFAULT, QUEUE, SECOND, Client, World, items_of
+
+from raftq.batch import encode
+from raftq.limits import FEATURE_LEVEL, SESSION_REPLIES
+from raftq.machine import Admitted, Meta
+from raftq.queue import commands
+from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.config import _PREDICTABLE_OPTIONS, QueueConfig
+from raftq.queue.consuming import deliver, overdue
+from raftq.queue.replies import Delivered, Settled
+
+
+def publish(world, count=1, *, size=10, partition=0, **options):
+    body = encode([b"x" * size] * count, queue=QUEUE, partition=partition, **options)
+    verdict = world.admit(body)
+    assert isinstance(verdict, Admitted)
+    return verdict.header, body
+
+
+def taker(client, messages=1, *, by=None, **options):
+    return commands.Taker(*(by or client.by()), QUEUE, DEFAULT, messages, **options)
+
+
+def deliver_to(*takers):
+    return commands.encode_deliver(takers), b""
+
+
+def ack(client, delivery, by=None):
+    return commands.encode_ack(by or client.by(), items_of(delivery)), b""
+
+
+def run(world, *entry):
+    """Predict and apply one entry, and compare; returns the prediction and the replies."""
+    world.index += 1
+    meta, machine = Meta(world.index, 1, world.now, 0), world.machine
+    before = b"".join(machine.snapshot()) if world.index < 60 else None
+    predicted = machine.predict(meta, entry)
+    assert before is None or b"".join(machine.snapshot()) == before
+    replies, _ = machine.apply_all(meta, entry)
+    world.admission.applied(world.index)
+    for guess, reply in zip(predicted or replies, replies, strict=True):
+        assert guess is None or guess == reply
+    return predicted, replies
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_a_job_and_the_ack_of_the_last_one_are_predicted(partitions):
+    world = World(partitions=partitions)
+    worker, other = Client(world), Client(world)
+    predicted, replies = run(world, publish(world), deliver_to(taker(worker)))
+    assert predicted == replies
+    (delivery,) = replies[-1].results[0].deliveries
+    entry = (
+        ack(worker, delivery),
+        publish(world, partition=partitions - 1),
+        deliver_to(taker(other)),
+    )
+    predicted, replies = run(world, *entry)
+    assert predicted == [None, *replies[1:]]
+
+
+def test_an_ack_and_a_delivery_from_a_backlog_are_predicted():
+    world = World()
+    world.publish(100)
+    worker = Client(world)
+    predicted, replies = run(world, ack(worker, worker.take(1)), deliver_to(taker(worker)))
+    assert predicted == replies
+    assert predicted[0] == Settled(())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"ordering": "key"}, {"ordering": "timestamp"}, {"priorities": 2}, {"delay": 1},
+        {"message_ttl": 5}, {"max_messages": 9}, {"max_bytes": 9_000_000}, {"dedup_window": 5},
+        {"encrypted": True},
+    ],
+    ids=str,
+)  # fmt: skip
+def test_other_options_are_not_predicted(options):
+    world = World(**options)
+    world.publish()
+    assert run(world, deliver_to(taker(Client(world))))[0] is None
+    assert run(world, publish(world))[0] is None
+
+
+def test_an_option_is_predictable_only_if_it_is_listed():
+    for each in fields(QueueConfig):
+        config = QueueConfig(**{each.name: object()})
+        assert config.is_predictable == (each.name in _PREDICTABLE_OPTIONS)
+    assert {each.name for each in fields(QueueConfig)} >= _PREDICTABLE_OPTIONS
+
+
+def test_other_commands_and_repeated_requests_are_not_predicted():
+    world = World()
+    world.publish(10)
+    worker = Client(world)
+    first = taker(worker)
+    assert run(world, deliver_to(first))[0] is not None
+    assert run(world, deliver_to(first))[0] is None
+    assert run(world, (commands.encode_tick(), b""), deliver_to(taker(worker)))[0] is None
+    assert run(world, publish(world, delay_us=SECOND), deliver_to(taker(worker)))[0] is None
+    worker.nack(worker.take(1))
+    assert run(world, deliver_to(taker(worker)))[0] is None
+
+
+class RandomEntries:
+    """Entries that are mostly predictable, between commands that disturb the state."""
+
+    def __init__(self, seed):
+        self.random = Random(seed)
+        self.world = World(partitions=1 + seed % 3, visibility_timeout=20)
+        if seed % 2:
+            self.world.apply(encode_activate_level(FEATURE_LEVEL))
+        self.clients = [Client(self.world) for _ in range(3)]
+        self.held = []
+
+    def by(self, client):
+        """Now and then a repeated, late or far too high number, or an old attachment."""
+        session, attachment, number, _ = client.by()
+        wanted = max(number - self.random.choice((0, 2, 2, 5)), 0)
+        if self.random.random() < 0.1:
+            number = max(number + self.random.choice((-1, -2, -6, SESSION_REPLIES)), 0)
+        is_old = attachment and self.random.random() < 0.03
+        return session, attachment - is_old, number, min(wanted, number)
+
+    def entry(self):
+        random, world, entry = self.random, self.world, []
+        partitions = range(world.partitions)
+        for _ in range(random.choice((0, 1, 1, 2))):
+            options = random.choice([{}] * 20 + [{"delay_us": SECOND}, {"ttl_us": 3 * SECOND}])
+            count, size = random.choice((1, 1, 2, 5)), random.choice((0, 10, 300))
+            partition = random.choice(partitions)
+            entry.append(publish(world, count, size=size, partition=partition, **options))
+        takers = random.choices(self.clients, k=random.choice((1, 1, 2)))
+        for _ in range(random.choice((0, 1, 1, 2)) if self.held else 0):
+            delivery = random.choice(self.held[-4:])
+            start, stop, _ = delivery.ranges[0]
+            part = (delivery, (start, random.choice((start + 1, stop, stop, stop + 1))))
+            client = random.choice((takers[0], *self.clients))
+            entry.insert(random.randint(0, len(entry)), ack(client, part, self.by(client)))
+        return [*entry, deliver_to(*map(self.taker, takers))]
+
+    def taker(self, client):
+        random = self.random
+        return taker(
+            client,
+            random.choice((1, 1, 2, 8)),
+            by=self.by(client),
+            max_bytes=random.choice((1, 20, 301, 700, *[1 << 20] * 6)),
+            visibility_us=random.choice((0, 60 * SECOND)),
+            partitions=random.choice([()] * 5 + [(0,), (1, 2)]),
+        )
+
+    def disturb(self):
+        random, world, client = self.random, self.world, self.random.choice(self.clients)
+        kind = random.randrange(40)
+        if kind == 0 and self.held:
+            client.nack(random.choice(self.held[-4:]))
+        elif kind == 1:
+            world.now += random.choice((1, 4, 15)) * SECOND
+            world.apply(commands.encode_tick())
+        elif kind == 2:
+            client.attach()
+        elif kind == 3:
+            world.operate(commands.encode_purge)
+        elif kind == 4:
+            client.release()
+        elif kind < 9:
+            while isinstance(found := client.receive(100), list) and found:
+                for delivery in found:
+                    client.ack(delivery)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))]
+)
+def test_random_entries_are_predicted_exactly_or_not_at_all(seed, monkeypatch):
+    for module in (deliver, overdue) if seed % 5 == 3 else ():
+        monkeypatch.setattr(module, "MAX_IN_FLIGHT_MESSAGES", 20)
+    entries, seen = RandomEntries(seed), Counter()
+    for _ in range(250):
+        entries.disturb()
+        predicted, replies = run(entries.world, *entries.entry())
+        entries.held += [each for result in replies[-1].results for each in result.deliveries]
+        seen.update(map(type, predicted or ()))
+    assert seen[Delivered]
