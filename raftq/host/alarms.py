@@ -67,7 +67,7 @@ class LogTimeAlarm:
         self._ahead = None
 
     def entry(self, log_time: Micros, *, now: Micros, wall: Micros) -> None:
-        """Check the log time of the entry that the leader is about to append."""
+        """Check the log time of the entry that the leader has just appended."""
         ahead = log_time - now
         jump = 0 if self._ahead is None else ahead - self._ahead
         lag = wall - log_time

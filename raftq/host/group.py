@@ -589,11 +589,11 @@ class Group:
                 admission, index=index, log_time=log_time, position=self._position
             )
             if batch:
-                self.log_time_alarm.entry(log_time, now=now, wall=self._lead.log_time_of(raft.wall))
                 raft.propose(batch, log_time)
                 self._proposed_at[index] = now
                 proposals.proposed(LogPosition(index, raft.term, raft.log.last_chain, log_time))
                 self._drain()
+                self.log_time_alarm.entry(log_time, now=now, wall=self._lead.log_time_of(raft.wall))
                 self._predict_soon(index)
 
     def _position(self, index: Index) -> LogPosition | None:

@@ -29,6 +29,7 @@ from raftq.ids import ClusterId, GroupId, Micros, ReplicaId
 from raftq.limits import FEATURE_LEVEL, SLOW_MICROS
 from raftq.machine import Machine
 from raftq.raft import Message
+from raftq.raft.messages import AppendReply
 from raftq.storage.group_log import GroupLog
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
@@ -309,6 +310,8 @@ class Host:
         for link in links:
             if self._is_only_group:
                 link.flush()
+            elif isinstance(messages[-1], AppendReply):
+                link.flush_first()  # A commit may be waiting for it.
             else:
                 link.flush_soon()
 

@@ -166,7 +166,7 @@ class QueueMachine:
                 if int.from_bytes(header[2:4], "little") & IMPORTED:
                     replies += [None] * target.add_batches(self._state, commands, position)
                     continue
-            applied = self.apply(meta._replace(position=position), header, body)
+            applied = self.apply(Meta(*meta[:3], position), header, body)
             replies.append(applied.reply)
             effects += applied.effects
         return replies, effects

@@ -167,7 +167,6 @@ class LogWriter:
             self._commit = (write.commit_index, write.commit_chain)
         if not at_close and not self._queue and self._may_write(queued):
             self._put(queued, waited=False)
-            self._sync()
             return
         self._queue.append(queued)
         self._queued_bytes += queued.size
@@ -242,7 +241,7 @@ class LogWriter:
         self.deadline = min(self.deadline, Micros(now + SPACE_CHECK_MICROS))
 
     def _put(self, queued: _Queued, *, waited: bool) -> None:
-        """Write the unit to the page cache, and index its entries."""
+        """Write the unit to the page cache and index its entries. Unless it `waited`, request a sync."""
         write, control_bytes, vectors, size = queued
         entries = write.entries
         position = self._append(
@@ -250,7 +249,7 @@ class LogWriter:
             size,
             flags=0,
             records=len(entries) + (1 if control_bytes else 0),
-            state=state_after(write),
+            state=state_after(write) if waited else self.newest,
             # A queued write keeps its own commit mark. The newest commit may refer to entries of a
             # later queued write, whose indexes still hold other entries at this point of the file.
             commit=(write.commit_index, write.commit_chain) if waited else self._commit,
@@ -258,6 +257,8 @@ class LogWriter:
         if position is None:
             return
         self._last_write_number = self._appender.number
+        if not waited:
+            self._sync()  # First, so that the disk works while the entries are indexed.
         if write.reset is not None:
             self._voided.note_reset(write.reset)
         elif write.truncate_from:

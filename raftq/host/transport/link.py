@@ -131,6 +131,12 @@ class Link:
             self._flush_wanted = True
             self._loop.call_soon(self.flush)
 
+    def flush_first(self) -> None:
+        """Flush now if nothing else was sent in this event loop pass, and otherwise at its end."""
+        if not self._flush_wanted:
+            self.flush()
+            self.flush_soon()
+
     def flush(self) -> None:
         self._flush_wanted = False
         out, self._out = self._out, []

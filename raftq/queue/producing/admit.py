@@ -49,7 +49,15 @@ from raftq.queue import feature_level
 from raftq.queue.commands import move
 from raftq.queue.commands.activate import ActivateLevel
 from raftq.queue.commands.commit import Commit, with_stamps
-from raftq.queue.commands.core import Configure, Deliver, Drop, OpenProducer, Redrive, Subscribe
+from raftq.queue.commands.core import (
+    Configure,
+    Deliver,
+    Drop,
+    OpenProducer,
+    Redrive,
+    Subscribe,
+    Taker,
+)
 from raftq.queue.commands.forward import SetMissingTarget
 from raftq.queue.commands.layout import DELIVER
 from raftq.queue.commands.leases import TakeLeases
@@ -59,7 +67,12 @@ from raftq.queue.commands.sweep import Sweep
 from raftq.queue.config import REJECT
 from raftq.queue.consuming.transactions import Transactions
 from raftq.queue.producing import overflow
-from raftq.queue.producing.apply_budget import ApplyBudget, command_micros, publish_micros
+from raftq.queue.producing.apply_budget import (
+    ApplyBudget,
+    command_micros,
+    publish_micros,
+    takers_micros,
+)
 from raftq.queue.producing.publish import check_batch, message_sizes
 from raftq.queue.replies import Published, no_partition
 from raftq.queue.state.group import State
@@ -172,6 +185,14 @@ class QueueAdmission:
         self._transactions.pending_settles.note(header, index, log_time)
         self._budget.charge(command_micros(self._state, header, command), index)
         return Admitted(header)
+
+    def admit_deliver(self, header: bytes, takers: Sequence[Taker], index: Index) -> bool:
+        """`admit` for a DELIVER that the leader has just encoded from `takers`; False means later."""
+        if self._activation or self._budget.wait() is not None:
+            return False
+        self._delivers.append((index, header))
+        self._budget.charge(takers_micros(self._state, takers), index)
+        return True
 
     def publishing(self) -> dict[QueueId, int]:
         """The number of messages that are admitted and not yet applied, by queue."""

@@ -9,6 +9,7 @@ Only the leader's admission uses the estimates, so they can change without a fea
 """
 
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -17,7 +18,7 @@ from raftq.errors import RaftqError
 from raftq.ids import Index, QueueId
 from raftq.limits import APPLY_BUDGET_MICROS
 from raftq.machine import Later
-from raftq.queue.commands import Deliver, layout, peek
+from raftq.queue.commands import Deliver, Taker, layout, peek
 from raftq.queue.commands.core import Release
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.queue.commands.reader import Command, decode
@@ -55,6 +56,14 @@ def delivery_micros(state: State, queue: QueueId, subscription: str, messages: i
     )
 
 
+def takers_micros(state: State, takers: Sequence[Taker]) -> int:
+    """The estimated time to apply a DELIVER."""
+    micros = _COMMAND_MICROS
+    for each in takers:
+        micros += delivery_micros(state, each.queue, each.subscription, each.max_messages)
+    return micros
+
+
 def publish_micros(state: State, batch: Header) -> int:
     """The estimated time to apply a publish. It is 0 unless each message needs work of its own."""
     columns = batch.flags & (DUE | EXPIRE | DEDUP | TIMES)
@@ -74,15 +83,10 @@ def command_micros(state: State, header: bytes, command: Command | None) -> int:
     if header[0] == layout.DELIVER:
         with suppress(RaftqError):  # Apply refuses it too.
             command = decode(header)
+    if isinstance(command, Deliver):
+        return takers_micros(state, command.takers)
     if header[0] == layout.NACK:
         micros = peek.nacked_messages(header) * _REQUEUED_MICROS
-    elif isinstance(command, Deliver):
-        micros = sum(
-            [
-                delivery_micros(state, each.queue, each.subscription, each.max_messages)
-                for each in command.takers
-            ]
-        )
     elif isinstance(command, Release):
         micros = _released_messages(state, command) * _REQUEUED_MICROS
     elif isinstance(command, TakeLeases):

@@ -225,7 +225,8 @@ class CoalescedPublishes:
             else:
                 self._members.append(member)
                 commands.append(tuple.__new__(Command, (stamp, member.body)))
-        self._resubmit(ordinary)
+        if ordinary:
+            self._resubmit(ordinary)
         return commands
 
     def _resubmit(self, members: list[_Member]) -> None:

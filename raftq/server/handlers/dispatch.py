@@ -29,7 +29,7 @@ from raftq.host.proposals.acks import Done
 from raftq.host.proposals.predicted import Preparing
 from raftq.ids import GroupId, Index, Micros, QueueId
 from raftq.limits import APPLY_BUDGET_MICROS
-from raftq.machine import Admission, Admitted
+from raftq.machine import Admission
 from raftq.queue import commands
 from raftq.queue.commands.peek import acked_queues
 from raftq.queue.producing.admit import QueueAdmission
@@ -219,7 +219,7 @@ class ReceiveDispatcher:
             first = 0
             while first < len(waiting):
                 count = _fitting(waiting[first : first + RECEIVES_PER_DELIVER])
-                header, done = self._command(waiting[first : first + count])
+                header, _, done = self._command(waiting[first : first + count])
                 first += count
                 group.propose(header, b"", done, reserve=True)
 
@@ -301,8 +301,8 @@ class ReceiveDispatcher:
             self._schedule()
         is_short = len(entry) <= _SEARCHED_COMMANDS_MAX
         own = OwnEntry(entry, log_time) if published and is_short else None
-        header, done = self._command(chosen[:count], own)
-        if isinstance(admission.admit(header, b"", index, log_time), Admitted):
+        header, takers, done = self._command(chosen[:count], own)
+        if admission.admit_deliver(header, takers, index):
             return header, done
         self._chosen[group] = chosen
         self._schedule()
@@ -316,14 +316,14 @@ class ReceiveDispatcher:
             self._unpark(waiter)
             self._choose(waiter, 0)
 
-    def _command(self, chosen: list[Waiter], entry: OwnEntry | None = None) -> tuple[bytes, Done]:
+    def _command(
+        self, chosen: list[Waiter], entry: OwnEntry | None = None
+    ) -> tuple[bytes, list[commands.Taker], Done]:
         level = chosen[0].waiters.machine.level
-        header = commands.encode_deliver([_taker(waiter, level) for waiter in chosen])
-        applied, prepare = (
-            partial(self._applied, chosen, entry),
-            partial(self._predicted, chosen, entry),
-        )
-        return header, Preparing(applied, prepare, is_urgent=True)
+        takers = [_taker(waiter, level) for waiter in chosen]
+        applied = partial(self._applied, chosen, entry)
+        done = Preparing(applied, partial(self._predicted, chosen, entry), is_urgent=True)
+        return commands.encode_deliver(takers), takers, done
 
     def _predicted(
         self, chosen: list[Waiter], entry: OwnEntry | None, reply: object, _position: LogPosition

@@ -86,10 +86,11 @@ class Waiters:
 
     def blocked(self) -> int:
         """Messages that wait for an earlier one of their key, or for a delivery limit."""
-        found = (
-            each.subscriptions.get(self.name) for each in self.machine.partitions_of(self.queue)
-        )
-        return sum([each.ready_queue.messages - each.deliverable for each in found if each])
+        blocked = 0
+        for partition in self.machine.partitions_of(self.queue):
+            if found := partition.subscriptions.get(self.name):
+                blocked += found.ready_queue.messages - found.deliverable
+        return blocked
 
     def is_by_key(self) -> bool:
         partitions = self.machine.partitions_of(self.queue)
