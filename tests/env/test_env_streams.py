@@ -76,3 +76,19 @@ def test_only_write_vectors_calls_writelines():
         and re.search(r"(transport|tcp|writer)\.writelines\(", path.read_text("utf-8"))
     }
     assert callers == {"env/streams.py"}
+
+
+@both_loops
+def test_a_write_reaches_the_socket_before_it_returns(run):
+    """Early responses rely on it. Before 0.23, uvloop wrote at the end of the loop iteration."""
+
+    async def main():
+        near, far = socket.socketpair()
+        with far:
+            transport, protocol = await connect(near)
+            write_vectors(transport, [b"at ", b"once"])
+            assert far.recv(100, socket.MSG_DONTWAIT) == b"at once"
+            transport.close()
+            await protocol.lost.wait()
+
+    run(main())
