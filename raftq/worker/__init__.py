@@ -3,7 +3,6 @@
     worker     the public class: its options, threads and event loop
     dispatch   on the client's thread: starts handlers, acks, nacks and shuts down
                (`raftq.client.consuming.scheduler` decides what starts)
-    polled     what it needs of a consumer, of one cluster or of a federation
     handlers   on the application's threads or event loop: calls the function
     loading    imports a handler by name
     logs       escapes the text of exceptions

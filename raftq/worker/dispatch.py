@@ -5,22 +5,25 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.backoff import Backoff
 from raftq.client import tracing
+from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import Scheduler, must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
+from raftq.federation.polled import PolledParts
 from raftq.tasks import cancel_all
 from raftq.worker.logs import log
-from raftq.worker.polled import PolledConsumer
 from raftq.worker.shutdown import ShutdownDeadline
 
 DEFAULT_BACKOFF: Final = 1.0
 
 _OPTIONS_SECONDS: Final = 2.0
 """How often the queues' options are read again."""
+
+PolledConsumer = Consumer[Any] | PolledParts
 
 Outcome = str | None
 """Why a handler failed, or None if it succeeded."""
@@ -43,7 +46,6 @@ class DispatchOptions:
     backoff: float | None
     max_backoff: float
     max_handling_time: float | None
-    is_prefetch_automatic: bool
     uniform: Callable[[float, float], float] = random.uniform
     """Draws the jitter of retries. The simulator passes a seeded one."""
 

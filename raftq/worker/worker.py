@@ -22,7 +22,7 @@ from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration
-from raftq.worker.dispatch import DispatchOptions, JobDispatcher, Runner, WorkerStats
+from raftq.worker.dispatch import DispatchOptions, JobDispatcher, PolledConsumer, Runner, WorkerStats
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import (
     CANCEL_SECONDS,
@@ -33,7 +33,6 @@ from raftq.worker.handlers import (
     run_loop,
 )
 from raftq.worker.loading import check_handler, is_async
-from raftq.worker.polled import PolledConsumer
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
 from raftq.worker.shutdown import ShutdownDeadline, StopSignals, kill_subprocesses, limit_exit
@@ -122,7 +121,6 @@ class Worker:
             None if backoff is None else _seconds(backoff, "backoff"),
             _seconds(max_backoff, "max_backoff"),
             _seconds(max_handling_time or 0, "max_handling_time") or None,
-            is_prefetch_automatic=prefetch is None,
         )
         self._deadline = ShutdownDeadline(_seconds(shutdown_timeout, "shutdown_timeout"))
         self._url = url

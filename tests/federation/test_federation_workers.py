@@ -16,7 +16,7 @@ from raftq.worker.shutdown import ShutdownDeadline
 async def working(world, handler, slots):
     outside, stats = world._environment("app")[1], WorkerStats()
     async with WorkerClient(world.url("home"), FederatedMessage, outside=outside) as client:
-        policy = DispatchOptions(slots, 0.0, 1.0, None, is_prefetch_automatic=True)
+        policy = DispatchOptions(slots, 0.0, 1.0, None)
         consumers, runner = [client.polled_consumer("q")], HandlerRunner(handler, slots)
         dispatcher = JobDispatcher(consumers, runner, policy, stats, ShutdownDeadline(5))
         running = asyncio.create_task(dispatcher.run())

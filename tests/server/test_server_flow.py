@@ -115,7 +115,7 @@ class SlowRunner:
 
 async def hire_workers(crew, count, *, seconds, prefetch=None):
     """Start workers on the queues "q" and "other". Returns the list of the messages they start."""
-    got, policy = [], DispatchOptions(1, None, 1, None, prefetch is None)
+    got, policy = [], DispatchOptions(1, None, 1, None)
     for _ in range(count):
         client = await crew.client()
         consumers = [client.consumer(queue, prefetch=prefetch) for queue in ("q", "other")]

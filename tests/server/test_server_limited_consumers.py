@@ -57,7 +57,7 @@ class Fleet:
             await self.stack.enter_async_context(client)
             if kind == "worker":
                 consumers = [client.consumer(queue, prefetch=500) for queue in queues]
-                policy = DispatchOptions(slots, None, 1, None, is_prefetch_automatic=False)
+                policy = DispatchOptions(slots, None, 1, None)
                 work = JobDispatcher(
                     consumers, self, policy, WorkerStats(), ShutdownDeadline(0)
                 ).run()

@@ -453,7 +453,6 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     def _requeue(self, messages: Sequence[BaseMessage], delay_us: int = 0) -> None:
         if messages:
-            self.feed.is_blocked = False
             self._unacked.end(messages)
             self._settling.requeue(runs_of(messages), delay_us)
 

@@ -95,8 +95,8 @@ class Feed(Generic[AnyMessage]):
         self.unacked.add(messages)
         self.buffer.pending += messages
         self.is_blocked, self.reserved, self.served_at = False, 0, self._now()
-        if self.is_shared and not (took_us or self.ahead):
-            self._waited |= dict.fromkeys(messages, self._patience() - _SURPLUS_TICKS)
+        if self.is_shared and not (took_us or self.ahead) and len(self.buffer) == len(messages):
+            self._waited = dict.fromkeys(messages, self._patience() - _SURPLUS_TICKS)
         if self.pace and len(messages) > self.slots_peak + self.pace.ahead_max:
             return self._keep(self.slots + self.ahead)  # They were asked for before the limit.
         return self.surplus()

@@ -269,7 +269,6 @@ class Scheduler:
         hanging = Counter(it.key for it in self._overdue.values() if it.feed.queue == feed.queue)
         full = {key for key, count in hanging.items() if count >= _key_slots(feed)} - {None}
         if full and (messages := feed.buffer.remove(lambda each: _key(feed, each) in full)):
-            feed.is_blocked = False
             doublings = min(max(each.delivery_count for each in messages) - 1, 8)
             yield messages, min(_OVERDUE_DELAY_US << doublings, _OVERDUE_DELAY_MAX_US)
 

@@ -166,7 +166,6 @@ async def work(
             BACKOFF_SECONDS,
             2 * BACKOFF_SECONDS,
             None,
-            is_prefetch_automatic=plan.prefetch is None,
             uniform=choose.uniform,
         ),
         WorkerStats(),
