@@ -14,6 +14,8 @@ from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
 from raftq.sim.backups.run import run_backups
 from raftq.sim.faults.mutations import planted
+from raftq.sim.fleet.plan import FleetPlan, Restart, Work, WorkerPlan
+from raftq.sim.fleet.run import run_fleet
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
 from raftq.sim.run import Plan, Result, run_plan
@@ -286,7 +288,7 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
 
 _plan = partial(Plan, nodes=3, seconds=20, operations=600)
 
-BUGS: Final[dict[str, Plan | Conditions | BackupPlan]] = {
+BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan]] = {
     "ack-before-fsync": _plan(scenario=power_fails_everywhere),
     "vote-not-synced": _plan(scenario=voter_forgets),
     "recovered-tail-not-synced": _plan(
@@ -324,6 +326,30 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan]] = {
     "transfer-without-evidence": Conditions.parse("groups=1 sync=500ms onset=1"),
     "fixed-election-timeout": Conditions.parse("groups=1 cpu=0.1 cpu_period=1 onset=1"),
     "arrival-is-silence": Conditions.parse("groups=1 mbit=4 message=1MB onset=1"),
+    "busy-worker-keeps-jobs": FleetPlan(
+        {"q": {}},
+        [WorkerPlan(("q",))] * 2,
+        [Work(2, "q", 30 if number == 150 else 0.01) for number in range(301)],
+    ),
+    "limited-without-slot": FleetPlan(
+        {"reports": {}, "mails": {"delivery_rate": "12/m"}},
+        [WorkerPlan(("reports", "mails"))],
+        [Work(0, "reports", 2)] * 25 + [Work(0, "mails", 0.01)] * 10,
+    ),
+    "overdue-loses-key": FleetPlan(
+        {"q": {"max_in_flight_per_key": 1, "max_handling_time": 1}},
+        [WorkerPlan(("q",), concurrency=4)],
+        [Work(1, "q", 6, b"a"), Work(1, "q", 0.1, b"a")],
+    ),
+    "suspect-takes-worker": FleetPlan(
+        {"q": {}},
+        [WorkerPlan(("q",), concurrency=2, processes=3)],
+        [Work(1, "q", 10)] * 2 + [Work(10, "q", 0.1)] * 20,
+        [Restart(3, 0), Restart(7, 0)],
+    ),
+    "first-queue-first": FleetPlan(
+        {"a": {}, "b": {}}, [WorkerPlan(("a", "b"))], [Work(0, "a", 0.1)] * 80 + [Work(1, "b", 0.1)]
+    ),
 }
 """The run that exposes each bug. Its mutation has the same name, with underscores."""
 
@@ -340,6 +366,8 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
     with planted(mutation) if inject else planted():
         if isinstance(run, Conditions):
             return run_progress(seed, run, table=table)
+        if isinstance(run, FleetPlan):
+            return run_fleet(seed, run, table=table)
         if isinstance(run, BackupPlan):
             return run_backups(
                 seed, operations=run.operations, is_busy=run.is_busy, faults=0, table=table

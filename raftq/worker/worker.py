@@ -22,7 +22,13 @@ from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration
-from raftq.worker.dispatch import DispatchOptions, JobDispatcher, PolledConsumer, Runner, WorkerStats
+from raftq.worker.dispatch import (
+    DispatchOptions,
+    JobDispatcher,
+    PolledConsumer,
+    Runner,
+    WorkerStats,
+)
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import (
     CANCEL_SECONDS,

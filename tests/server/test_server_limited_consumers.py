@@ -139,6 +139,30 @@ def test_one_quick_consumer_reaches_a_high_rate():
     run(scenario, delivery_rate=1_000, delivery_burst=200)
 
 
+@pytest.mark.parametrize("limit", [{"delivery_rate": 100_000}, {"max_in_flight": 2_000}])
+def test_a_worker_with_quick_jobs_fetches_batches_under_a_generous_limit(limit):
+    async def scenario(fleet):
+        await fleet.send(2_000)
+        await fleet.hire("worker")
+        await asyncio.sleep(1.5)
+        assert len(fleet.started) == 2_000
+        assert len({message.source.delivery for _, message in fleet.started}) < 400
+
+    run(scenario, **limit)
+
+
+def test_a_worker_fetches_nothing_ahead_under_a_low_rate():
+    async def scenario(fleet):
+        await fleet.send(200)
+        await fleet.hire("worker", slots=2)
+        await asyncio.sleep(0.2)
+        fleet.unblocked.clear()
+        await asyncio.sleep(0.2)
+        assert await fleet.in_flight() == fleet.running["all"] == 2
+
+    run(scenario, delivery_rate=200)
+
+
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("ordering", ["arrival", "key"])
 def test_every_slot_reaches_a_handler(kind, ordering):

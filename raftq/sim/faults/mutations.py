@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple
 from raftq.backup import locks, prune, restore
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import Cut
+from raftq.client.consuming import scheduler
+from raftq.client.consuming.feed import Feed
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.watchdog import Watchdog
 from raftq.errors import SessionExpired
@@ -347,6 +349,22 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "fixed_election_timeout": [Wrap(DelayMonitor, "update", _returns(None))],
     # The time in which a large entry arrives counts as silence.
     "arrival_is_silence": [Wrap(Raft, "peer_delayed", _returns(None))],
+    # A busy consumer keeps what it has fetched ahead.
+    "busy_worker_keeps_jobs": [Wrap(Feed, "tick", _returns([]))],
+    # A limited queue is asked for a message although no slot is free.
+    "limited_without_slot": [
+        Wrap(
+            Feed, "fetch_for", lambda set_, it, slots, free: set_(it, slots or it.is_limited, free)
+        )
+    ],
+    # A worker leaves a limit per key to the cluster, which does not count an overdue handler.
+    "overdue_loses_key": [Wrap(scheduler, "_key_slots", _returns(float("inf")))],
+    # An isolated suspect occupies the whole worker, even if that has processes.
+    "suspect_takes_worker": [
+        Wrap(scheduler.Scheduler, "__init__", lambda init, it, now, **_: init(it, now))
+    ],
+    # A worker always prefers the same queue.
+    "first_queue_first": [Wrap(scheduler.Scheduler, "_rank", lambda _, __, feed: (0, feed.queue))],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }
