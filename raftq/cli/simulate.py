@@ -173,6 +173,7 @@ def simulate(
         "limits": limits,
         "table": table,
     }
+    fleet = fleet or (progress and conditions is None and not backups)
     progress = progress or conditions is not None
     campaign = _Campaign(options, bug, backups, progress, _read_conditions(conditions), fleet)
     campaign.check()

@@ -155,7 +155,8 @@ def test_a_worker_fetches_nothing_ahead_under_a_low_rate():
     async def scenario(fleet):
         await fleet.send(200)
         await fleet.hire("worker", slots=2)
-        await asyncio.sleep(0.2)
+        while len(fleet.started) < 100:  # noqa: ASYNC110 - the time is simulated.
+            await asyncio.sleep(0.001)
         fleet.unblocked.clear()
         await asyncio.sleep(0.2)
         assert await fleet.in_flight() == fleet.running["all"] == 2

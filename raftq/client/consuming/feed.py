@@ -175,11 +175,16 @@ class Feed(Generic[AnyMessage]):
         slots, buffered = self.slots, len(self.buffer) + self.buffer.acknowledged()
         if slots > 0 and self.is_blocked:
             # A message that waits for its key gets the slot of the handler that has the key.
-            return min(slots, self.slots_peak - buffered) if pace.is_limited else slots
+            return min(slots, self._blocked_max() - buffered)
         most = 0 if self.is_contended and pace.is_limited else pace.ahead_max
         self.ahead = min(self.rate.briefly(self._recent()), most)
         is_early = 2 * (buffered - slots) > self.ahead
         return 0 if is_early else slots + self.ahead - buffered
+
+    def _blocked_max(self) -> int:
+        """How many messages may wait for their keys while it looks for one that can start."""
+        pace = self.pace
+        return self.slots_peak + pace.ahead_max if pace and pace.is_limited else self.prefetch
 
     def room(self) -> int:
         """The most messages that may arrive."""
@@ -211,5 +216,5 @@ class Feed(Generic[AnyMessage]):
         if not self.has_supply or self.is_stalled or self.unacked.count >= self.prefetch:
             return False
         buffered = len(self.buffer)
-        has_room = not (self._is_full() or (self.is_limited and buffered >= self.slots_peak))
+        has_room = not self._is_full() and buffered < self._blocked_max()
         return not buffered or (self.is_blocked and has_room)

@@ -11,6 +11,9 @@ SECONDS: Final = 20
 """Jobs and events begin within about this time."""
 
 _LONG_SECONDS: Final = (2, 3, 5, 8, 30)
+GENEROUS: Final = 9_000
+"""A limit in flight that no run reaches. The checks treat it as none."""
+
 _RATES: Final = ("1/2s", 2, 5, 15)
 
 
@@ -97,6 +100,8 @@ def _options(choose: random.Random) -> dict[str, Any]:
     options |= choose.choice(({}, {}, {}, {"ordering": "key"}, {"fair": True}))
     if choose.random() < 0.3:
         options |= _limit(choose, partitions)
+    elif choose.random() < 0.2:
+        options["max_in_flight"] = GENEROUS
     if choose.random() < 0.25:
         options["max_in_flight_per_key"] = choose.randint(1, 3)
     if choose.random() < 0.1:

@@ -21,7 +21,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivered
 from raftq.sim.checks.homes import Homes
 from raftq.sim.checks.partition_model import NEVER, MessageState, PartitionModel
-from raftq.sim.fleet.plan import WorkerPlan
+from raftq.sim.fleet.plan import GENEROUS, WorkerPlan
 from raftq.wire.requests import ISOLATE
 
 SCAN_SECONDS: Final = 0.2
@@ -148,7 +148,7 @@ class Seen:
 
 
 def _is_limited(config: QueueConfig) -> bool:
-    limits = (config.max_in_flight, config.delivery_rate, config.paused)
+    limits = (config.max_in_flight % GENEROUS, config.delivery_rate, config.paused)
     return bool(any(limits) or config.max_in_flight_per_key or config.delivery_rate_per_key)
 
 
