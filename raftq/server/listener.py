@@ -9,6 +9,7 @@ connections evict those that have not logged in.
 
 A client's ping queues behind its upload, so the node sends PONGs unasked while that arrives. For
 clients that accept it, they say how much has arrived and what is slow (`raftq.wire.progress`).
+The response to a ping can carry the checksum of the routes, which saves an idle client polling them.
 """
 
 import asyncio
@@ -87,9 +88,15 @@ def error_frame(error: RaftqError) -> bytes:
 class ConnectionRegistry:
     """State shared by all client connections: their table, pending flushes and refusal counts."""
 
-    def __init__(self, context: NodeContext, slowness: Callable[[], tuple[str, ...]]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        slowness: Callable[[], tuple[str, ...]],
+        routes_checksum: Callable[[], int],
+    ) -> None:
         self.slowness = slowness
         """What is slow in the cluster, as far as this node knows."""
+        self.routes_checksum = routes_checksum
         self._context = context
         self.connections: dict[int, ClientConnection] = {}
         self.pending: PendingConnections[ClientConnection] = PendingConnections()
@@ -155,6 +162,7 @@ class ClientListener:
         disconnect_handler: DisconnectHandler,
         access: Services,
         slowness: Callable[[], tuple[str, ...]],
+        routes_checksum: Callable[[], int],
     ) -> None:
         self._access = access
         self._context = context
@@ -162,7 +170,7 @@ class ClientListener:
         self._coalescer = coalescer
         self._disconnect_handler = disconnect_handler
         self._listener: Listener | None = None
-        self._registry = ConnectionRegistry(context, slowness)
+        self._registry = ConnectionRegistry(context, slowness, routes_checksum)
         self.connections = self._registry.connections
         self.pending = self._registry.pending
         self.refused_requests = self._registry.refused_requests
@@ -274,6 +282,7 @@ class ClientConnection(BufferedProtocol):
         self._goodbye = False
         self._marks_forwarded = False
         self._takes_alerts = False
+        self._takes_checksums = False
         self.age = ClientAge()
         self.receiver: ConsumerActivity | None = None
         self._timer: TimerHandle | None = None
@@ -397,7 +406,8 @@ class ClientConnection(BufferedProtocol):
             self._handle_hello(frame)
         elif kind == FrameKind.PING:
             self._round_trip_millis = stream if self._takes_reports else 0
-            self._send([PONG])
+            checksum = self._registry.routes_checksum() if self._takes_checksums else 0
+            self._send(encode_frame(FrameKind.PONG, checksum))
             if self._wire.streams:
                 self._report(is_upload=False)
         elif kind == FrameKind.GOODBYE:
@@ -518,6 +528,7 @@ class ClientConnection(BufferedProtocol):
         self._started_at = None
         self._marks_forwarded = handshake.FORWARDED_REPLIES in hello.features
         self._takes_alerts = handshake.ALERTS in hello.features
+        self._takes_checksums = handshake.ROUTES in hello.features
         self._takes_reports = handshake.PROGRESS in hello.features
         welcome = handshake.Welcome(
             version=version,

@@ -210,8 +210,15 @@ class Node:
         self.dead_letter_forwarder = DeadLetterForwarder(context, calls, self.health, rights)
 
         self._build_control_plane(context, router, calls)
+        status = add(StatusOperations(context, router, stats, self.replicas, self.health))
         self.listener = ClientListener(
-            context, router, coalescer, disconnects, self.access.services, stats.slow_texts
+            context,
+            router,
+            coalescer,
+            disconnects,
+            self.access.services,
+            stats.slow_texts,
+            status.routes_checksum,
         )
         self.shutdown = GracefulShutdown(context, router, self.listener)
 
@@ -241,7 +248,6 @@ class Node:
         add(ScalingOperations(controller, health, moves))
         add(AbandonOperation(controller, survey))
         self.join = add(JoinOperation(context, router, members))
-        add(StatusOperations(context, router, stats, replicas, health))
         add(DescribeOperation(stats))
         add(GroupDescription(stats, self.receive_handler, self.dead_letter_forwarder))
         add(QueueStatsOperation(stats))

@@ -52,6 +52,9 @@ CREDIT: Final = "credit"
 PROGRESS: Final = "progress"
 """The feature of nodes that send progress reports (`progress.py`), and of clients that accept them."""
 
+ROUTES: Final = "routes"
+"""The feature of clients that take the `stream` field of a PONG as the checksum of the node's routes."""
+
 LOGIN: Final = "scram-sha-256"
 """The feature of clients that have credentials."""
 

@@ -2,7 +2,7 @@
 
 - `url`, `credentials`, `tls`: where to connect, and as whom.
 - `connection`, `pool`, `agreement`: one connection, all of them, and the check of the cluster id.
-- `routing`, `leaders`, `queue_info`: `Router` and its cached metadata.
+- `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.
 - `session`: numbered commands. `retry`: deadlines and backoff. `paging`: paged responses.
 - `misuse`: errors for a closed, forked or wrong-loop client.
 """

@@ -143,6 +143,8 @@ class Connection(asyncio.BufferedProtocol):
         self._closed = closed
         self.on_alert: Callable[[], None] = lambda: None
         """Called when the node pings."""
+        self.on_pong: Callable[[int], None] = lambda _: None
+        """Called with the checksum of the node's routes, or with 0, when it responds to a ping."""
         self.on_slow_download: Callable[[Connection], None] = lambda _: None
         """Called at each tick at which a response is still arriving."""
         self._is_probing = False
@@ -389,6 +391,7 @@ class Connection(asyncio.BufferedProtocol):
             self.watchdog.reported(self._loop.time(), decode_progress(frame.body))
         elif self.is_open:
             self.watchdog.ponged(self._loop.time())
+            self.on_pong(stream)
 
     def _ping(self) -> None:
         now = self._loop.time()

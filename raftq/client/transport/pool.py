@@ -20,6 +20,7 @@ from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.agreement import GRACE_SECONDS, check_agreement
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import Logins
+from raftq.client.transport.discovery import Discovery
 from raftq.client.transport.misuse import closed_error, forked_error, wrong_loop_error
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.retry import RetryDeadline
@@ -40,6 +41,7 @@ from raftq.wire.handshake import (
     GROWTH,
     PLACEMENT,
     PROGRESS,
+    ROUTES,
     VERSIONS,
     Hello,
 )
@@ -91,7 +93,7 @@ class ConnectionPool(ABC):
         self._servers = servers = servers.with_login()
         self._hello = Hello(
             VERSIONS,
-            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT, PROGRESS),
+            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT, PROGRESS, ROUTES),
             name,
             servers.user,
             servers.act_as,
@@ -109,10 +111,11 @@ class ConnectionPool(ABC):
         self._last_used: Address | None = None
         """The node that `to_any` returned last."""
         self._addresses: dict[str, Address] = {}
+        self._discovery = Discovery(self._discover)
 
     @abstractmethod
-    def _connected(self) -> None:
-        """Called after each successful handshake."""
+    def _discover(self) -> None:
+        """Ask for the cluster's routes in the background."""
 
     @abstractmethod
     def _node_lost(self, node: str) -> None:
@@ -151,6 +154,7 @@ class ConnectionPool(ABC):
         """Replace the URL's addresses. Connections to dropped ones stay open for their sessions."""
         dropped = [each for each in self._servers.addresses if each not in addresses]
         self._servers = self._servers._replace(addresses=addresses)
+        self._discovery.invalidate()
         self._addresses = {node: at for node, at in self._addresses.items() if at not in dropped}
         self._draining += [self._connections.pop(at) for at in dropped if at in self._connections]
 
@@ -366,10 +370,11 @@ class ConnectionPool(ABC):
         self._avoid_until.pop(address, None)
         self._connections[address] = connection
         connection.on_alert = self._probe
+        connection.on_pong = self._discovery.confirm
         connection.on_slow_download = self.on_slow_download
         # Prefer the address that worked to an advertised one, which may be behind a firewall.
         self._addresses[connection.node] = address
-        self._connected()
+        self._discovery.connected(self.outside.clock.monotonic())
         return connection
 
     def _pin(self, address: Address, cluster: ClusterId, *, is_new: bool) -> None:
@@ -401,6 +406,7 @@ class ConnectionPool(ABC):
             self._draining = [each for each in (*self._draining, connection) if each.is_open]
 
     def _probe(self) -> None:
+        self._discovery.invalidate()  # The next poll finds out if a spare's node is the silent one.
         for connection in self._connections.values():
             connection.probe()
 
@@ -411,6 +417,7 @@ class ConnectionPool(ABC):
             if connection.has_timed_out:
                 # It may still accept connections without responding on them.
                 self._avoid(address, AVOID_US)
+            self._discovery.invalidate()
             self._node_lost(connection.node)
             self.on_connection_lost()
 
@@ -429,6 +436,7 @@ class ConnectionPool(ABC):
     async def close(self, *, goodbye: bool = True) -> None:
         """Close all connections. With `goodbye`, the nodes requeue this client's messages at once."""
         self.is_closed = True
+        self._discovery.stop()
         for opening in list(self._opening.values()):
             opening.cancel()
         for connection in (*self._connections.values(), *self._draining):

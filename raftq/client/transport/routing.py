@@ -17,7 +17,7 @@ from raftq.backoff import Backoff
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
-from raftq.client.transport.connection import Connection, call_in_slot
+from raftq.client.transport.connection import Connection
 from raftq.client.transport.leaders import Leaders
 from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, queue_info
@@ -53,11 +53,6 @@ AVOID_SILENT_US: Final = 30_000_000
 QUEUE_CACHE_US: Final = 2_000_000
 """Using an older cache entry refreshes it in the background."""
 
-DISCOVERY_SECONDS: Final = 5.0
-"""How often a connected client asks for the nodes, so that it outlives all those in its URL."""
-
-_DISCOVERY_PHASES: Final = 1_000
-
 
 class Router(ConnectionPool):
     """The connections, cached metadata and encryption keys of one client."""
@@ -83,7 +78,6 @@ class Router(ConnectionPool):
         self._forwarded: dict[GroupId, None] = {}
         self._unchanged_lookups = 0
         self._lookup_timer: asyncio.TimerHandle | None = None
-        self._discovery: asyncio.TimerHandle | None = None
         self._lookups: dict[asyncio.Task[None], None] = {}
         self._queues_checked: dict[str, int] = {}
         self.queue_observers: dict[Callable[[QueueInfo], None], None] = {}
@@ -93,17 +87,11 @@ class Router(ConnectionPool):
         self.placed_together: dict[frozenset[tuple[QueueId, int]], None] = {}
         """Recent sets of queues and placements that held at the same time, oldest first."""
 
-    def _connected(self) -> None:
-        if self._discovery is None:
-            # Clients that start together must not ask together. The clock's last digits are random enough.
-            phase = self.outside.clock.monotonic() % _DISCOVERY_PHASES / _DISCOVERY_PHASES
-            self._discover_in(DISCOVERY_SECONDS * (1 - phase / 2))
-
     def _node_lost(self, node: str) -> None:
         self._leaders.lost(node)
 
     async def close(self, *, goodbye: bool = True) -> None:
-        for pending in (self._lookup_timer, self._discovery, *self._lookups):
+        for pending in (self._lookup_timer, *self._lookups):
             if pending is not None:
                 pending.cancel()
         await super().close(goodbye=goodbye)
@@ -137,6 +125,7 @@ class Router(ConnectionPool):
             if address in self._opening:
                 self._avoid(address, AVOID_SILENT_US)
             self._leaders.forget(group)
+            self._discovery.invalidate()
         left = max(until - self.outside.clock.monotonic(), 0) / SECOND_US
         found = await self.to_any(left)
         self.find_leader_later(group)
@@ -172,13 +161,9 @@ class Router(ConnectionPool):
         """Learn every member's address now. Raises: RaftqError."""
         self._learn(await self.call(ops.METADATA(fresh=True), seconds))
 
-    def _discover_in(self, seconds: float) -> None:
-        self._discovery = call_in_slot(seconds, self._discover)
-
     def _discover(self) -> None:
         if not self.is_closed:
             self._in_background(self._fetch_metadata(None))
-            self._discover_in(DISCOVERY_SECONDS)
 
     async def _control(
         self,
@@ -198,6 +183,7 @@ class Router(ConnectionPool):
 
     def note_failure(self, group: GroupId, error: WireError) -> None:
         """Update the cached leader and metadata after a request to the group failed."""
+        self._discovery.invalidate()
         if isinstance(error, NotLeader):
             if error.leader is not None:
                 self._leaders.redirected(group, error.leader)
@@ -374,6 +360,7 @@ class Router(ConnectionPool):
             self.dead_groups = frozenset(
                 each["group"] for each in reply["groups"] if each.get("dead")
             )
+            self._discovery.learned(reply.get("checksum", 0))
             for queue in reply["queues"]:
                 info = self.latest(queue_info(queue))
                 if info.placement:

@@ -1,13 +1,14 @@
 """Read-only operations that any node serves: routes, cluster status and state digests."""
 
+import zlib
 from itertools import islice
 from typing import Final
 
 from raftq import levels
-from raftq.errors import Busy
+from raftq.errors import Busy, RaftqError
 from raftq.host import Group, Member
 from raftq.host.alarms import full_text
-from raftq.ids import METADATA_GROUP, GroupId
+from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
@@ -49,7 +50,10 @@ class StatusOperations:
         self._router = router
         self._stats = stats
         self._replicas = replicas
-        self._encoded_routes: tuple[ops.Routes, bytes] | None = None
+        self._cluster: tuple[ops.Routes, bytes] | None = None
+        """The last routes without a queue, and their encoding. They rarely change."""
+        self._checksum: int | None = None
+        context.events.tick.listen(self._expire_checksum)
 
     @serves(ops.METADATA)
     async def _metadata(self, call: ServerCall, fields: ops.GetRoutes) -> ops.Routes:
@@ -58,38 +62,58 @@ class StatusOperations:
             call.lead(METADATA_GROUP)
             await call.read()
         elif name is None:
-            call.answer_encoded(self._cluster_routes())
+            call.answer_encoded(self._cluster_routes()[1])
         return self._routes(name)
 
-    def _cluster_routes(self) -> bytes:
-        """The encoded routes without a queue. Every client polls them, and they rarely change."""
-        routes = self._routes(None)
-        if self._encoded_routes is None or self._encoded_routes[0] != routes:
-            self._encoded_routes = routes, cbor.encode(routes, max_bytes=MAX_ANSWER_BYTES)
-        return self._encoded_routes[1]
+    def routes_checksum(self) -> int:
+        """That of the routes, or 0 if there are none. Up to a tick old, because every ping asks."""
+        if self._checksum is None:
+            try:
+                self._checksum = self._cluster_routes()[0]["checksum"]
+            except RaftqError:
+                self._checksum = 0
+        return self._checksum
+
+    def _expire_checksum(self, _now: Micros) -> None:
+        self._checksum = None
+
+    def _cluster_routes(self) -> tuple[ops.Routes, bytes]:
+        """The nodes and the group leaders, also encoded. Raises: Busy."""
+        machine = self._router.metadata()
+        groups = [self._group_map(group.group) for group in machine.groups()]
+        nodes: list[ops.NodeRoute] = [
+            {
+                "name": node.name,
+                "host": node.host,
+                "port": node.port,
+                "incarnation": node.incarnation,
+            }
+            for node in machine.nodes()
+        ]
+        if self._cluster is not None:
+            last = self._cluster[0]
+            if (last["version"], last["groups"], last["nodes"]) == (machine.version, groups, nodes):
+                return self._cluster
+        covered = cbor.encode({"groups": groups, "nodes": nodes}, max_bytes=MAX_ANSWER_BYTES)
+        routes: ops.Routes = {
+            "version": machine.version,
+            "queues": [],
+            "groups": groups,
+            "nodes": nodes,
+            "checksum": zlib.crc32(covered) or 1,
+        }
+        self._cluster = routes, cbor.encode(routes, max_bytes=MAX_ANSWER_BYTES)
+        return self._cluster
 
     def _routes(self, name: str | None) -> ops.Routes:
         """The nodes, the group leaders, and the named queue. Raises: QueueNotFound, Busy."""
-        machine = self._router.metadata()
-        queues: list[ops.QueueDefinition] = []
-        if name is not None:
-            queue = self._context.metadata.queue(name)
-            open_partitions = self._stats.elastic.open_partitions(queue)
-            queues.append({**shown_queue(self._context, queue), "open_partitions": open_partitions})
-        return {
-            "version": machine.version,
-            "queues": queues,
-            "groups": [self._group_map(group.group) for group in machine.groups()],
-            "nodes": [
-                {
-                    "name": node.name,
-                    "host": node.host,
-                    "port": node.port,
-                    "incarnation": node.incarnation,
-                }
-                for node in machine.nodes()
-            ],
-        }
+        routes = self._cluster_routes()[0]
+        if name is None:
+            return routes
+        queue = self._context.metadata.queue(name)
+        open_partitions = self._stats.elastic.open_partitions(queue)
+        shown = shown_queue(self._context, queue)
+        return {**routes, "queues": [{**shown, "open_partitions": open_partitions}]}
 
     def _group_map(self, group: GroupId) -> ops.GroupRoute:
         replica = self._context.host.groups.get(group)

@@ -33,7 +33,7 @@ from raftq.wire import operations as ops
 _log = logger("raftq.server")
 
 DISCOVERY_MICROS: Final = 6 * SECOND
-"""No running node is removed this soon after a join: idle clients learn new addresses every 5 s."""
+"""No running node is removed this soon after a join: idle clients take about 5 s to learn its address."""
 
 TRANSFER_PAUSE_MICROS: Final = SECOND
 TRANSFER_ROUNDS_MAX: Final = 10

@@ -44,11 +44,12 @@ class Routes(TypedDict):
     queues: list[QueueDefinition]
     groups: list[GroupRoute]
     nodes: list[NodeRoute]
+    checksum: NotRequired[int]
 
 
 METADATA = Operation("metadata", GetRoutes, Routes, "authenticated")
 """`queues` is empty unless one is named. The response can be stale; with `fresh` it is a linearizable
-read from the metadata leader."""
+read from the metadata leader. `checksum` covers `groups` and `nodes`, and is never 0."""
 
 
 class NodeLoad(Rates):
