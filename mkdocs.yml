@@ -135,4 +135,5 @@ nav:
       - 0024 One dispatcher: decisions/0024-one-dispatcher.md
       - 0025 One scheduler: decisions/0025-one-scheduler.md
       - 0026 Early responses: decisions/0026-early-responses.md
+      - 0027 Quiet when idle: decisions/0027-quiet-when-idle.md
       - Differences from the Raft paper: decisions/raft-divergence.md

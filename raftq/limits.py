@@ -136,6 +136,10 @@ DISK_RESERVE_BYTES = 64 * MIB
 
 HEARTBEAT_MICROS = 50_000
 """Microseconds between a leader's heartbeats."""
+IDLE_HEARTBEAT_MICROS = 100_000
+"""Microseconds between the heartbeats of an idle group, whose replicas all have the whole log."""
+IDLE_GROUP_MICROS = 1 * SECOND
+"""Microseconds without an entry after which a group is idle."""
 ELECTION_MICROS_MIN = 300_000
 """The shortest election timeout, in microseconds."""
 ELECTION_MICROS_MAX = 600_000

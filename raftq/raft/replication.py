@@ -13,6 +13,8 @@ Rules:
    that a follower lost acknowledged entries. Any other message may have been reordered.
 6. Entries and snapshot chunks are sent again only on evidence that they were lost, never because
    time has passed. On a slow link a second copy would delay the responses further.
+7. An idle group sends fewer heartbeats. Election timeouts count from the last one, so failover takes no
+   longer. An entry, a missed response or a measured delay brings the usual rate back.
 """
 
 from typing import Final
@@ -22,7 +24,7 @@ from raftq.ids import NEVER, NOBODY, Index, Micros, ReplicaId
 from raftq.limits import (
     CATCH_UP_CHUNK_BYTES,
     CATCH_UP_INFLIGHT_BYTES,
-    HEARTBEAT_MICROS,
+    IDLE_GROUP_MICROS,
     MAX_APPEND_BYTES,
 )
 from raftq.raft import deferred, reads, transfer
@@ -40,6 +42,7 @@ from raftq.raft.messages import (
 from raftq.raft.progress import FollowerProgress, ReplicationStage
 from raftq.raft.replica import NO_CHECKPOINT, Replica, Role
 from raftq.raft.snapshots import begin_snapshot, request_chunk
+from raftq.raft.timing import next_heartbeat
 
 _LATE_REPLIES_MAX: Final = 20
 
@@ -63,11 +66,6 @@ def become_leader(leader: Replica) -> None:
     append(leader, NOOP, (), log_time(leader))
     leader.heartbeat_at = next_heartbeat(now, leader.timing.heartbeat)
     broadcast_heartbeat(leader)
-
-
-def next_heartbeat(now: Micros, interval: int = HEARTBEAT_MICROS) -> Micros:
-    """Aligned, so that the heartbeats of many groups share a frame."""
-    return Micros((now // interval + 1) * interval)
 
 
 # --- Out ------------------------------------------------------------------------------------------
@@ -375,8 +373,9 @@ def on_amnesiac(leader: Replica, message: Amnesiac) -> None:
 
 
 def heartbeat_due(leader: Replica) -> None:
-    now = leader.now
-    leader.heartbeat_at = next_heartbeat(now, leader.timing.heartbeat)
+    now, timing = leader.now, leader.timing
+    interval = timing.idle_heartbeat if _is_idle(leader) else timing.heartbeat
+    leader.heartbeat_at = next_heartbeat(now, interval)
     if not has_active_quorum(leader, leader.electorate):
         leader.become_follower(leader.term, NOBODY)
         return
@@ -392,6 +391,21 @@ def heartbeat_due(leader: Replica) -> None:
     deferred.choose(leader)
     leader.recent_ends.append(leader.log.last_index)
     broadcast_heartbeat(leader)
+
+
+def _is_idle(leader: Replica) -> bool:
+    """Whether the next heartbeat has nothing to announce, repair or wait for."""
+    last = leader.log.last_index
+    return (
+        leader.now - leader.appended_at >= IDLE_GROUP_MICROS
+        and leader.commit_index == last
+        and leader.transfer_to == NOBODY
+        and not leader.delays.exchange
+        and all(
+            progress.match == last and progress.round_acked == progress.sent_round
+            for progress in leader.progress.values()
+        )
+    )
 
 
 def has_active_quorum(leader: Replica, membership: Membership) -> bool:

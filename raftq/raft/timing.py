@@ -3,8 +3,13 @@
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from raftq.ids import ReplicaId
-from raftq.limits import ELECTION_MICROS_MAX, ELECTION_MICROS_MIN, HEARTBEAT_MICROS
+from raftq.ids import Micros, ReplicaId
+from raftq.limits import (
+    ELECTION_MICROS_MAX,
+    ELECTION_MICROS_MIN,
+    HEARTBEAT_MICROS,
+    IDLE_HEARTBEAT_MICROS,
+)
 
 
 class Timing(NamedTuple):
@@ -17,12 +22,27 @@ class Timing(NamedTuple):
     def election_max(self) -> int:
         return self.scaled(ELECTION_MICROS_MAX)
 
+    @property
+    def idle_heartbeat(self) -> int:
+        """An idle group skips every other heartbeat, if three still fit into an election timeout.
+
+        Rare heartbeats are not skipped: they cost little, and a released peer would take the gap for a pause.
+        """
+        doubled = 2 * self.heartbeat
+        fits = doubled <= min(IDLE_HEARTBEAT_MICROS, self.election_min // 3)
+        return doubled if fits else self.heartbeat
+
     def scaled(self, micros: int) -> int:
         """A duration that suits the default election timeout, adjusted to this one."""
         return micros * self.election_min // ELECTION_MICROS_MIN
 
 
 DEFAULT_TIMING: Final = Timing()
+
+
+def next_heartbeat(now: Micros, interval: int = HEARTBEAT_MICROS) -> Micros:
+    """Aligned, so that the heartbeats of many groups share a frame."""
+    return Micros((now // interval + 1) * interval)
 
 
 class Delays(NamedTuple):

@@ -42,6 +42,23 @@ def test_the_latest_sample_is_expected_until_a_fast_one_follows():
     assert samples.expected(now + 1_000) == 0
 
 
+@pytest.mark.parametrize(("pause", "is_slow"), [(0.09, False), (0.25, True)])
+def test_the_skipped_heartbeats_of_an_idle_group_count_as_no_pause(pause, is_slow):
+    with World() as world:
+        world.start()
+        leader = world.led()
+        world.run(2)
+        term = world.group(leader).raft.term
+        for _ in range(12):
+            world.machines[leader].pause()
+            world.run(pause)
+            world.machines[leader].resume()
+            world.run(0.517)
+        for name in {*NAMES} - {leader}:
+            assert (leader in world.nodes[name].host.delays.current.silences) == is_slow
+        assert world.group(leader).raft.term == term
+
+
 def write_for(world, seconds):
     """Commit one command after the other, and return how many."""
     count, until = 0, world.loop.time() + seconds

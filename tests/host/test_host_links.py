@@ -195,11 +195,11 @@ def test_heartbeats_of_many_groups_leave_as_one_frame(monkeypatch):
     with World(groups=30) as world:
         world.start()
         world.led()
-        world.run(1)
+        world.run(2)
         frames.clear()
         world.run(1)
-    # Thirty leaders with two followers each and twenty rounds a second.
-    assert sum(frames) == pytest.approx(1_200, rel=0.1)
+    # Thirty leaders with two followers each and, when idle, ten rounds a second.
+    assert sum(frames) == pytest.approx(600, rel=0.1)
     assert len(frames) <= 150, f"{len(frames)} frames for {sum(frames)} rows"
 
 

@@ -33,7 +33,7 @@ from raftq.raft import ChangeRefused, Membership, Role
 from raftq.raft.entry import MEMBERSHIP
 from raftq.raft.messages import VoteRequest
 from raftq.raft.replica import LONG_AGO
-from raftq.raft.replication import next_heartbeat
+from raftq.raft.timing import next_heartbeat
 from raftq.sim.faults.mutations import planted
 
 UNSEEN = frozenset(

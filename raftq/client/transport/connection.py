@@ -56,6 +56,9 @@ SLOT_SECONDS: Final = 0.025
 but a longer slot collects so many that messages wait behind them.
 """
 
+SPARE_SLOT_SECONDS: Final = 0.2
+"""Spares are pinged so rarely that a slot of this length collects about as few pings."""
+
 WAITING_TICK_SECONDS: Final = 0.12
 """The tick while a prompt response is due. A paused or partitioned node does not close the
 connection; the watchdog's fewest silent ticks take about as long as the other nodes need to elect a
@@ -66,10 +69,12 @@ _JOIN_BELOW_BYTES: Final = 16 * 1024
 """Short frames are joined: one copy is cheaper than three vectors."""
 
 
-def call_in_slot(seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+def call_in_slot(
+    seconds: float, callback: Callable[[], None], *, slot: float = SLOT_SECONDS
+) -> asyncio.TimerHandle:
     """Call back after about `seconds`, together with the other idle timers of this machine."""
     loop = asyncio.get_running_loop()
-    return loop.call_at(round((loop.time() + seconds) / SLOT_SECONDS) * SLOT_SECONDS, callback)
+    return loop.call_at(round((loop.time() + seconds) / slot) * slot, callback)
 
 
 def _resolve(future: asyncio.Future[Frame], reply: Frame | WireError) -> None:
@@ -459,7 +464,8 @@ class Connection(asyncio.BufferedProtocol):
         else:
             is_spare = self._is_spare and not (self.watchdog.silent_ticks or self.close_when_idle)
             self._tick_seconds = SPARE_TICK_SECONDS if is_spare else TICK_SECONDS
-            self._timer = call_in_slot(self._tick_seconds, self._tick)
+            slot = SPARE_SLOT_SECONDS if is_spare else SLOT_SECONDS
+            self._timer = call_in_slot(self._tick_seconds, self._tick, slot=slot)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:

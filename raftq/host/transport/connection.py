@@ -138,6 +138,7 @@ class PeerConnection(BufferedProtocol):
         node = self._link.node
         kind, body = frame.kind, frame.body
         if kind == FrameKind.RAFT:
+            self._liveness.is_replicating = True
             if len(body) < COPY_BELOW_BYTES:
                 body = memoryview(bytes(body))
             group, message = raft_messages.decode_raft(body)

@@ -20,7 +20,14 @@ from raftq.env import Buffer
 from raftq.errors import RaftqError
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.transport.link import Link
-from raftq.limits import DELAY_MEASURED_MICROS_MAX, HEARTBEAT_MICROS, KIB, SECOND, SLOW_MICROS
+from raftq.limits import (
+    DELAY_MEASURED_MICROS_MAX,
+    HEARTBEAT_MICROS,
+    IDLE_GROUP_MICROS,
+    KIB,
+    SECOND,
+    SLOW_MICROS,
+)
 from raftq.wire.frames import FrameKind
 
 TICK_MICROS: Final = 150_000
@@ -49,10 +56,13 @@ class Liveness:
         self._delays = monitor.link(link.node)
         self.beat: int | None = None
         """The kind of the last beat in the current read. The connection sets it."""
+        self.is_replicating = False
+        """Whether a Raft message other than a beat came since the last tick. The connection sets it."""
         self._has_heartbeats = False
         """Whether the last beat was no PING, so that the next is due within a heartbeat interval."""
         self._began: int = monitor.clock.monotonic()
         self._read_at = self._beat_at = self._began
+        self._replicated_at = self._began
         self._excused_until: int = self._began
         self._probe_due: int = self._began
         self._bytes_since_beat = 0
@@ -69,7 +79,7 @@ class Liveness:
         now, beat = self._monitor.clock.monotonic(), self.beat
         if now - self._read_at >= SLOW_MICROS and self._read_at != self._began:
             is_regular = self._has_heartbeats and beat != FrameKind.PING
-            due = self._monitor.timing.heartbeat if is_regular else 2 * TICK_MICROS
+            due = self._heartbeat_interval() if is_regular else 2 * TICK_MICROS
             self._record_pause(now - self._read_at - due)
         self._read_at, self._has_received = now, True
         if beat is not None:
@@ -86,6 +96,14 @@ class Liveness:
             micros, self._excused_until = now - self._excused_until, now
             self._delayed(self._link.node, micros)
 
+    def _heartbeat_interval(self) -> int:
+        """That of the peer's groups. Only idle groups on a fast link use the longer one."""
+        timing = self._monitor.timing
+        quiet = 0 if self.is_replicating else self._read_at - self._replicated_at
+        is_idle = quiet >= IDLE_GROUP_MICROS - TICK_MICROS
+        is_slow = self._link.node in self._monitor.current.round_trips
+        return timing.idle_heartbeat if is_idle and not is_slow else timing.heartbeat
+
     def _record_pause(self, micros: int) -> None:
         if SLOW_MICROS <= micros <= DELAY_MEASURED_MICROS_MAX:  # A longer one was an outage.
             self._monitor.record(self._delays.pauses, micros)
@@ -95,6 +113,8 @@ class Liveness:
         self._silent_ticks = 0 if self._has_received else self._silent_ticks + 1
         self._has_received = False
         now, delays = self._monitor.clock.monotonic(), self._delays
+        if self.is_replicating:
+            self.is_replicating, self._replicated_at = False, now
         if self._probed_at is None and now >= self._probe_due:
             self._probed_at = now
             self._link.request(FrameKind.PING, 1, b"", self._answered)
