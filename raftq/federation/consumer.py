@@ -226,11 +226,15 @@ class FederatedConsumer(Generic[AnyFederated]):
             gone: list[MemberClient] = []
             takes = [partial(self._take, *part, gone) for part in rotated(self._active, self._turn)]
             self._readers += 1
+            is_polled = True
             try:
                 self._share()
                 await race([*takes, self._changed.wait])
+                is_polled = False
             finally:
                 self._readers -= 1
+                for consumer in self._parts.values():  # A lost race is no caller that gave up.
+                    consumer.feed.is_polled = is_polled
                 self._share()
             for member in gone:
                 self._drop_part(member)

@@ -5,12 +5,13 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.backoff import Backoff
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
-from raftq.client.consuming.scheduler import Scheduler, must_run_alone
+from raftq.client.consuming.scheduler import Scheduler
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.federation.polled import PolledParts
@@ -27,6 +28,9 @@ PolledConsumer = Consumer[Any] | PolledParts
 
 Outcome = str | None
 """Why a handler failed, or None if it succeeded."""
+
+NOT_STARTED: Final = ""
+"""The outcome of a suspect whose handler was not called. It goes back without a failure."""
 
 
 @dataclass(slots=True)
@@ -56,8 +60,10 @@ class Job(NamedTuple):
     message: BaseMessage
     time_limit: float | None
     is_unsettled: Callable[[BaseMessage], bool]
-    is_alone: bool = False
-    """It is a suspect that must have a process to itself."""
+    confirm: Callable[[], Awaitable[bool]] | None = None
+    """Commits a suspect's START, and returns whether it may run. From then on a crash counts against
+    it, so a runner that is isolated calls this only once it has a process for it.
+    """
 
     @property
     def overdue_reason(self) -> str:
@@ -124,8 +130,6 @@ class JobDispatcher:
         for consumer in consumers:
             consumer.join(self._scheduler, self._schedule)
         self._is_due = False
-        self._starting: dict[BaseMessage, None] = {}
-        """Suspects whose START is being committed. The runner does not know of them yet."""
         self._running: set[asyncio.Task[None]] = set()
         self._is_stopping = False
         self._finished = asyncio.Event()
@@ -191,10 +195,7 @@ class JobDispatcher:
                 consumer.info = await consumer.current_info() or consumer.info
 
     def _free(self) -> int:
-        """How many slots a suspect that runs alone takes is known only once the runner has it."""
-        if self._starting and any(map(must_run_alone, self._starting)):
-            return 0
-        return min(self._policy.slots - len(self._running), self._runner.free - len(self._starting))
+        return min(self._policy.slots - len(self._running), self._runner.free)
 
     def _schedule_soon(self) -> None:
         """Handlers that end together share one round, and one receive."""
@@ -218,10 +219,9 @@ class JobDispatcher:
 
     def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
         seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND_US
-        job = Job(message, seconds or None, consumer.is_unsettled, must_run_alone(message))
-        if message.source.suspicion:
-            self._starting[message] = None
-        outcome = None if message.source.suspicion else self._runner.start(job)
+        confirm = partial(self._confirm, consumer, message) if message.source.suspicion else None
+        job = Job(message, seconds or None, consumer.is_unsettled, confirm)
+        outcome = None if confirm and not self._runner.is_isolated else self._runner.start(job)
         self._running.add(self._loop.create_task(self._handle(consumer, job, outcome)))
 
     async def _handle(
@@ -229,10 +229,12 @@ class JobDispatcher:
     ) -> None:
         message = job.message
         try:
-            if outcome := outcome or await self._start_suspect(consumer, job):
-                await self._settle(consumer, message, await self._counted(consumer, job, outcome))
-                if message.source.suspicion and not self._runner.is_isolated:
-                    await consumer.finish_suspect(message)
+            if outcome is None and await self._confirm(consumer, message):
+                outcome = self._runner.start(job)
+            reason = await self._counted(consumer, job, outcome) if outcome else NOT_STARTED
+            await self._settle(consumer, message, reason)
+            if job.confirm and outcome and not self._runner.is_isolated:
+                await consumer.finish_suspect(message)
         except Exception as error:
             self._fail(error)
         finally:
@@ -242,19 +244,8 @@ class JobDispatcher:
             if self._is_stopping and not self._running:
                 self._finished.set()
 
-    async def _start_suspect(
-        self, consumer: PolledConsumer, job: Job
-    ) -> asyncio.Future[Outcome] | None:
-        try:
-            if not await consumer.start_suspect(job.message):
-                return None
-            if not self._is_stopping:
-                return self._runner.start(job)
-            await consumer.settle_nack([job.message], delay=0, reason="", count=False, reject=False)
-            return None
-        finally:
-            del self._starting[job.message]
-            self._schedule_soon()
+    async def _confirm(self, consumer: PolledConsumer, suspect: BaseMessage) -> bool:
+        return await consumer.start_suspect(suspect) and not self._is_stopping
 
     async def _counted(
         self, consumer: PolledConsumer, job: Job, outcome: asyncio.Future[Outcome]
@@ -272,7 +263,7 @@ class JobDispatcher:
             raise
         if reason is None:
             self._stats.succeeded += 1
-        else:
+        elif reason != NOT_STARTED:
             self._stats.failed += 1
         return reason
 
@@ -292,6 +283,9 @@ class JobDispatcher:
         self, consumer: PolledConsumer, message: BaseMessage, reason: Outcome
     ) -> None:
         if not consumer.is_unsettled(message):
+            return
+        if reason == NOT_STARTED:
+            await consumer.settle_nack([message], delay=0, reason="", count=False, reject=False)
             return
         # A handler process has the application's tracer, so it reports this span itself.
         with nullcontext() if self._runner.is_isolated else settle_span(message, reason):

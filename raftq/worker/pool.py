@@ -13,16 +13,17 @@ The worker keeps each message until its handler has ended, so a dead process los
 import asyncio
 import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol
 
 from raftq.backoff import Backoff
+from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
-from raftq.worker.dispatch import Job, Outcome
+from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.logs import escape, log
 from raftq.worker.process import HandlerProcess, describe_exit
@@ -164,7 +165,7 @@ class ProcessPool:
         return self._setup.concurrency - len(child.calls)
 
     def start(self, job: Job) -> asyncio.Future[Outcome]:
-        is_alone = job.is_alone or _identity(job.message) in self._culprits
+        is_alone = must_run_alone(job.message) or _identity(job.message) in self._culprits
         call = _Call(job, self._loop.create_future(), is_alone)
         self._waiting.append(call)
         self._assign()
@@ -184,7 +185,9 @@ class ProcessPool:
         ]
         waiting, self._waiting = self._waiting, []
         for call in waiting:
-            if self._is_stopping:
+            if self._is_stopping and call.job.confirm and not call.outcome.done():
+                call.outcome.set_result(NOT_STARTED)
+            elif self._is_stopping:
                 call.outcome.cancel()
             if call.outcome.done():
                 continue
@@ -203,6 +206,25 @@ class ProcessPool:
         number = next(self._numbers)
         child.calls[number] = call
         child.is_exclusive = call.is_alone
+        if call.job.confirm:
+            self._spawn(self._confirm(child, number, call.job.confirm))
+        else:
+            self._send(child, number)
+
+    async def _confirm(
+        self, child: _Child, number: int, confirm: Callable[[], Awaitable[bool]]
+    ) -> None:
+        call, is_confirmed = child.calls[number], await confirm()
+        if child not in self._children:  # It has died, and `_recover` has taken the call.
+            return
+        if is_confirmed:
+            call.job = call.job._replace(confirm=None)
+            self._send(child, number)
+        else:
+            self._receive(child, channel.Done(number, NOT_STARTED))
+
+    def _send(self, child: _Child, number: int) -> None:
+        call = child.calls[number]
         call.started_ns = time.time_ns()
         child.process.send(channel.RunHandler(number, channel.MessageCopy.of(call.job.message)))
         if call.job.time_limit is not None:

@@ -1,6 +1,7 @@
 """How much a consumer fetches ahead."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from fake_server import run
@@ -65,3 +66,20 @@ def test_prefetch_is_bounded_by_bytes_but_never_starves_the_application():
                 client.consumer("jobs", prefetch_bytes=0)
 
     run(scenario, groups=2)
+
+
+@pytest.mark.parametrize("auto_ack", [False, True])
+def test_a_caller_that_never_waits_gets_messages_while_it_holds_others(auto_ack):
+    async def scenario(cluster):
+        cluster.create_queue("jobs")
+        got = []
+        async with cluster.client() as client, client.consumer("jobs", auto_ack=auto_ack) as jobs:
+            await client.send_many("jobs", [b"x"] * 20)
+            for _ in range(12):
+                await asyncio.sleep(1)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0):
+                        got.append(await anext(jobs))
+        assert [each.delivery_count for each in got[:3]] == [1] * 3
+
+    run(scenario)

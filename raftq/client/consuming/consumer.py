@@ -112,10 +112,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             _checked_prefetch_bytes(prefetch_bytes),
         )
         """Internal."""
-        self.feed.keeps_one = not auto_ack
         self._scheduler = Scheduler(self._clock.monotonic)
         self._scheduler.feeds.append(self.feed)
-        self._is_iterated = True
         self._slots: int | None = None
         """As of the last `review`; None stands for the number of readers."""
         self.changed: Callable[[], None] = _nothing
@@ -186,9 +184,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         opening = partial(self._open_receiver, self._proxy)
         self._receiver, self.info = receiver, info = await self._reconnect.run(opening)
         self._visibility_us = self._visibility_us or info.visibility_us
-        self._handling_us = (self._handling_us or info.max_handling_us) * self._is_iterated
-        if self._is_iterated:
+        if self.feed.is_worker:
+            self._handling_us = 0
+        else:
+            self._handling_us = self._handling_us or info.max_handling_us
             self._scheduler.isolation_us = self._visibility_us
+            self.feed.keeps_one = not self._auto_ack
         self.feed.configure(info)
         receiver.turns.count_held = self._unacked.by_group
         self._keep_alive.begin(self._visibility_us)
@@ -340,6 +341,10 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             raise InvalidArgument("the consumer is not open; use `async with` or `with`")
         self._check_loop()
         self._readers += 1
+        self.feed.is_polled = False
+        if self.feed.is_stalled:
+            self.feed.is_stalled = False
+            self.changed()
         try:
             self._collect()
             if self._first_reader.locked():
@@ -360,6 +365,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                     self._wake_fetcher()
                     self._wake_reader.clear()
                     await self._wake_reader.wait()
+        except asyncio.CancelledError:
+            self.feed.is_polled = True
+            raise
         finally:
             self._readers -= 1
             self._share()
@@ -390,8 +398,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     def join(self, scheduler: Scheduler, changed: Callable[[], None]) -> None:
         """Internal, before `open`: a worker takes the messages from its scheduler, and times them."""
-        self._scheduler, self.changed, self._is_iterated = scheduler, changed, False
-        self.feed.is_worker, self.feed.keeps_one = True, False
+        self._scheduler, self.changed, self.feed.is_worker = scheduler, changed, True
         scheduler.feeds.append(self.feed)
 
     def review(self, slots: int | None = None) -> None:
@@ -399,7 +406,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
         For a consumer that is iterated, `slots` replaces the number of waiting callers from now on.
         """
-        if self._is_iterated:
+        if not self.feed.is_worker:
             self._scheduler.offer(self.feed, self._readers if slots is None else slots)
         elif self.error is not None:
             raise self.error
@@ -409,7 +416,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._acks.send_now()
         elif self._slots and not self._unacked.count and self._flow is not None:
             self._flow.has_received = True  # Another queue's message has taken the slot.
-        self._slots = slots if self._is_iterated else self.feed.slots
+        self._slots = self.feed.slots if self.feed.is_worker else slots
         self._apply()
 
     async def start_suspect(self, suspect: BaseMessage) -> bool:
@@ -428,7 +435,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     # --- Carrying out the scheduler's decisions --------------------------------------------------
 
     def _share(self) -> None:
-        if self._is_iterated:
+        if not self.feed.is_worker:
             self._scheduler.offer(self.feed, self._readers if self._slots is None else self._slots)
 
     def _apply(self) -> None:
@@ -523,6 +530,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     def settled(self, messages: Sequence[BaseMessage]) -> None:
         if self._begun:
             self._record_begun()
+        if self.feed.is_shared and self._unacked.count >= self.feed.prefetch:
+            self._loop.call_soon(self.changed)  # It can compete for a slot again.
         self._unacked.end(messages)
         self._wake_fetcher()
         if self._readers and (self._buffer.pending or self._scheduler.is_isolating):

@@ -48,7 +48,9 @@ class Feed(Generic[AnyMessage]):
         self.is_by_key = False
         self.is_worker = False
         self.keeps_one = False
-        """While the application holds no message, one is kept for a caller that will not wait."""
+        """Its application is known to be idle when it holds no message."""
+        self.is_polled = False
+        """The last caller gave up waiting, and the next one may too."""
         self.slots = 0
         """How many slots it fetches for. Negative if messages that it passed on still wait for one."""
         self.slots_peak = 1
@@ -65,11 +67,14 @@ class Feed(Generic[AnyMessage]):
         self.is_stalled = False
         """Its handlers hang, so it holds nothing for them."""
         self.is_available = True
+        self.is_held = False
+        """A suspect that runs alone keeps its callers waiting."""
         self.served_at = 0
         self.ahead = 0
         """How many messages it fetches beyond its slots, as last computed."""
         self._waited: dict[AnyMessage, int] = {}
         self._supply_ticks = 0
+        self.ticks = 0
 
     # --- Events ------------------------------------------------------------------------------
 
@@ -117,7 +122,8 @@ class Feed(Generic[AnyMessage]):
         Once one has waited too long, only those stay that the recent rate will reach shortly.
         """
         patience = self._patience()
-        if self.is_shared and self.has_supply and self.slots > 0:
+        self.ticks += 1
+        if self.keeps_slot() and self.wanted():
             self._supply_ticks += 1
             if self._supply_ticks >= patience:  # Its group does not respond.
                 self.report(False)
@@ -128,8 +134,9 @@ class Feed(Generic[AnyMessage]):
         return self.buffer.remove(leaving.__contains__) if leaving else []
 
     def _least(self) -> int:
-        is_unused = self.unacked.count <= len(self.buffer)
-        return int(self.keeps_one and is_unused and not (self.is_shared or self.is_limited))
+        """One message is kept for a caller that will not wait, unless that could waste a limit."""
+        is_unused = self.keeps_one and not self.is_shared and self.unacked.count <= len(self.buffer)
+        return int((self.is_polled or is_unused) and not self.is_limited)
 
     def _patience(self) -> int:
         return _PATIENCE_HORIZONS * self.rate.horizon_us // TICK_US
@@ -213,8 +220,16 @@ class Feed(Generic[AnyMessage]):
 
     def is_awaited(self) -> bool:
         """Whether it would fill a slot with one receive, and cannot fill it otherwise."""
-        if not self.has_supply or self.is_stalled or self.unacked.count >= self.prefetch:
+        if not self.has_supply or self.is_stalled or self.is_held:
             return False
-        buffered = len(self.buffer)
-        has_room = not self._is_full() and buffered < self._blocked_max()
-        return not buffered or (self.is_blocked and has_room)
+        is_empty = not (self.buffer or self.buffer.acknowledged())
+        return self.unacked.count < self.prefetch if is_empty else self.can_look_past()
+
+    def can_look_past(self) -> bool:
+        """Whether its messages all wait for their keys, and it has room for others."""
+        has_room = self.unacked.count < self.prefetch and len(self.buffer) < self._blocked_max()
+        return self.is_blocked and has_room and not self._is_full()
+
+    def keeps_slot(self) -> bool:
+        """Whether it keeps a slot from other feeds."""
+        return self.is_shared and self.slots > 0 and self.is_awaited()

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.client.consuming.feed import Feed
+from raftq.client.consuming.feed import TICK_US, Feed
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.wire.requests import ISOLATE
@@ -33,12 +33,9 @@ _QUICK_US: Final = 10_000
 _OFFERS_MAX: Final = 2
 """How often messages that wait for their key are offered to other workers."""
 
-_OVERDUE_DELAY_US: Final = SECOND_US // 2
-_OVERDUE_DELAY_MAX_US: Final = 10 * SECOND_US
-"""Messages whose key a hanging handler has go back with a delay that doubles up to this.
-
-Without it they would return at once, and keep the messages behind them from this worker.
-"""
+_OVERDUE_TICKS: Final = 5
+_OVERDUE_DOUBLINGS_MAX: Final = 4
+"""Messages whose key an overdue handler has go back this often, doubled with each delivery."""
 
 
 class Start(NamedTuple):
@@ -96,6 +93,8 @@ def share_readers(feeds: Sequence[Feed[Any]], free: int) -> dict[Feed[Any], int]
         return share_slots(feeds, free, id)
     spare = free - sum([len(feed.buffer) for feed in feeds])
     slots = share_slots(feeds, spare, attrgetter("served_at"))
+    if spare <= 0 < free and any(feed.ahead for feed in feeds):  # Those slots are free again soon.
+        slots |= dict.fromkeys(filter(Feed.is_awaited, feeds), 1)
     return {feed: min(max(slots[feed], 0) + len(feed.buffer), free) for feed in feeds}
 
 
@@ -130,11 +129,10 @@ class Scheduler:
         """The message for one of the free slots, if any can start now."""
         free -= sum([feed.reserved for feed in self.feeds])
         start = self._choose(free) if free > 0 else None
-        if self._isolates:
-            if self._suspect and self._suspect.feed.unacked.holds(self._suspect.message):
-                start = self._suspect if self._may_start(self._suspect.feed) else None
-            else:
-                self._suspect = start if start and must_run_alone(start.message) else None
+        if suspect := self._waiting_suspect():
+            start = suspect if self._may_start(suspect.feed) else None
+        elif self._isolates and start and must_run_alone(start.message):
+            self._suspect = start
         return None if free <= 0 or self._is_held() else start
 
     def _choose(self, free: int) -> Start | None:
@@ -216,12 +214,18 @@ class Scheduler:
     def is_isolating(self) -> bool:
         return self._is_alone or self._suspect is not None
 
+    def _waiting_suspect(self) -> Start | None:
+        if (it := self._suspect) and not (
+            it.feed.is_available and it.feed.unacked.holds(it.message)
+        ):
+            self._suspect = None
+        return self._suspect
+
     def _is_held(self) -> bool:
         """Whether rule 5 lets nothing start now."""
-        if self._suspect and not self._suspect.feed.unacked.holds(self._suspect.message):
-            self._suspect = None
-        if not self.is_isolating and self._isolating_since is None:
+        if not (self._is_alone or self._isolating_since is not None or self._suspect):
             return False
+        self._waiting_suspect()
         if not self._running and all(each.unacked.count <= len(each.buffer) for each in self.feeds):
             self._is_alone, self._isolating_since = False, None
             return False
@@ -248,7 +252,9 @@ class Scheduler:
 
     def offer(self, feed: Feed[Any], readers: int) -> None:
         """`share` for a feed that is iterated."""
-        readers = 0 if readers > 0 and self._is_held() else readers
+        feed.is_held = self._is_held()
+        if feed.is_held:
+            readers = feed.reserved = 0
         feed.fetch_for(readers, readers)
 
     def tick(self, feed: Feed[Any]) -> Iterator[tuple[list[Any], int]]:
@@ -262,15 +268,21 @@ class Scheduler:
         yield feed.tick([] if is_exempt else list(self._movable(feed))), 0
 
     def needs_tick(self, feed: Feed[Any]) -> bool:
-        is_awaited = feed.is_shared and feed.has_supply and feed.slots > 0
-        return bool(feed.buffer) or is_awaited or self.is_isolating
+        return bool(feed.buffer) or feed.keeps_slot() or self.is_isolating
 
     def _behind_overdue(self, feed: Feed[Any]) -> Iterator[tuple[list[Any], int]]:
+        """The handler may never end, so other workers must get a chance.
+
+        If none takes the messages, they return in order. Only if they leave no room for other keys
+        do they get a delay, which lets later messages come first.
+        """
         hanging = Counter(it.key for it in self._overdue.values() if it.feed.queue == feed.queue)
         full = {key for key, count in hanging.items() if count >= _key_slots(feed)} - {None}
-        if full and (messages := feed.buffer.remove(lambda each: _key(feed, each) in full)):
-            doublings = min(max(each.delivery_count for each in messages) - 1, 8)
-            yield messages, min(_OVERDUE_DELAY_US << doublings, _OVERDUE_DELAY_MAX_US)
+        if behind := [each for each in feed.buffer.copy() if _key(feed, each) in full]:
+            ticks = _OVERDUE_TICKS << min(behind[0].delivery_count - 1, _OVERDUE_DOUBLINGS_MAX)
+            is_jammed = feed.is_blocked and not feed.can_look_past()
+            if is_jammed or not feed.ticks % ticks:
+                yield feed.buffer.remove(set(behind).__contains__), is_jammed * ticks * TICK_US
 
     def _movable(self, feed: Feed[Any]) -> Iterator[BaseMessage]:
         """The buffered messages, except for those that wait for their key.

@@ -1,0 +1,70 @@
+"""The process pool, with processes that only record what they are sent."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raftq.worker import channel
+from raftq.worker.dispatch import NOT_STARTED, Job
+from raftq.worker.pool import ProcessPool
+
+
+class Process:
+    pid = 1
+
+    def __init__(self):
+        self.jobs, self.ended = [], asyncio.Event()
+
+    async def run(self, _setup, receive):
+        self.receive = receive
+        receive(channel.HandlerLoaded())
+        await self.ended.wait()
+        return 0
+
+    def send(self, item):
+        if isinstance(item, channel.RunHandler):
+            self.jobs.append(item.job)
+        elif isinstance(item, channel.Exit):
+            self.kill()
+
+    def note_subprocesses(self):
+        return False
+
+    def kill(self):
+        self.ended.set()
+
+
+def job(confirm=None):
+    source = SimpleNamespace(suspicion=2 * bool(confirm), target=SimpleNamespace(queue_id=1))
+    return Job(SimpleNamespace(source=source, partition=0, offset=0), None, bool, confirm)
+
+
+@pytest.mark.parametrize("ending", ["runs", "refused", "stop"])
+def test_a_suspects_start_is_committed_only_once_it_has_a_process(ending, monkeypatch):
+    monkeypatch.setattr(channel.MessageCopy, "of", lambda message: message)
+    confirmed = []
+
+    async def confirm():
+        confirmed.append(True)
+        return ending == "runs"
+
+    async def scenario():
+        process = Process()
+        pool = ProcessPool(channel.Setup(b"", 2, {}, False, False), 1, 0, lambda: process)
+        await pool.open(lambda: None, pytest.fail)
+        pool.start(job())
+        outcome = pool.start(job(confirm))
+        await asyncio.sleep(0.01)
+        assert (confirmed, pool.free) == ([], 0)
+        if ending == "stop":
+            pool.stop()
+        process.receive(channel.Done(process.jobs.pop(), None))
+        await asyncio.sleep(0.01)
+        assert (len(confirmed), len(process.jobs)) == (ending != "stop", ending == "runs")
+        if process.jobs:
+            process.receive(channel.Done(process.jobs.pop(), None))
+        assert outcome.result() == (None if ending == "runs" else NOT_STARTED)
+        await pool.close(0)
+
+    asyncio.run(scenario())
