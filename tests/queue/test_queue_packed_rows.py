@@ -64,7 +64,7 @@ def test_a_change_packs_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatch
     rows.add((pack(">Q", 2 * key), b"") for key in range(20_000))
     original = packed_rows._pack
     monkeypatch.setattr(
-        packed_rows, "_pack", lambda some: packed.append(len(some)) or original(some)
+        packed_rows, "_pack", lambda some, texts: packed.append(len(some)) or original(some, texts)
     )
     for key in generator.sample(range(20_000), 3_000):
         before = len(packed)
@@ -72,3 +72,12 @@ def test_a_change_packs_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatch
         assert rows.digest
         assert sum(packed[before:]) <= 3 * packed_rows.CHUNK_ROWS
     assert 0 < sum(packed) <= 10 * 3_000
+
+
+def test_a_key_that_straddles_two_removed_keys_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packed_rows, "CHUNK_ROWS", 600)
+    rows = PackedRows(2)
+    rows.add((pack(">H", key), b"") for key in range(1_800))
+    # All three are in the second chunk, whose removed keys are then the bytes 3 4 3 5.
+    rows.discard([(b"\3\4", b""), (b"\3\5", b"")])
+    assert rows.find([b"\3\4", b"\3\5", b"\4\3"]) == [(b"\4\3", b"")]

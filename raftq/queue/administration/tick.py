@@ -239,19 +239,30 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
 
 def make_ready(state: State, partition: Partition, ranges: list[tuple[int, int]]) -> list[Effect]:
     """Wake ranges that were taken from the partition's schedule."""
+    scheduled = partition.scheduled.waiting.count() + _messages(ranges)
     for subscription in partition.subscriptions.values():
-        first, finished = subscription.start, subscription.finished
-        ready: list[tuple[int, int]] = []
-        for start, stop in ranges:
-            # What was cancelled or purged meanwhile is finished.
-            if start < first or finished.overlaps(start, stop):
-                ready += finished.missing(max(start, first), stop)
-            else:
-                ready.append((start, stop))
-        subscription.delayed_messages -= sum([stop - start for start, stop in ready])
+        awaits_all = subscription.scheduled_messages == scheduled
+        ready = ranges if awaits_all else _unfinished(subscription, ranges)
+        subscription.delayed_messages -= _messages(ready)
         subscription.ready_queue.wake(ready)
     state.watch_schedules(partition)
     return list(partition.available)
+
+
+def _unfinished(subscription: Subscription, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    """The ranges without what precedes the subscription, or was cancelled or purged meanwhile."""
+    first, finished = subscription.start, subscription.finished
+    found: list[tuple[int, int]] = []
+    for start, stop in ranges:
+        if start < first or finished.overlaps(start, stop):
+            found += finished.missing(max(start, first), stop)
+        else:
+            found.append((start, stop))
+    return found
+
+
+def _messages(ranges: list[tuple[int, int]]) -> int:
+    return sum([stop - start for start, stop in ranges])
 
 
 def _end_lifetimes(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:

@@ -1,7 +1,6 @@
 """Ready spans outside a queue's range of new messages: retried ones, and those whose delay has ended."""
 
 from collections.abc import Iterable, Iterator
-from itertools import starmap
 from typing import Any
 
 from raftq.queue.structures.chunks import Chunks, Steps, batches
@@ -9,9 +8,10 @@ from raftq.queue.structures.packed_rows import Row
 from raftq.queue.structures.span_rows import (
     SpanRows,
     bounds,
-    fresh_row,
+    fresh_rows,
     narrowed,
     read_row,
+    read_span,
     span_row,
 )
 from raftq.queue.structures.spans import Span, SpanFields, read_spans
@@ -61,7 +61,7 @@ class WaitingSpans:
 
     def add_fresh(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Add ranges that were never delivered."""
-        self._rows.add(starmap(fresh_row, ranges))
+        self._rows.add(fresh_rows(ranges))
 
     def add(self, spans: Iterable[Span]) -> None:
         self._rows.add(map(span_row, spans))
@@ -73,13 +73,13 @@ class WaitingSpans:
         rows, rest = [], []
         for row in self._rows:
             rows.append(row)
-            span = read_row(row)[0]
-            start, stop = span[:2]
-            if stop - start > count:
-                rest.append(narrowed(row, start + count, stop))
-                span = span._replace(stop=start + count)
+            span = read_span(row)
+            count -= span[1] - span[0]
+            if count < 0:
+                start, stop, delivery_count, failures, history = span
+                rest.append(narrowed(row, stop + count, stop))
+                span, count = (start, stop + count, delivery_count, failures, history), 0
             taken.append(span)
-            count -= span.stop - start
             if not count:
                 break
         self._rows.discard(rows)

@@ -326,10 +326,7 @@ class Partition:
     def awaits_all_scheduled(self) -> bool:
         """Whether some subscription still waits for every scheduled message."""
         scheduled = self.scheduled.waiting.count()
-        return any(
-            each.delayed_messages - each.delayed.messages == scheduled
-            for each in self.subscriptions.values()
-        )
+        return any(each.scheduled_messages == scheduled for each in self.subscriptions.values())
 
     def would_count(self, start: int) -> tuple[int, int]:
         """The messages and bytes that would count again if a subscription started at `start`."""

@@ -1,13 +1,14 @@
 """The failed messages of one subscription that wait for a retry."""
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import compress, islice, repeat
+from operator import ge
 from struct import Struct
 from typing import Any, Final
 
 from raftq.queue.structures.chunks import Chunks, Steps, batches
 from raftq.queue.structures.packed_rows import PackedRows, Row
-from raftq.queue.structures.span_rows import SpanRows, bounds, read_row, read_time, span_row
+from raftq.queue.structures.span_rows import SpanRows, bounds, read_row, read_times, span_row
 from raftq.queue.structures.spans import Span, read_spans
 
 _DUE: Final = Struct(">QQ")
@@ -81,21 +82,23 @@ class Retries:
     def pop(self, now: int, searched: int) -> list[Span]:
         """Remove and return the span that is due first, and those due at `now` among the `searched` from it on."""
         start = _DUE.unpack(self._order.first()[0])[1]
-        nearby = islice(self._spans.starting(start), searched)
-        due = [(time, row) for row in nearby if (time := read_time(row)) <= now]
-        self._order.discard([_due_row(time, bounds(row)[0]) for time, row in due])
-        self._spans.discard([row for _, row in due])
-        return [read_row(row)[0] for _, row in due]
+        nearby = list(islice(self._spans.starting(start), searched))
+        rows = list(compress(nearby, map(ge, repeat(now), read_times(nearby))))
+        timed = list(map(read_row, rows))
+        self._order.discard([_due_row(due, span.start) for span, due, _, _ in timed])
+        self._spans.discard(rows)
+        return [span for span, _, _, _ in timed]
 
     def pop_messages(self, now: int, searched: int, most: int) -> list[Span]:
         """Like `pop`, but at most `most` messages. The rest of a span stays due."""
         start = _DUE.unpack(self._order.first()[0])[1]
         count = 0
-        for row in islice(self._spans.starting(start), searched):
+        nearby = list(islice(self._spans.starting(start), searched))
+        for row, due in zip(nearby, read_times(nearby), strict=True):
             if not most:
                 break
             count += 1
-            if read_time(row) <= now:
+            if due <= now:
                 low, high = bounds(row)
                 if high - low > most:
                     return self.pop(now, count - 1) if count > 1 else self.withdraw(low, low + most)

@@ -104,6 +104,11 @@ class Subscription:
         return self.ready_queue.messages + self.delayed_messages + self.in_flight_messages
 
     @property
+    def scheduled_messages(self) -> int:
+        """The messages of `Partition.scheduled` that it waits for."""
+        return self.delayed_messages - self.delayed.messages
+
+    @property
     def deliverable(self) -> int:
         """An estimate of how many messages can be delivered now; 0 exactly if none can."""
         if self.throttle is None:

@@ -2,11 +2,16 @@
 
 from collections.abc import Iterable, Iterator
 from functools import cache
+from itertools import repeat, starmap
+from operator import itemgetter
 from struct import Struct
+from typing import Final
 
-from raftq.queue.structures.packed_rows import PackedRows
+from raftq.queue.structures.packed_rows import PackedRows, Row
 
 Integers = tuple[int, ...]
+
+_NUMBERS: Final = itemgetter(0)
 
 
 @cache
@@ -36,14 +41,23 @@ class IntegerRows:
     def __iter__(self) -> Iterator[Integers]:
         return self.since(())
 
+    def _packed(self, rows: Iterable[Integers]) -> Iterator[Row]:
+        return zip(starmap(self._layout.pack, rows), repeat(b""))
+
     def add(self, rows: Iterable[Integers]) -> None:
-        pack, self._first = self._layout.pack, None
-        self.packed.add([(pack(*row), b"") for row in rows])
+        self._first = None
+        self.packed.add(self._packed(rows))
 
     def remove(self, rows: Iterable[Integers]) -> None:
         """Remove rows that are in the set."""
-        pack, self._first = self._layout.pack, None
-        self.packed.discard([(pack(*row), b"") for row in rows])
+        self._first = None
+        self.packed.discard(self._packed(rows))
+
+    def take_below(self, key: Integers, most: int) -> list[Integers]:
+        """Remove and return the first `most` rows below `key`."""
+        self._first = None
+        rows = self.packed.remove(most, high=_key(key))
+        return list(map(self._layout.unpack, map(_NUMBERS, rows)))
 
     def take_all(self) -> Iterator[Integers]:
         """Empty the set at once, and return the rows that it had."""
@@ -58,8 +72,7 @@ class IntegerRows:
 
     def since(self, key: Integers) -> Iterator[Integers]:
         """The rows from `key` on. Do not change the set while iterating."""
-        unpack = self._layout.unpack
-        return (unpack(numbers) for numbers, _ in self.packed.since(_key(key)))
+        return map(self._layout.unpack, map(_NUMBERS, self.packed.since(_key(key))))
 
     def starting(self, number: int) -> Iterator[Integers]:
         """The rows whose first column is `number`."""

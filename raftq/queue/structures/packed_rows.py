@@ -19,10 +19,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import lru_cache
 from heapq import merge
-from itertools import chain, islice
-from operator import itemgetter
+from itertools import chain, filterfalse, islice, starmap, takewhile
+from operator import add, itemgetter
 from struct import Struct, pack, unpack_from
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self
 
 import cbor2
 from xxhash import xxh3_64_intdigest
@@ -40,31 +40,33 @@ _CHUNK_TEXT_BYTES: Final = 64 * 1024
 _CHANGES_SHARE: Final = 8
 """An inner chunk is packed again when it lists a change for one in this many of its rows."""
 _KEYS_PER_ROW: Final = 4
-"""This many removed keys take as much memory as an added row, and count as one change."""
+"""This many removed keys count as one change, because they take less memory than added rows."""
 _DIGEST_MASK: Final = (1 << 64) - 1
 _NUMBERS: Final = itemgetter(0)
+_TEXT: Final = itemgetter(1)
 _HEAD: Final = Struct(">IHHIB")
 """Rows, their width, twice the number of varying columns, the length of those, and flags."""
 _COLUMNS_ZIPPED, _REST_ZIPPED = 1, 2
 _RAW_COLUMNS: Final = 16
 """So few varying columns are mostly noise, and zlib would make random access several times slower."""
+_SPLIT_ROWS: Final = 64
+"""`_split` pads to a multiple of this many pieces, so that few formats are compiled."""
 _PLAIN: Final = (None, (b"",), None)
 """The lengths and texts of rows that have one width and no text."""
 
 
-class RowChunk(NamedTuple):
-    """The rows of `packed` whose keys are not in `removed`, and those of `added`."""
+RowChunk = tuple[int, bytes, tuple[Row, ...], bytes]
+"""(size, packed, added, removed): the rows of `packed` whose keys are not in `removed`, and those of `added`.
 
-    size: int
-    packed: bytes = b""
-    added: tuple[Row, ...] = ()
-    removed: tuple[bytes, ...] = ()
+`added` ascends, and `removed` is the keys joined. Scattered changes each replace a chunk, and a plain tuple is
+several times cheaper to create than a named one.
+"""
+_EMPTY: Final[RowChunk] = (0, b"", (), b"")
 
 
-def _pack(rows: list[Row]) -> RowChunk:
+def _pack(numbers: list[bytes], texts: list[bytes]) -> RowChunk:
     """A template row, the distinct columns that differ from it, and the lengths and texts."""
-    numbers, texts = zip(*rows, strict=True)
-    size, table, width = len(rows), b"".join(numbers), max(map(len, numbers))
+    size, table, width = len(numbers), b"".join(numbers), max(set(map(len, numbers)))
     lengths = None
     if len(table) != size * width:
         lengths = list(map(len, numbers))
@@ -75,7 +77,7 @@ def _pack(rows: list[Row]) -> RowChunk:
         column = table[at::width]
         if column != column[:1] * size:
             places += at, columns.setdefault(column, len(columns))
-    rest: tuple[Any, ...] = (lengths, texts[:1], None)
+    rest: tuple[Any, ...] = (lengths, (texts[0],), None)
     if texts.count(texts[0]) < size:
         distinct = {text: at for at, text in enumerate(dict.fromkeys(texts))}
         picks = None if len(distinct) == size else list(map(distinct.get, texts))
@@ -88,13 +90,25 @@ def _pack(rows: list[Row]) -> RowChunk:
         others, flags = zlib.compress(others, 1), flags | _REST_ZIPPED
     head = _HEAD.pack(size, width, len(places), len(varying), flags)
     parts = (head, table[:width], pack(f">{len(places)}H", *places), varying, others)
-    return RowChunk(size, b"".join(parts))
+    return size, b"".join(parts), (), b""
 
 
 @lru_cache(maxsize=16)
 def _read_rest(others: bytes) -> tuple[Any, ...]:
     """Many chunks have the same."""
     return tuple(cbor2.loads(others)) if others else _PLAIN
+
+
+@lru_cache(maxsize=32)
+def _splitter(width: int, count: int) -> Struct:
+    return Struct(f"{width}s" * count)
+
+
+def _split(joined: bytes, width: int) -> tuple[bytes, ...]:
+    """Pieces of `width` bytes. This is several times faster than slicing."""
+    count = len(joined) // width
+    padded = count + -count % _SPLIT_ROWS
+    return _splitter(width, padded).unpack(joined.ljust(padded * width))[:count]
 
 
 class _Unpacked:
@@ -133,19 +147,35 @@ class _Unpacked:
         length = self._lengths[at] if self._lengths else self._width
         return self._table[start : start + length], self._texts[at]
 
-    def all(self) -> Iterable[Row]:
+    def since(self, at: int) -> Iterator[Row]:
+        """The rows from a position on, split on demand."""
+        table = memoryview(self._table)[at * self._width :]
+        numbers: Iterator[bytes] = map(_NUMBERS, _splitter(self._width, 1).iter_unpack(table))
         if self._lengths:
-            return map(self.row, range(self.size))
-        table, width = self._table, self._width
-        numbers = [table[at : at + width] for at in range(0, len(table), width)]
-        return zip(numbers, self._texts, strict=True)
+            numbers = (each[:end] for each, end in zip(numbers, self._lengths[at:], strict=True))
+        return zip(numbers, self._texts[at:], strict=True)
+
+    def columns(self) -> tuple[list[bytes], list[bytes]]:
+        """The numbers and the texts of all rows."""
+        numbers = list(_split(self._table, self._width))
+        if self._lengths:
+            numbers = [each[:length] for each, length in zip(numbers, self._lengths, strict=True)]
+        return numbers, list(self._texts)
 
 
 _unpacked: Final = lru_cache(maxsize=16)(_Unpacked)
 
 
 def _hash(rows: Iterable[Row]) -> int:
-    return sum([xxh3_64_intdigest(numbers + text) for numbers, text in rows])
+    return sum(map(xxh3_64_intdigest, starmap(add, rows)))
+
+
+def _with(chunk: RowChunk, rows: tuple[Row, ...]) -> RowChunk:
+    size, packed, added, removed = chunk
+    if len(rows) == 1:
+        at = bisect_left(added, rows[0])
+        return size + 1, packed, added[:at] + rows + added[at:], removed
+    return size + len(rows), packed, tuple(sorted(added + rows, key=_NUMBERS)), removed
 
 
 class PackedRows:
@@ -164,7 +194,7 @@ class PackedRows:
 
     def __init__(self, key_bytes: int) -> None:
         self._key_bytes = key_bytes
-        self._chunks = [RowChunk(0)]
+        self._chunks = [_EMPTY]
         """Only a sole chunk can be empty."""
         self._bounds: list[bytes] = []
         """Keys from bound n on belong after chunk n."""
@@ -206,7 +236,7 @@ class PackedRows:
         """The rows from `key` on, decoded on demand. Do not change the set while iterating."""
         self._flush()
         chunks, first = self._chunks, bisect_right(self._bounds, key)
-        later = (self._rows(chunks[at]) for at in range(first + 1, len(chunks)))
+        later = (self._all(chunks[at]) for at in range(first + 1, len(chunks)))
         return chain(self._rows(chunks[first], key), chain.from_iterable(later))
 
     def find(self, keys: Iterable[bytes]) -> list[Row]:
@@ -224,7 +254,8 @@ class PackedRows:
                 if not (row := unpacked.row(at))[0].startswith(key):
                     at = unpacked.position(key) % unpacked.size
                     row = unpacked.row(at)
-                if row[0][: self._key_bytes] in removed:
+                whole = row[0][: self._key_bytes]
+                if whole in removed and whole in _split(removed, self._key_bytes):
                     row = None
             if len(key) < self._key_bytes and not (row and row[0].startswith(key)):
                 row = next(self.since(key), None)
@@ -248,7 +279,7 @@ class PackedRows:
             if not self._length:
                 self._first = min(rows)
             elif self._first is not None:
-                self._first = min(self._first, *rows)
+                self._first = min(self._first, min(rows, key=_NUMBERS))
             self._length += len(rows)
             self._buffer += rows
             if len(self._buffer) >= CHUNK_ROWS:
@@ -268,123 +299,138 @@ class PackedRows:
                 self._flush()
 
     def _flush(self) -> None:
-        if rows := self._buffer:
-            self._buffer = []
-            rows.sort(key=_NUMBERS)
-            (self._add if self._is_adding else self._discard)(rows)
+        """Apply the buffer, a chunk at a time. Chunks may be split or merged on the way."""
+        rows = self._buffer
+        if not rows:
+            return
+        self._buffer = []
+        rows.sort(key=_NUMBERS)
+        self._digest += _hash(rows) if self._is_adding else -_hash(rows)
+        change = _with if self._is_adding else self._without
+        chunks, bounds, numbers = self._chunks, self._bounds, list(map(_NUMBERS, rows))
+        change_bytes = _KEYS_PER_ROW * self._key_bytes
+        ascending, start, count = tuple(rows), 0, len(rows)
+        while start < count:
+            at, stop = bisect_right(bounds, numbers[start]), start + 1
+            is_last = at == len(bounds)
+            if is_last:
+                stop = count
+            elif stop < count and numbers[stop] < bounds[at]:
+                stop = bisect_left(numbers, bounds[at], stop)
+            chunks[at] = size, _, added, removed = change(chunks[at], ascending[start:stop])
+            changes = len(added) + len(removed) // change_bytes
+            if is_last or not at or not size or changes > size // _CHANGES_SHARE:
+                self._tidy(at)
+            start = stop
 
-    def _add(self, rows: list[Row]) -> None:
-        self._digest += _hash(rows)
-        for at, some in self._by_chunk(rows):
-            size, packed, added, removed = self._chunks[at]
-            if len(some) == 1:
-                position = bisect_left(added, some[0])
-                added = (*added[:position], some[0], *added[position:])
-            else:
-                added = tuple(sorted((*added, *some)))
-            self._store(at, RowChunk(size + len(some), packed, added, removed))
-
-    def _discard(self, rows: list[Row]) -> None:
-        self._digest -= _hash(rows)
-        for at, some in self._by_chunk(rows):
-            size, packed, added, removed = self._chunks[at]
-            position = bisect_left(added, some[0])
-            if added[position : position + len(some)] == tuple(some):
-                added = added[:position] + added[position + len(some) :]
-            else:
-                listed, gone = frozenset(added), frozenset(some)
-                removed += tuple([row[0][: self._key_bytes] for row in some if row not in listed])
-                added = tuple([row for row in added if row not in gone])
-                assert packed or not removed, "only members are removed"
-            self._store(at, RowChunk(size - len(some), packed, added, removed))
+    def _without(self, chunk: RowChunk, rows: tuple[Row, ...]) -> RowChunk:
+        size, packed, added, removed = chunk
+        count, length = len(rows), self._key_bytes
+        if count == size:
+            return _EMPTY
+        if added:
+            position = bisect_left(added, rows[0])
+            if added[position : position + count] == rows:
+                return size - count, packed, added[:position] + added[position + count :], removed
+            if count > 1:
+                listed, gone = frozenset(added), frozenset(rows)
+                rows = tuple(filterfalse(listed.__contains__, rows))
+                added = tuple(filterfalse(gone.__contains__, added))
+        assert packed or not rows, "only members are removed"
+        for numbers, _ in rows:
+            removed += numbers[:length]
+        return size - count, packed, added, removed
 
     def remove(self, most: int, low: bytes = b"", high: bytes | None = None) -> list[Row]:
         """Remove and return the first `most` rows in [low, high)."""
-        rows = []
-        for row in islice(self.since(low), most):
-            if high is not None and row[0] >= high:
-                break
-            rows.append(row)
+        found = self.since(low)
+        rows = list(islice(found if high is None else takewhile((high,).__gt__, found), most))
         self.discard(rows)
         return rows
 
-    def _by_chunk(self, ascending: list[Row]) -> Iterator[tuple[int, list[Row]]]:
-        """Group rows by chunk. The caller may split or merge chunks between groups."""
-        start = 0
-        while start < len(ascending):
-            at = bisect_right(self._bounds, ascending[start][0])
-            stop = len(ascending)
-            if at < len(self._bounds):
-                stop = bisect_left(ascending, self._bounds[at], start, key=_NUMBERS)
-            yield at, ascending[start:stop]
-            start = stop
-
     def _rows(self, chunk: RowChunk, key: bytes = b"") -> Iterator[Row]:
-        added = chunk.added[bisect_left(chunk.added, (key,)) :] if key else chunk.added
-        if not chunk.packed:
+        _, packed, added, _ = chunk
+        if key:
+            added = added[bisect_left(added, (key,)) :]
+        if not packed:
             return iter(added)
-        unpacked = _unpacked(chunk.packed)
-        rows = self._kept(chunk, range(unpacked.position(key) if key else 0, unpacked.size))
+        unpacked = _unpacked(packed)
+        rows = self._kept(chunk, unpacked.since(unpacked.position(key) if key else 0))
         return merge(rows, added) if added else rows
 
     def _last(self, chunk: RowChunk, key: bytes) -> Row | None:
-        position = bisect_left(chunk.added, (key,))
-        found = list(chunk.added[max(position - 1, 0) : position])
-        if chunk.packed:
-            below = range(_unpacked(chunk.packed).position(key) - 1, -1, -1)
+        _, packed, added, _ = chunk
+        position = bisect_left(added, (key,))
+        found = list(added[max(position - 1, 0) : position])
+        if packed:
+            unpacked = _unpacked(packed)
+            below = map(unpacked.row, range(unpacked.position(key) - 1, -1, -1))
             found += islice(self._kept(chunk, below), 1)
         return max(found, default=None)
 
-    def _kept(self, chunk: RowChunk, positions: range) -> Iterator[Row]:
-        """The packed rows at these positions, except the removed ones."""
-        rows = map(_unpacked(chunk.packed).row, positions)
-        if not chunk.removed:
+    def _kept(self, chunk: RowChunk, rows: Iterator[Row]) -> Iterator[Row]:
+        """These packed rows, except the removed ones."""
+        _, _, _, removed = chunk
+        if not removed:
             return rows
-        removed, length = frozenset(chunk.removed), self._key_bytes
-        return (row for row in rows if row[0][:length] not in removed)
+        gone, length = frozenset(_split(removed, self._key_bytes)), self._key_bytes
+        return (row for row in rows if row[0][:length] not in gone)
 
-    def _all(self, chunk: RowChunk) -> list[Row]:
-        rows = list(_unpacked(chunk.packed).all()) if chunk.packed else []
-        for key in chunk.removed:
-            del rows[bisect_left(rows, (key,))]
-        rows += chunk.added
-        rows.sort(key=_NUMBERS)
-        return rows
+    def _columns(self, chunk: RowChunk) -> tuple[list[bytes], list[bytes]]:
+        """The numbers and the texts of a chunk's rows, ascending. They are cheaper to sort and pack than rows."""
+        _, packed, added, removed = chunk
+        numbers, texts = _unpacked(packed).columns() if packed else ([], [])
+        for key in _split(removed, self._key_bytes):
+            at = bisect_left(numbers, key)
+            del numbers[at], texts[at]
+        if added:
+            numbers += map(_NUMBERS, added)
+            texts += map(_TEXT, added)
+            if texts.count(texts[0]) < len(texts):
+                order = sorted(range(len(numbers)), key=numbers.__getitem__)
+                return [numbers[at] for at in order], [texts[at] for at in order]
+            numbers.sort()
+        return numbers, texts
 
-    def _store(self, at: int, chunk: RowChunk) -> None:
-        """Replace a chunk, and pack, split or merge it if that is due."""
-        chunks, bounds, most = self._chunks, self._bounds, CHUNK_ROWS + CHUNK_ROWS // 2
-        if not chunk.size:
+    def _all(self, chunk: RowChunk) -> Iterator[Row]:
+        """`_rows` for a reader of many, for whom one sort is cheaper than merging."""
+        _, packed, added, _ = chunk
+        return zip(*self._columns(chunk), strict=True) if packed and added else self._rows(chunk)
+
+    def _tidy(self, at: int) -> None:
+        """Delete an empty chunk, or pack one with too many changes. The first and the last may have more."""
+        chunks, bounds = self._chunks, self._bounds
+        size, _, added, removed = chunks[at]
+        if not size:
             if bounds:
                 del chunks[at], bounds[max(at - 1, 0)]
-            else:
-                chunks[0] = RowChunk(0)
             return
-        if at == 0 and chunk.removed:
-            chunk = RowChunk(chunk.size, added=tuple(self._all(chunk)))
-        if at in {0, len(bounds)}:
-            is_due = len(chunk.added) + len(chunk.removed) > most
-        else:
-            changes = len(chunk.added) + len(chunk.removed) // _KEYS_PER_ROW
-            is_due = changes > chunk.size // _CHANGES_SHARE
-        if not is_due:
-            chunks[at] = chunk
-            return
-        rows, stop = self._all(chunk), at + 1
-        if len(rows) < CHUNK_ROWS // 4 and at < len(bounds):
-            rows += self._all(chunks[stop])
-            stop += 1
-        text_bytes = sum(map(len, dict.fromkeys(map(itemgetter(1), rows))))
-        pieces = max(
-            (len(rows) + CHUNK_ROWS // 2) // CHUNK_ROWS, text_bytes // _CHUNK_TEXT_BYTES, 1
-        )
-        step = -(-len(rows) // pieces)
-        chunks[at:stop] = [_pack(rows[low : low + step]) for low in range(0, len(rows), step)]
-        bounds[at : stop - 1] = [numbers[: self._key_bytes] for numbers, _ in rows[step::step]]
+        if at == 0 and removed:
+            added, removed = tuple(zip(*self._columns(chunks[0]), strict=True)), b""
+            chunks[0] = size, b"", added, removed
+        changes = len(added) + len(removed) // self._key_bytes
+        if 0 < at < len(bounds) or changes > CHUNK_ROWS + CHUNK_ROWS // 2:
+            self._repack(at)
+
+    def _repack(self, at: int) -> None:
+        """Pack a chunk with its changes. A large one is split, and a small one is merged with the next."""
+        chunks, bounds, stop = self._chunks, self._bounds, at + 1
+        numbers, texts = self._columns(chunks[at])
+        if len(numbers) < CHUNK_ROWS // 4 and at < len(bounds):
+            more = self._columns(chunks[stop])
+            numbers, texts, stop = numbers + more[0], texts + more[1], stop + 1
+        size, text_bytes = len(numbers), sum(map(len, set(texts)))
+        pieces = max((size + CHUNK_ROWS // 2) // CHUNK_ROWS, text_bytes // _CHUNK_TEXT_BYTES, 1)
+        step = -(-size // pieces)
+        chunks[at:stop] = [
+            _pack(numbers[low : low + step], texts[low : low + step])
+            for low in range(0, size, step)
+        ]
+        bounds[at : stop - 1] = [first[: self._key_bytes] for first in numbers[step::step]]
 
     def encoded(self, values: Callable[[Self], Iterable[Any]]) -> Chunks:
         """The set as it is now. Below feature level 3 it is stored as `values(copy)`, one for each row."""
-        frozen = self.copy()
+        frozen, key_bytes = self.copy(), self._key_bytes
 
         def inline(_: Sequence[bytes]) -> Iterator[bytes]:
             yield array_head(len(frozen))
@@ -392,11 +438,14 @@ class PackedRows:
             while some := list(islice(remaining, CHUNK_ROWS)):
                 yield encode_rows(some)
 
+        def stored(bound: bytes, chunk: RowChunk) -> bytes:
+            return cbor2.dumps((bound, (*chunk[:3], _split(chunk[3], key_bytes))))
+
         head = cbor2.dumps((self._length, self.digest))
         bounded = [b"", *self._bounds], self._chunks.copy()
         parts = Deferred(
             1 + len(self._chunks) if self._length else 0,
-            lambda: chain((head,), map(cbor2.dumps, zip(*bounded, strict=True))),
+            lambda: chain((head,), map(stored, *bounded)),
         )
         return Chunks(parts or (), inline, lambda _: (head,))
 
@@ -409,6 +458,6 @@ class PackedRows:
         self._chunks = []
         for bound, (size, packed, added, removed) in values:
             self._bounds.append(bound)
-            self._chunks.append(RowChunk(size, packed, tuple(map(tuple, added)), tuple(removed)))
+            self._chunks.append((size, packed, tuple(map(tuple, added)), b"".join(removed)))
             yield
         del self._bounds[0]

@@ -168,7 +168,7 @@ class RangeSet:
     def remove(self, start: int, stop: int) -> None:
         """Remove a range that consists of members."""
         block = bisect_right(self._firsts, start)
-        edges = self._to_change(block)
+        edges = self._blocks[block] if self._unshared is None else self._to_change(block)
         at = bisect_right(edges, start)
         assert at & 1 and start < stop <= edges[at], "a member is removed twice"  # noqa: PT018
         self._members -= stop - start

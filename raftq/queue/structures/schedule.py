@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftq.queue.structures.chunks import Chunks, Steps, as_array, batches
 from raftq.queue.structures.combined import combine, separate
-from raftq.queue.structures.integer_rows import IntegerRows
+from raftq.queue.structures.integer_rows import IntegerRows, Integers
 from raftq.queue.structures.packed_rows import PackedRows
 from raftq.queue.structures.ranges import RangeSet
 
@@ -23,7 +23,8 @@ _CLEARED_MIN: Final = 1_024
 """A smaller schedule is not worth compacting."""
 _ROW: Final = Struct(">3Q")
 _NO_ENTRIES: Final = Chunks((), as_array(0))
-_START: Final = itemgetter(1)
+_OFFSET_COLUMNS: Final = itemgetter(1, 2, 0)
+_START: Final = itemgetter(0)
 
 
 class Schedule:
@@ -57,19 +58,24 @@ class Schedule:
     def add(self, entries: Sequence[Entry]) -> None:
         """Times are not negative."""
         if entries:
-            self._by_time.add([(time, start, stop - start) for time, start, stop in entries])
-            rows = sorted([(start, stop - start, time) for time, start, stop in entries])
+            rows = _time_rows(entries)
+            self._by_time.add(rows)
+            rows = _offset_rows(rows)
             self._by_offset.add(rows)
-            for part in _joined(rows):
-                self.waiting.add(*part)
+            for start, stop in _joined(rows):
+                self.waiting.add(start, stop)
 
     def remove(self, entries: Sequence[Entry]) -> None:
         if entries:
-            self._by_time.remove([(time, start, stop - start) for time, start, stop in entries])
-            rows = sorted([(start, stop - start, time) for time, start, stop in entries])
-            self._by_offset.remove(rows)
-            for part in _joined(rows):
-                self.waiting.remove(*part)
+            rows = _time_rows(entries)
+            self._by_time.remove(rows)
+            self._remove_by_offset(_offset_rows(rows))
+
+    def _remove_by_offset(self, rows: list[Integers]) -> None:
+        self._by_offset.remove(rows)
+        remove = self.waiting.remove
+        for start, stop in _joined(rows):
+            remove(start, stop)
 
     def remove_first_part(self, entry: Entry, stop: int) -> None:
         """Remove an entry's messages below `stop`."""
@@ -106,9 +112,9 @@ class Schedule:
 
     def pop_until(self, time: int, most: int) -> list[tuple[int, int]]:
         """Remove the first `most` ranges that are due at `time`, and return them sorted by offset."""
-        due = list(islice(takewhile(lambda entry: entry[0] <= time, self.since(0)), most))
-        self.remove(due)
-        return [entry[1:] for entry in sorted(due, key=_START)]
+        rows = _offset_rows(self._by_time.take_below((max(time + 1, 0),), most))
+        self._remove_by_offset(rows)
+        return [(start, start + length) for start, length, _ in rows]
 
     def _drop_leading(self, is_gone: Callable[[int, int], bool], most: int | None) -> None:
         first = self.first()
@@ -164,13 +170,22 @@ class Schedule:
             yield from self.waiting.restore(starts, stops)
 
 
+def _time_rows(entries: Iterable[Entry]) -> list[Integers]:
+    return [(time, start, stop - start) for time, start, stop in entries]
+
+
+def _offset_rows(time_rows: Iterable[Integers]) -> list[Integers]:
+    """Rows of `_by_time` as ascending rows of `_by_offset`."""
+    return sorted(map(_OFFSET_COLUMNS, time_rows), key=_START)
+
+
 def _entries(by_time: PackedRows) -> Iterator[Entry]:
     for numbers, _ in by_time:
         time, start, length = _ROW.unpack(numbers)
         yield time, start, start + length
 
 
-def _joined(rows: Iterable[tuple[int, ...]]) -> Iterator[tuple[int, int]]:
+def _joined(rows: Iterable[Integers]) -> Iterator[tuple[int, int]]:
     """The ranges that ascending rows of `_by_offset` cover."""
     low = high = 0
     for start, length, _ in rows:

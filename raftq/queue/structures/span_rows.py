@@ -10,9 +10,10 @@ compresses better.
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import chain, islice
-from struct import Struct
+from operator import call, itemgetter
+from struct import Struct, calcsize
 from typing import Any, Final, Self
 
 import cbor2
@@ -79,9 +80,18 @@ def span_row(span: SpanFields, time: int = 0, reason: str = "", error: str = "")
     return _HEAD.pack(start, stop - start, time, delivery_count, failures) + attempts, text
 
 
-def fresh_row(start: int, stop: int) -> Row:
-    """The row of messages that were never delivered."""
-    return _HEAD.pack(start, stop - start, 0, 0, 0), b""
+def fresh_rows(ranges: Iterable[tuple[int, int]]) -> list[Row]:
+    """The rows of messages that were never delivered."""
+    pack = _HEAD.pack
+    return [(pack(start, stop - start, 0, 0, 0), b"") for start, stop in ranges]
+
+
+def read_span(row: Row) -> SpanFields:
+    """The span of `read_row`, at less cost."""
+    numbers, text = row
+    start, length, _, delivery_count, failures = _HEAD.unpack_from(numbers)
+    history = _decode_past(numbers[_HEAD.size :], text)[0] if text else ()
+    return start, start + length, delivery_count, failures, history
 
 
 def read_row(row: Row) -> tuple[Span, int, str, str]:
@@ -93,13 +103,18 @@ def read_row(row: Row) -> tuple[Span, int, str, str]:
     return span, time + (history[-1].ended_at if history else 0), reason, error
 
 
-def read_time(row: Row) -> int:
-    """The `time` of `read_row`, without decoding the history."""
-    numbers = row[0]
-    time: int = _HEAD.unpack_from(numbers)[2]
-    if len(numbers) > _HEAD.size:
-        time += sum(_ATTEMPT.unpack_from(numbers, len(numbers) - _ATTEMPT.size)[2:])
-    return time
+@cache
+def _time_terms(length: int) -> Callable[[bytes], tuple[int, ...]]:
+    """Reads the stored time, and the start and duration of the last attempt, from numbers of this length."""
+    if length == _HEAD.size:
+        return Struct(">16xq16x").unpack
+    return Struct(f">16xq{length - calcsize('>16xqqq')}xqq").unpack
+
+
+def read_times(rows: Iterable[Row]) -> Iterator[int]:
+    """The `time` of `read_row` for each row, without decoding the histories or a Python call for each."""
+    numbers = list(map(itemgetter(0), rows))
+    return map(sum, map(call, map(_time_terms, map(len, numbers)), numbers))
 
 
 def read_reason(row: Row) -> str:
