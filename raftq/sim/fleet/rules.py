@@ -35,6 +35,9 @@ LEARN_SECONDS: Final = 3.0
 LOOK_PAST: Final = 3
 """A worker must fetch past this many messages whose keys it is running, unless a limit counts them."""
 
+TURN_SECONDS: Final = 0.25
+"""Queues share a slot by time. One may run quick jobs for this long, and then a long one."""
+
 OVERTAKES_MAX: Final = 20
 REPEATS_MAX: Final = 3
 """How often a worker may give back one message while none of its handlers starts or ends."""
@@ -116,7 +119,7 @@ class Seen:
     """Delivered, and not started."""
     ends: deque[float] = field(default_factory=deque)
     rounds: list[float] = field(default_factory=list)
-    """The times of its starts, without those that follow the last one within a fetch."""
+    """The times of its starts, without those that follow the last one within a turn or a fetch."""
     repeats: Counter[Tracked] = field(default_factory=Counter)
     occupied_at: float = 0.0
     """When it last had no idle process."""
@@ -320,7 +323,7 @@ class Rules:
                 holding.suspicion
             ):  # The cluster logs each such start first, which takes a round trip.
                 worker.full_at = max(worker.full_at, now)
-            elif not worker.rounds or now - worker.rounds[-1] >= self._fetch:
+            elif not worker.rounds or now - worker.rounds[-1] >= max(self._fetch, TURN_SECONDS):
                 worker.rounds.append(now)
         message.since = None
         self._record(f"{worker.name} starts {message.label}, delivery {count}")
@@ -490,7 +493,7 @@ class Rules:
         if (held := message.holding) and held.worker is not worker:
             since = max(since, held.ended_at or 0)
         since = max(since, worker.queue_at[message.key[0]], worker.disturbed_at)
-        rounds = len(worker.plan.queues) + 1
+        rounds = 2 * len(worker.plan.queues)
         if len(worker.rounds) >= rounds and worker.rounds[-rounds] > since + self._patience:
             self._violated(
                 "rule 5 (queue)",
