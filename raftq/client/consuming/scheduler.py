@@ -194,9 +194,8 @@ class Scheduler:
             feed.is_stalled = self._free <= 0 and not self.is_isolating
 
     def ended(self, message: BaseMessage) -> None:
-        feed, key, since = (self._running if message in self._running else self._overdue).pop(
-            message
-        )
+        handlers = self._running if message in self._running else self._overdue
+        feed, key, since = handlers.pop(message)
         queue = self._queues[feed.queue]
         queue.running -= 1
         queue.last_us = self._now() - since
@@ -215,10 +214,10 @@ class Scheduler:
         return self._is_alone or self._suspect is not None
 
     def _waiting_suspect(self) -> Start | None:
-        if (it := self._suspect) and not (
-            it.feed.is_available and it.feed.unacked.holds(it.message)
-        ):
-            self._suspect = None
+        if self._suspect:
+            feed, message = self._suspect
+            if not (feed.is_available and feed.unacked.holds(message)):
+                self._suspect = None
         return self._suspect
 
     def _is_held(self) -> bool:
