@@ -48,6 +48,7 @@ def test_it_refuses_what_works_or_may_only_be_down(world):
     with pytest.raises(InvalidArgument, match="called 'n9'"):
         abandon(world, lost=["n9"])
     world.kill(world.node)
+    world.run(1)  # Until then the group may still count as led, and so is not looked at.
     for groups in ((), (world.lost_group,)):
         with pytest.raises(InvalidArgument, match=f"{world.node} may only be down"):
             abandon(world, *groups)

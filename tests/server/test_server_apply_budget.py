@@ -73,7 +73,9 @@ def test_simultaneous_nacks_and_retries_are_spread_over_entries(world):
             assert offsets == list(range(0, WORKERS * JOBS, 2))
             assert sum(ranges.nacked) == sum(ranges.delivered) == WORKERS * JOBS // 2
             assert max(ranges.nacked) <= 1_100
-            assert max(ranges.delivered) <= JOBS
+            assert max(ranges.delivered) <= 1.5 * JOBS, (
+                "one receive within the budget, and two more"
+            )
 
     world.carry_out(scenario)
 

@@ -31,19 +31,26 @@ class Leftovers:
         self.moved: tuple[Moved, ...] = ()
         self.rounds = 0
         """The passes that are still to follow at short intervals."""
+        self._moved_at = Index(0)
+        self.is_early = False
+        """The last pass may have missed batches: a follower can apply entries before it has written them."""
 
     def refresh(self) -> bool:
         """Tell the log which arrivals are current. Returns whether anything has moved meanwhile."""
         before, self.moved = self.moved, self._machine.moved() if self._machine else ()
         for each in self.moved:
             self._group.log.compaction.supersede(each.queue, each.partition, each.arrival)
+        if self.moved != before:
+            self._moved_at = self._group.applied_index
         return self.moved != before
 
     def unblock(self, finder: DeadRangeFinder, now: Micros) -> Iterator[int]:
         """The first steps of a compaction pass that begins at `now`."""
         is_due = now >= self._next_round if self.rounds else bool(self.moved)
         if not is_due:
+            self.is_early = False
             return
+        self.is_early = self._group.raft.durable_index < self._moved_at
         left = {(each.queue, each.partition) for each in self.moved if each.has_left}
 
         def has_left(

@@ -105,7 +105,7 @@ class Retention:
         if self._pass is None and (now >= self._next_pass or self._bound != compaction.bound):
             self._begin(now)
         pause = NEVER if self._pass is None else self._advance()
-        if self._leftovers.rounds:
+        if self._leftovers.rounds or self._leftovers.is_early:
             self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
         next_pass = self._next_pass if self._pass is None else NEVER
         self.deadline = min(next_pass, self._next_expiry, Micros(now + pause))

@@ -419,7 +419,7 @@ class PackedRows:
         if len(numbers) < CHUNK_ROWS // 4 and at < len(bounds):
             more = self._columns(chunks[stop])
             numbers, texts, stop = numbers + more[0], texts + more[1], stop + 1
-        size, text_bytes = len(numbers), sum(map(len, set(texts)))
+        size, text_bytes = len(numbers), sum(map(len, dict.fromkeys(texts)))
         pieces = max((size + CHUNK_ROWS // 2) // CHUNK_ROWS, text_bytes // _CHUNK_TEXT_BYTES, 1)
         step = -(-size // pieces)
         chunks[at:stop] = [
