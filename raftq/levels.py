@@ -138,3 +138,8 @@ RECOVERY_SESSION_IDS: Final = Rule(3, "new session ids after a recovery")
 """A session id includes the number of forced recoveries, because a recovery uses indexes again."""
 CHUNKED_SNAPSHOTS: Final = Rule(3, "chunked snapshots", is_plural=True)
 """A snapshot stores large structures as chunks with checksums, not inline in one CBOR value."""
+
+# --- Level 4, release 0.4.0 --------------------------------------------------------------------
+
+QUIET_GROUPS: Final = Rule(4, "quiet groups", is_plural=True)
+"""One beat on a link replaces the heartbeats of all idle groups behind it."""

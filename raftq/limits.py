@@ -12,7 +12,7 @@ SECOND = 1_000_000  # microseconds
 
 FORMAT_VERSION = 1
 """The version byte of a batch, entry, write unit, segment and snapshot."""
-FEATURE_LEVEL = 3
+FEATURE_LEVEL = 4
 """The highest feature level this version supports. Every log starts at level 1."""
 MAX_QUEUE_NAME = 80
 """Characters in the name of a queue or subscription."""

@@ -216,6 +216,14 @@ def with_limits(url, releases):
             run_script(tree, script.name, "describe", url)
 
 
+def check_refuses_the_data(nodes, name, release):
+    nodes.stop(name)
+    before = nodes.files(name)
+    assert nodes.start(name, release).wait(WAIT_SECONDS) == 1
+    assert f"needs feature level {FEATURE_LEVEL}" in nodes.log(name)
+    assert nodes.files(name) == before
+
+
 def test_a_rolling_upgrade_from_level_2_loses_nothing(release, second_release, tmp_path):
     def step(name, tree, *options):
         restart(nodes, name, tree, *options)
@@ -251,12 +259,7 @@ def test_a_rolling_upgrade_from_level_2_loses_nothing(release, second_release, t
             feed()
             progress()
         check_healthy(nodes)
-
-        nodes.stop("n3")
-        before = nodes.files("n3")
-        assert nodes.start("n3", second_release).wait(WAIT_SECONDS) == 1
-        assert f"needs feature level {FEATURE_LEVEL}" in nodes.log("n3")
-        assert nodes.files("n3") == before
+        check_refuses_the_data(nodes, "n3", second_release)
 
 
 @contextmanager
@@ -306,3 +309,4 @@ def test_a_rolling_upgrade_from_level_3_loses_nothing(tree_of, tmp_path):
             wait_for_level(nodes, FEATURE_LEVEL)
             progress()
         check_healthy(nodes)
+        check_refuses_the_data(nodes, "n3", released)

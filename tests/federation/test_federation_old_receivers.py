@@ -160,7 +160,7 @@ def test_every_node_counts_the_old_receivers_of_all_nodes():
             old = world.direct("home")
         async with old:
             await until(
-                lambda: all(world.nodes[h].host.identity.level == 3 for h in ("h0", "h1", "h2"))
+                lambda: all(world.nodes[h].host.identity.level >= 3 for h in ("h0", "h1", "h2"))
             )
             queue = (await old.create_queue("q")).id
             assert await counts(world, queue) == [0, 0, 0]

@@ -8,10 +8,11 @@ from host_world import NAMES, PORT, QUIET, SECOND, World
 
 from raftq.errors import ClusterMismatch, ConnectionFailed, UnsupportedVersion
 from raftq.host.transport import connection as connection_module
-from raftq.limits import MAX_FRAME_BYTES_BEFORE_AUTH
+from raftq.limits import FEATURE_LEVEL, MAX_FRAME_BYTES_BEFORE_AUTH
 from raftq.raft.messages import Heartbeat
 from raftq.sim.environment.hardware import Hardware
 from raftq.wire import errors, forwarding, raft_messages
+from raftq.wire.feature_level import level_features
 from raftq.wire.frames import FrameKind, FrameReader, encode_frame
 from raftq.wire.handshake import PeerHello, encode_peer_hello
 
@@ -69,7 +70,7 @@ def visit(world, name, **changes):
     member = identity.member(node)
     facts = {
         "versions": (1,),
-        "features": ("level-3",),
+        "features": level_features(FEATURE_LEVEL),
         "lineage": world.nodes[node].host.lineage(name) if node in world.nodes else None,
         "cluster": identity.cluster,
         "node": node,
@@ -250,7 +251,9 @@ def test_what_comes_in_one_read_with_the_greeting_may_have_its_full_size(world):
     stranger = visit(world, "n2", silent=True)
     identity = world.nodes["n2"].host.identity
     member, lineage = identity.member("n1"), world.nodes["n1"].host.lineage("n2")
-    hello = PeerHello((1,), ("level-3",), identity.cluster, "n1", member.incarnation, 1, lineage)
+    hello = PeerHello(
+        (1,), level_features(FEATURE_LEVEL), identity.cluster, "n1", member.incarnation, 1, lineage
+    )
     request = forwarding.encode_forward(
         FrameKind.PUBLISH, bytes(MAX_FRAME_BYTES_BEFORE_AUTH), hops=1
     )

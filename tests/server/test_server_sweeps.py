@@ -26,7 +26,7 @@ def world(monkeypatch):
     monkeypatch.setattr(sweeps, "STEP_SPANS", 2)
     with World() as world:
         world.until(lambda: all(node.metadata.machine for node in world.nodes.values()))
-        world.until(lambda: all(node.metadata.machine.level == 3 for node in world.nodes.values()))
+        world.until(lambda: all(node.metadata.machine.level >= 3 for node in world.nodes.values()))
         yield world
 
 

@@ -7,7 +7,7 @@ import pytest
 from raftq.client.client import AsyncClient
 from raftq.errors import SessionExpired
 from raftq.host import identity as identities
-from raftq.limits import SECOND
+from raftq.limits import FEATURE_LEVEL, SECOND
 from raftq.queue.commands.layout import ACTIVATE_LEVEL
 from raftq.queue.machine import QueueMachine
 from raftq.sim.deployment.cluster import SimCluster
@@ -68,7 +68,7 @@ def test_activation_is_the_first_command_of_every_new_group(cluster, monkeypatch
 
     monkeypatch.setattr(QueueMachine, "apply", watched)
     cluster.start()
-    assert create(cluster)["feature_level"] == 3
+    assert create(cluster)["feature_level"] == FEATURE_LEVEL
     create(cluster, "later", dedicated=True)
     cluster.loop.run_for(SECOND)
     assert at_level_1 == [ACTIVATE_LEVEL] * 6
@@ -77,14 +77,18 @@ def test_activation_is_the_first_command_of_every_new_group(cluster, monkeypatch
 def test_a_member_that_is_old_or_down_holds_the_level(cluster):
     cluster.held_back.add("n3")
     cluster.start()
-    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [3, 3, 1]
+    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [
+        FEATURE_LEVEL,
+        FEATURE_LEVEL,
+        1,
+    ]
     cluster.kill("n3")
     cluster.loop.run_for(3 * SECOND)
     assert levels(cluster, "n1") == levels(cluster, "n2") == {1}
     cluster.held_back.clear()
     cluster.restart("n3")
     cluster.loop.run_for(4 * SECOND)
-    assert all(levels(cluster, node) == {3} for node in cluster.nodes)
+    assert all(levels(cluster, node) == {FEATURE_LEVEL} for node in cluster.nodes)
 
 
 @pytest.mark.slow
@@ -102,10 +106,14 @@ def test_a_node_that_cannot_store_the_level_gets_none_of_its_entries(cluster, mo
     monkeypatch.setattr(identities, "save", fails_on_n2)
     restart_upgraded(cluster, "n3")
     cluster.loop.run_for(4 * SECOND)
-    assert [levels(cluster, node) for node in cluster.nodes] == [{3}, {1}, {3}]
+    assert [levels(cluster, node) for node in cluster.nodes] == [
+        {FEATURE_LEVEL},
+        {1},
+        {FEATURE_LEVEL},
+    ]
     monkeypatch.undo()
     cluster.loop.run_for(3 * SECOND)
-    assert levels(cluster, "n2") == {3}
+    assert levels(cluster, "n2") == {FEATURE_LEVEL}
 
 
 def test_a_replacement_node_joins_only_if_it_supports_the_level(cluster):
@@ -114,10 +122,12 @@ def test_a_replacement_node_joins_only_if_it_supports_the_level(cluster):
     cluster.held_back.add("n2")
     cluster.replace_disk("n2")
     cluster.loop.run_for(3 * SECOND)
-    assert "needs feature level 3" in cluster.servers["n2"].host.bootstrap_state.problem
+    assert (
+        f"needs feature level {FEATURE_LEVEL}" in cluster.servers["n2"].host.bootstrap_state.problem
+    )
     restart_upgraded(cluster, "n2")
     cluster.loop.run_until_true(lambda: cluster.operator.is_done, limit=30 * SECOND)
-    assert levels(cluster, "n2") == {3}
+    assert levels(cluster, "n2") == {FEATURE_LEVEL}
 
 
 @pytest.fixture
