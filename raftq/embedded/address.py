@@ -79,8 +79,7 @@ def with_peer_advertise(members: Mapping[str, str], name: str, text: str) -> dic
 
 def format_address(address: Address) -> str:
     """The inverse of `parse_address`."""
-    host = f"[{address.host}]" if ":" in address.host else address.host
-    return f"{host}:{address.port}"
+    return str(address)
 
 
 async def free_addresses(

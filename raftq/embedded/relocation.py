@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from raftq.embedded.address import parse_advertised
+from raftq.embedded.address import Address, parse_advertised
 from raftq.embedded.outside import environment_of
 from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
@@ -37,5 +37,7 @@ def relocate(
 def _member(name: str, text: str) -> Member:
     host, port = parse_advertised(text, f"the address of {name!r}")
     if not port:
-        raise InvalidArgument(f"the address of {name!r} needs a port, as in {name}={host}:7500")
+        raise InvalidArgument(
+            f"the address of {name!r} needs a port, as in {name}={Address(host, 7500)}"
+        )
     return Member(name, host, port)

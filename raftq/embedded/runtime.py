@@ -194,7 +194,7 @@ class LoopRuntime:
             # Stored at the first start, so that other nodes can join later.
             if config.listen.port:
                 # The same again after a wipe, where the other members will dial.
-                key = f"{own.name} {config.listen}"
+                key = f"{own.name} {config.listen.host}:{config.listen.port}"
                 free = await repeatable_address(RealNetwork(), own.host, key)
             else:
                 [free] = await free_addresses(RealNetwork(), RealEntropy(), 1, host=own.host)

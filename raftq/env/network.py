@@ -6,6 +6,7 @@ Rules
    buffer limits. A silent peer's connection breaks after `SILENCE_SECONDS`, so no descriptor leaks.
 2. The factory's protocol is installed before the first byte arrives.
 3. A protocol that got `connection_made` gets `connection_lost`, even if its dial is cancelled.
+4. The wildcard `::` accepts IPv4 as well as IPv6, so one setting serves a host with either or both.
 """
 
 import asyncio
@@ -42,7 +43,7 @@ class Address(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -57,6 +58,32 @@ def is_wildcard(host: str) -> bool:
     """Whether `host` means every interface, so that it can be bound but not dialled."""
     address = parse_ip(host)
     return host in ("", "0") if address is None else address.is_unspecified
+
+
+def listening_socket(host: str, port: int, *, backlog: int) -> socket.socket:
+    """One socket that listens at `host`. For a name it blocks, and prefers an IPv4 address.
+
+    Raises: OSError.
+    """
+    if _is_every_family(host):
+        # A kernel may have no IPv6 at all.
+        is_dual = socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if is_dual else socket.AF_INET
+        return socket.create_server(
+            ("", port), family=family, backlog=backlog, dualstack_ipv6=is_dual
+        )
+    try:
+        found = socket.getaddrinfo(
+            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+    except UnicodeError as error:
+        raise OSError(f"{host!r} is not a valid host name") from error
+    family, *_, address = min(found, key=lambda each: each[0] != socket.AF_INET)
+    return socket.create_server(address, family=family, backlog=backlog)
+
+
+def _is_every_family(host: str) -> bool:
+    return ":" in host and is_wildcard(host)
 
 
 @functools.cache
@@ -193,11 +220,10 @@ class RealNetwork:
 
     async def listen(self, host: str, port: int, factory: ProtocolFactory) -> Listener:
         loop = asyncio.get_running_loop()
+        where: dict[str, Any] = {"host": host, "port": port, "reuse_address": True}
+        if _is_every_family(host):  # The loop would turn IPv4 off.
+            where = {"sock": listening_socket(host, port, backlog=LISTEN_BACKLOG)}
         server = await loop.create_server(
-            lambda: _SocketSetup(factory),
-            host,
-            port,
-            backlog=LISTEN_BACKLOG,
-            reuse_address=True,
+            lambda: _SocketSetup(factory), backlog=LISTEN_BACKLOG, **where
         )
         return RealListener(server)

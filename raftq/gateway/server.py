@@ -19,9 +19,9 @@ from prometheus_client.multiprocess import mark_process_dead
 from starlette.applications import Starlette
 from uvicorn.supervisors import Multiprocess
 
-from raftq.client.transport.url import Address
 from raftq.env import loop
 from raftq.env.descriptors import raise_open_file_limit
+from raftq.env.network import Address, listening_socket
 from raftq.env.signals import STOP_SIGNALS, exit_after, stop_on_signal
 from raftq.errors import InvalidArgument
 from raftq.gateway.app import create_app
@@ -145,9 +145,8 @@ async def _prepare(settings: Settings) -> socket.socket:
     finally:
         await clients.close()
     address = Address(settings.host, settings.port)
-    family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
     try:
-        listener = socket.create_server(address, family=family, backlog=2048)
+        listener = listening_socket(*address, backlog=2048)
     except OSError as error:
         raise InvalidArgument(f"the gateway cannot listen on {address}: {error}") from error
     # Accepted sockets inherit both options.

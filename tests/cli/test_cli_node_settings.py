@@ -151,3 +151,9 @@ def test_seeds_are_named_after_their_hosts():
 def test_seeds_that_cannot_work_are_refused(tmp_path, given, message):
     with pytest.raises(InvalidArgument, match=message):
         make_node(load_settings(None, {"name": "n1", "data": str(tmp_path), **given}))
+
+
+@pytest.mark.parametrize("host", ["b", "[fd00::1]"])
+def test_a_new_peer_host_keeps_the_stored_port(tmp_path, host):
+    given = settings(**directory(tmp_path, "active"), peer_advertise=host)
+    assert given.peer_options() == (None, f"{host}:1")

@@ -157,3 +157,13 @@ def test_a_dial_cancelled_as_it_connects_ends_its_protocol(runner, passes):
         listener.close()
 
     runner.run(main())
+
+
+def test_the_ipv6_wildcard_serves_ipv4_where_the_kernel_has_no_ipv6(runner, monkeypatch):
+    async def main():
+        listener = await RealNetwork().listen("::", 0, lambda: Echo(echoes=False))
+        listener.close()
+        return listener.address[0]
+
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
+    assert runner.run(main()) == "0.0.0.0"

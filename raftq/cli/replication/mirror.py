@@ -269,7 +269,7 @@ async def _serving(listen: str, collector: "Collector") -> AsyncIterator[None]:
     )
     port = AdminPort(pages, small_port_limit(open_file_limit()))
     listener = await RealNetwork().listen(address.host, address.port, port)
-    print_note(f"metrics at http://{address.host}:{listener.address[1]}/metrics")
+    print_note(f"metrics at http://{address._replace(port=listener.address[1])}/metrics")
     try:
         yield
     finally:

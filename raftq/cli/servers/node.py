@@ -33,7 +33,10 @@ def _option(kind: Any, text: str, *flags: str, **settings: Any) -> Callable[[str
 _SETTINGS: Final = {
     "name": _option(str, "Name of this node. Cannot be changed later."),
     "data": _option(str, "Data directory. Each node needs its own."),
-    "listen": _option(str, "HOST:PORT for clients.  [default: 127.0.0.1:7400]"),
+    "listen": _option(
+        str,
+        "HOST:PORT for clients. `[::]` is every IPv4 and IPv6 address.  [default: 127.0.0.1:7400]",
+    ),
     "peer_listen": _option(
         str, "HOST:PORT to bind for the other nodes.  [default: this node's entry in --cluster]"
     ),

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from raftq.embedded.address import format_address, parse_address
+from raftq.embedded.address import format_address, parse_address, parse_advertised
 from raftq.env.network import is_wildcard, own_host
 from raftq.errors import InvalidArgument
 from raftq.launcher import local_data
@@ -117,7 +117,9 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
         if local_data.members(Path(self.data)):
             host, port = parse_address(self.peer_listen or own)
             if given and (self.peer_advertise or (port and not is_wildcard(host))):
-                return None, self.peer_listen or (given if ":" in given else f"{given}:{port}")
+                return None, self.peer_listen or format_address(
+                    parse_advertised(given, "--peer-advertise", port)
+                )
             members = {self.name: own} if self.join else members
         return members, self.peer_bind(own)
 
