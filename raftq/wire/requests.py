@@ -355,11 +355,13 @@ def decode_delivered(body: memoryview) -> Delivered:
         if end > len(body):
             raise ProtocolError(f"a delivery claims {ranges} ranges in {len(body)} bytes")
         held = tuple(map(tuple.__new__, repeat(Range), _RANGE.iter_unpack(body[position:end])))
-        for start, stop, _ in held:
+        has_suspect = False
+        for start, stop, field in held:
             if start >= stop:
                 raise ProtocolError(f"a delivery has the empty range {start} to {stop}")
+            has_suspect |= field > _COUNT_MAX
         suspicions: tuple[int, ...] = ()
-        if any(each.delivery_count > _COUNT_MAX for each in held):
+        if has_suspect:
             suspicions = tuple(each.delivery_count >> _SUSPICION_SHIFT for each in held)
             held = tuple(Range(start, stop, field & _COUNT_MAX) for start, stop, field in held)
         deliveries.append(Delivery(partition, delivery, deadline, held, suspicions))

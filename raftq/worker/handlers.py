@@ -6,6 +6,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar, Unpack
 
@@ -47,6 +48,7 @@ class HandlerRunner:
         self._process = os.getpid()
         self._loop = asyncio.get_running_loop()
         self._timeouts: dict[BaseMessage, asyncio.Timeout] = {}
+        self._tasks: dict[asyncio.Future[Outcome], asyncio.Task[Outcome]] = {}
         self._thread_spans: dict[BaseMessage, Any] = {}
         """The spans of running plain functions, which cannot be cancelled."""
         self._jobs: SimpleQueue[tuple[Job, asyncio.Future[Outcome]] | None] = SimpleQueue()
@@ -60,12 +62,12 @@ class HandlerRunner:
 
     def start(self, job: Job) -> asyncio.Future[Outcome]:
         """Called on the client's thread."""
-        if self._is_async:
-            call = asyncio.run_coroutine_threadsafe(self._call_async(job), self._loop)
-            return asyncio.wrap_future(call)
         outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if self._threads:
             self._jobs.put((job, outcome))
+        elif self._is_async:
+            outcome.add_done_callback(self._abandon_task)
+            self._loop.call_soon_threadsafe(self._start_task, job, outcome)
         else:
             self._loop.call_soon_threadsafe(self._start_greenlet, job, outcome)
         return outcome
@@ -111,6 +113,29 @@ class HandlerRunner:
     def _serve(self) -> None:
         while item := self._jobs.get():
             self._run(*item)
+
+    def _start_task(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
+        if not outcome.cancelled():
+            task = self._tasks[outcome] = self._loop.create_task(self._call_async(job))
+            task.add_done_callback(partial(self._task_ended, outcome))
+
+    def _task_ended(self, outcome: asyncio.Future[Outcome], task: asyncio.Task[Outcome]) -> None:
+        del self._tasks[outcome]
+        with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
+            if task.cancelled():
+                outcome.get_loop().call_soon_threadsafe(outcome.cancel)
+            else:
+                outcome.get_loop().call_soon_threadsafe(_resolve, outcome, task.result())
+
+    def _abandon_task(self, outcome: asyncio.Future[Outcome]) -> None:
+        """Called on the client's thread."""
+        if outcome.cancelled():
+            with suppress(RuntimeError):  # The handlers' loop has closed.
+                self._loop.call_soon_threadsafe(self._cancel_task, outcome)
+
+    def _cancel_task(self, outcome: asyncio.Future[Outcome]) -> None:
+        if task := self._tasks.get(outcome):
+            task.cancel()
 
     def _start_greenlet(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
         """Under gevent a thread is a greenlet of the thread that starts it."""

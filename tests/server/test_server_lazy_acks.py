@@ -8,6 +8,7 @@ import pytest
 from server_world import World, bodies_of
 
 from raftq.client.client import AsyncClient
+from raftq.client.transport.connection import Connection
 from raftq.env.streams import write_vectors
 from raftq.limits import LAZY_ACK_MICROS, SESSION_REPLIES
 from raftq.wire import requests
@@ -240,6 +241,44 @@ def test_a_job_costs_one_entry(world, workers, prefetch, tasks, seconds):
     world.carry_out(scenario)
     assert handled == [1] * (jobs + 1)
     assert site.unacked == 0
+
+
+def test_a_delivery_is_decoded_as_it_is_read_and_handled_before_the_last_ack_ends(
+    world, monkeypatch
+):
+    site, events = Site(world), []
+
+    def note(owner, name, event):
+        original = getattr(owner, name)
+
+        def noted(*args):
+            result = original(*args)
+            events.append(event)
+            return result
+
+        monkeypatch.setattr(owner, name, noted)
+
+    async def handle(consumer):
+        async for message in consumer:
+            events.append("handled")
+            await message.ack()
+            assert site.unacked == 1
+
+    async def scenario(client):
+        async with client.consumer("q", prefetch=1) as consumer:
+            running = asyncio.create_task(handle(consumer))
+            for _ in range(3):
+                await client.send("q", b"x")
+                await asyncio.sleep(SOON)
+            note(requests, "decode_delivered", "decoded")
+            note(requests, "decode_settled", "acked")
+            note(Connection, "buffer_updated", "read")
+            await client.send("q", b"x")
+            await asyncio.sleep(SOON)
+        await running
+
+    world.carry_out(scenario)
+    assert events[events.index("decoded") :][:4] == ["decoded", "read", "handled", "acked"]
 
 
 def test_a_lone_entry_does_not_wake_its_leader_after_the_commit(world, monkeypatch):

@@ -51,18 +51,22 @@ class _Call(Generic[Result]):
         self.result: Promise[Result] = Promise()
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._work)
+        self._task = asyncio.get_running_loop().create_task(self._run())
         self._task.add_done_callback(self._finish)
+
+    async def _run(self) -> Result:
+        result = await self._work
+        self.result.set_result(result)  # The thread wakes while the loop ends its iteration.
+        return result
 
     def _finish(self, task: asyncio.Task[Result]) -> None:
         if task.cancelled():
+            self._work.close()  # It may not have started.
             problem = "the client was closed during the call"
             self.result.set_exception(ConnectionFailed(problem, outcome="unknown"))
         elif (error := task.exception()) is not None:
             self._task = None
             self.result.set_exception(error)
-        else:
-            self.result.set_result(task.result())
 
     def abandon(self, undo: Undo[Result] | None) -> None:
         """Cancel the call. If it succeeds all the same, pass its result to `undo`."""

@@ -113,6 +113,8 @@ class GroupAcks:
         """The requests in flight, oldest first."""
         self._is_starting = False
         """The newest request has yet to take the buffer."""
+        self._is_due = False
+        """The buffer need not wait for its timer."""
         self._waiters = 0
         self._now = settling.clock.monotonic
         self._paused_until = 0
@@ -122,9 +124,11 @@ class GroupAcks:
         self.timer = asyncio.get_running_loop().call_later(PAUSE_SECONDS, self._start)
 
     def send_now(self) -> None:
-        """Skip the pause, unless a request is in flight that began less than a pause ago."""
-        if self.buffered and (not self._requests or self._now() >= self._paused_until):
-            self._start()
+        """Skip the pause. If a request began less than a pause ago, wait only until it has ended."""
+        if self.buffered:
+            self._is_due = True
+            if not self._requests or self._now() >= self._paused_until:
+                self._start()
 
     async def settle(self) -> None:
         """Wait until the acks so far are committed. Raises: RaftqError."""
@@ -154,7 +158,8 @@ class GroupAcks:
 
     async def _send(self) -> None:
         self._stop_timer()
-        acks, self.buffered, self._is_starting = self.buffered, [], False
+        acks, self.buffered = self.buffered, []
+        self._is_starting = self._is_due = False
         own = self._requests[-1]
         try:
             await self._reconnect.run(partial(self._request, runs_of(acks)))
@@ -169,7 +174,7 @@ class GroupAcks:
             raise
         finally:
             self._requests.remove(own)
-        if self.timer is None:
+        if self.timer is None or self._is_due:
             self._start()
 
     def _request(self, runs: Runs) -> Awaitable[None]:

@@ -44,20 +44,21 @@ class UnackedMessages:
         self.count = 0
         self.bytes = 0
         """The size of the batches that these messages keep in memory."""
-        self._runs_by_batch: Counter[Batch] = Counter()
+        self._runs_by_batch: dict[Batch, int] = {}
         self._runs: dict[Source, _Run] = {}
 
     def add(self, messages: Sequence[BaseMessage]) -> None:
         """Track whole sources, except for messages that were requeued because decryption failed."""
         fresh: dict[Source, _Run] = {}
+        whole = 0
         for message in messages:
             source = message.source
             if source not in self._runs:
                 fresh[source] = self._runs[source] = _Run(source)
-                if source.batch not in self._runs_by_batch:
+                whole += source.stop - source.start
+                if not (runs := self._runs_by_batch.get(source.batch, 0)):
                     self.bytes += len(source.batch.data)
-                self._runs_by_batch[source.batch] += 1
-        whole = sum(run.left for run in fresh.values())
+                self._runs_by_batch[source.batch] = runs + 1
         self.count += whole
         if whole > len(messages):
             arrived = {(message.source, message.offset) for message in messages}

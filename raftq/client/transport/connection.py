@@ -10,6 +10,7 @@ Rules:
    A node pings when one of its peers has gone silent; the client then probes the connections on
    which it waits.
 3. A response calls its callback in the loop iteration in which it arrives, with no task or queue.
+   A delivery goes before the response to the ack that shared its log entry, for which nobody waits.
 4. A cancelled request keeps its stream, and its callback still gets the response, so that a late
    delivery can be requeued.
 5. A request is given up for a retry only if nothing explains the wait (`Attempt`).
@@ -75,6 +76,10 @@ def call_in_slot(
     """Call back after about `seconds`, together with the other idle timers of this machine."""
     loop = asyncio.get_running_loop()
     return loop.call_at(round((loop.time() + seconds) / slot) * slot, callback)
+
+
+def _is_settled(frame: Frame) -> bool:
+    return frame.kind == FrameKind.SETTLED
 
 
 def _resolve(future: asyncio.Future[Frame], reply: Frame | WireError) -> None:
@@ -344,6 +349,8 @@ class Connection(asyncio.BufferedProtocol):
         self._received_bytes += nbytes
         try:
             frames = self._wire.received(nbytes)
+            if len(frames) > 1 and frames[0].kind == FrameKind.SETTLED:
+                frames.sort(key=_is_settled)
             for frame in frames:
                 self._take(frame)
         except ProtocolError as error:

@@ -35,6 +35,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.transport.connection import Attempt, Connection
 from raftq.client.transport.credit import Credit, Credits
 from raftq.client.transport.in_transit import InTransit
+from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.env import Buffer
@@ -316,7 +317,9 @@ class GroupSession:
         late: tuple[QueueId, str] | None,
         credit: Credit | None,
     ) -> Frame:
-        future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        # Only a flow's own tasks wait with credit.
+        future = loop.create_future() if credit is None else PromptResponse(loop=loop)
 
         def callback(reply: Frame | WireError) -> None:
             if future.done():
@@ -492,11 +495,14 @@ class GroupSession:
     def _finished(self, number: int) -> None:
         self._outstanding.pop(number, None)
         self._in_transit.pop(number, None)
-        floor = min(self._outstanding.values(), default=self._highest)
-        if not self._attaching.locked():  # An attach in flight may list recent deliveries.
+        # An attach in flight may list recent deliveries.
+        if len(self._seen) > SESSION_REPLIES and not self._attaching.locked():
+            floor = min(self._outstanding.values(), default=self._highest)
             self._seen = {each: None for each in self._seen if each > floor}
-        self._make_room()
-        self._requeue_orphans()
+        if self._room:
+            self._make_room()
+        if self._orphans:
+            self._requeue_orphans()
 
     def _make_room(self) -> None:
         waiting, self._room = self._room, []
