@@ -136,4 +136,5 @@ nav:
       - 0025 One scheduler: decisions/0025-one-scheduler.md
       - 0026 Early responses: decisions/0026-early-responses.md
       - 0027 Quiet when idle: decisions/0027-quiet-when-idle.md
+      - 0029 One thread reads: decisions/0029-one-thread-reads.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -267,18 +267,19 @@ def test_a_delivery_is_decoded_as_it_is_read_and_handled_before_the_last_ack_end
     async def scenario(client):
         async with client.consumer("q", prefetch=1) as consumer:
             running = asyncio.create_task(handle(consumer))
-            for _ in range(3):
-                await client.send("q", b"x")
-                await asyncio.sleep(SOON)
+            await asyncio.sleep(SOON)
             note(requests, "decode_delivered", "decoded")
             note(requests, "decode_settled", "acked")
             note(Connection, "buffer_updated", "read")
-            await client.send("q", b"x")
-            await asyncio.sleep(SOON)
+            for _ in range(10):
+                await client.send("q", b"x")
+                await asyncio.sleep(SOON)
         await running
 
     world.carry_out(scenario)
-    assert events[events.index("decoded") :][:4] == ["decoded", "read", "handled", "acked"]
+    order = " ".join(events)
+    assert order.count("decoded read handled") == 10
+    assert "decoded read handled acked" in order, "unless the network splits the write"
 
 
 def test_a_lone_entry_does_not_wake_its_leader_after_the_commit(world, monkeypatch):

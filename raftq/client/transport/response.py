@@ -15,7 +15,7 @@ class PromptResponse(asyncio.Future[Frame]):
     application's task could block there, or raise an exception that closes the connection.
     """
 
-    _resume: tuple[Callable[[Self], object], Context] | None = None
+    _resume: tuple[Callable[[Any], object], Context] | None = None
 
     def add_done_callback(
         self, callback: Callable[[Self], object], /, *, context: Context | None = None
