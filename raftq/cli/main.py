@@ -10,7 +10,7 @@ from typer.core import TyperCommand
 
 from raftq import __version__
 from raftq.cli.framework.conversion import CommandGroup
-from raftq.cli.framework.output import print_failure, wants_json
+from raftq.cli.framework.output import prepare_streams, print_failure, wants_json
 from raftq.cli.registry import COMMANDS, LazyCommands, load
 from raftq.errors import RaftqError
 from raftq.redaction import redact
@@ -130,5 +130,6 @@ def preload(arguments: list[str]) -> None:
 
 def run() -> NoReturn:
     """Run the command line of this process, and exit."""
+    prepare_streams()
     app(prog_name="raftq")
     raise AssertionError("the command line ends by itself")

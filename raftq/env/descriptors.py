@@ -32,6 +32,19 @@ def raise_open_file_limit() -> None:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
+def fill_standard_descriptors() -> None:
+    """Open the null device in place of a closed standard input, output or error.
+
+    Otherwise a socket or a log segment gets that number: a stray write would corrupt it, and
+    libuv aborts the process when it closes one.
+    """
+    for number in range(3):
+        try:
+            os.fstat(number)
+        except OSError:
+            os.open(os.devnull, os.O_RDWR)  # The lowest free number is this one.
+
+
 class DescriptorReserve:
     """Placeholder descriptors that storage trades for real ones when the process has run out.
 

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from raftq.env.clock import monotonic_seconds
-from raftq.env.descriptors import raise_open_file_limit
+from raftq.env.descriptors import fill_standard_descriptors, raise_open_file_limit
 from raftq.env.threads import run_on_thread, unpatched
 from raftq.errors import InvalidArgument, NotInstalled
 
@@ -57,6 +57,7 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
         InvalidArgument: `RAFTQ_EVENT_LOOP` names no loop.
         NotInstalled: It names uvloop, which is missing.
     """
+    fill_standard_descriptors()
     wanted = os.environ.get("RAFTQ_EVENT_LOOP", "")
     if wanted == "asyncio":
         return asyncio.new_event_loop

@@ -12,6 +12,8 @@ import re
 import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from io import TextIOWrapper
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import typer
@@ -29,6 +31,15 @@ _CONTROLS: Final = re.compile(
     "[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]"
 )
 """Line breaks, terminal control codes, bidirectional overrides and lone surrogates."""
+
+
+def prepare_streams() -> None:
+    """Discard what is printed to a closed stream, and escape what an open one cannot encode."""
+    for name, mode in ("stdin", "r"), ("stdout", "w"), ("stderr", "w"):
+        if getattr(sys, name) is None:
+            setattr(sys, name, Path(os.devnull).open(mode, encoding="utf-8"))  # noqa: SIM115
+    if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def note_json(context: typer.Context, value: bool) -> bool:
@@ -63,10 +74,8 @@ def is_terminal(stream: TextIO) -> bool:
     return bool(os.environ.get("FORCE_COLOR")) or stream.isatty()
 
 
-def _print_line(stream: TextIO | None, text: str, style: str = "") -> None:
+def _print_line(stream: TextIO, text: str, style: str = "") -> None:
     """Control characters are escaped, so that a label or a key cannot control the terminal."""
-    if stream is None:  # The process was started with it closed.
-        return
     # A progress bar replaces both streams with proxies that write to standard error.
     file: TextIO = getattr(stream, "rich_proxied_file", stream)
     text = escape_controls(text)

@@ -20,7 +20,7 @@ from raftq.cli.framework.tables import error_console
 
 def transient_bars(*columns: ProgressColumn) -> Bars:
     """Bars on standard error. Rich diverts standard output there too, which suits only a terminal."""
-    is_shared = sys.stdout is not None and sys.stdout.isatty()
+    is_shared = sys.stdout.isatty()
     return Bars(*columns, console=error_console(), transient=True, redirect_stdout=is_shared)
 
 

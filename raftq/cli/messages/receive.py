@@ -83,6 +83,8 @@ def receive(
     """
     if wait < 0:
         raise typer.BadParameter("--wait cannot be negative")
+    if sys.__stdout__ is None:
+        raise typer.BadParameter("standard output is closed, so the messages would be lost")
 
     async def work(client: AsyncClient) -> int:
         if subscription != DEFAULT_SUBSCRIPTION:
