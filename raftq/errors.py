@@ -243,7 +243,7 @@ class CertificateExpired(TlsError):
 
 
 class NotInstalled(RaftqError, ImportError):
-    """An optional dependency is missing; the message gives the command that installs it."""
+    """An optional dependency is missing; the message says how to install it. Spark raises `SparkUnavailableError`."""
 
     code = 44
 
