@@ -1,15 +1,16 @@
 """Parses and formats HOST:PORT addresses, with IPv6 literals in brackets, and finds free ports."""
 
 import asyncio
+import atexit
 from collections import deque
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.env import Entropy, Listener, Network
-from raftq.env.network import Address, is_wildcard, process_slot
+from raftq.env import Entropy, Network
+from raftq.env.network import Address, is_wildcard, process_slot, reserved_port
 from raftq.errors import InvalidArgument
 
 __all__ = ["Address", "format_address", "free_addresses", "parse_address"]
@@ -22,13 +23,14 @@ dials it meanwhile cannot connect to itself.
 
 _SLOTS: Final = 64
 """Each process picks from one of this many disjoint sets of ports, so parallel tests rarely
-collide.
+take a port that a stopped cluster has stored.
 """
 
 _TRIES: Final = 200
 
-_recent_ports: Final[deque[int]] = deque(maxlen=48)
-"""Not returned again soon: their callers may not have bound them yet."""
+_RECENT_PORTS: Final = 48
+_recent: Final[deque[tuple[int, ExitStack]]] = deque()
+"""Ports that are not returned again soon, with the reservations that no caller holds."""
 
 
 def parse_address(text: str) -> Address:
@@ -83,43 +85,74 @@ def format_address(address: Address) -> str:
 
 
 async def free_addresses(
-    network: Network, entropy: Entropy, count: int, *, host: str = "127.0.0.1"
+    network: Network,
+    entropy: Entropy,
+    count: int,
+    *,
+    host: str = "127.0.0.1",
+    reservations: ExitStack | None = None,
 ) -> list[Address]:
-    """Addresses that are free now. Another process may still take one before the caller binds it.
+    """Addresses that are free now, and that no raftq process picks while they are reserved.
+
+    They are reserved until `reservations` is closed, or by default until this process has picked
+    48 more. A program that names one of the ports can still take it.
 
     Raises: OSError when none is found.
     """
-    listeners: list[Listener] = []
+    found: list[Address] = []
     failure: OSError | None = None
     own = range(_PORTS_FIRST + process_slot(_SLOTS), _PORTS_FIRST + _PORTS_COUNT, _SLOTS)
-    ports = [port for port in own if port not in _recent_ports]
-    try:
-        while len(listeners) < count:
-            if not ports:
-                raise OSError(f"no {count} free ports on {host}") from failure
-            port = ports.pop(entropy.below(len(ports)))
-            try:
-                listeners.append(await network.listen(host, port, _CloseAtOnce))
-                _recent_ports.append(port)
-            except OSError as error:
-                failure = error
-        return [Address(*listener.address) for listener in listeners]
-    finally:
-        for listener in listeners:
-            listener.close()
+    ports = sorted(set(own) - {port for port, _ in _recent.copy()})
+    while len(found) < count:
+        if not ports:
+            raise OSError(f"no {count} free ports on {host}") from failure
+        address, held = Address(host, ports.pop(entropy.below(len(ports)))), ExitStack()
+        try:
+            found.append(await _reserve(network, address, reservations or held))
+        except OSError as error:
+            failure = error
+            continue
+        _recent.append((address.port, held))
+        _forget_ports(keep=_RECENT_PORTS)
+    return found
 
 
-async def repeatable_address(network: Network, host: str, key: str) -> Address:
-    """A free address that is the same for the same `key`, unless that one is in use.
+async def repeatable_address(
+    network: Network, host: str, key: str, reservations: ExitStack
+) -> Address:
+    """Like `free_addresses`, but the same for the same `key`, unless that one is in use or reserved.
 
     Raises: OSError when none is found.
     """
     for attempt in range(_TRIES):
         port = _PORTS_FIRST + xxh3_64_intdigest(key.encode(), seed=attempt) % _PORTS_COUNT
         with suppress(OSError):
-            (await network.listen(host, port, _CloseAtOnce)).close()
+            await _reserve(network, Address(host, port), reservations)
             return Address(host, port)
     raise OSError(f"no free port on {host}")
+
+
+def reserve_given_port(port: int, reservations: ExitStack) -> None:
+    """Keep a port that the caller has chosen from being picked. It may be reserved already."""
+    if _PORTS_FIRST <= port < _PORTS_FIRST + _PORTS_COUNT:
+        with suppress(OSError):
+            reservations.enter_context(reserved_port(port))
+
+
+async def _reserve(network: Network, address: Address, reservations: ExitStack) -> Address:
+    """Reserve first: probing another's port could make its owner's bind fail. Raises: OSError."""
+    with ExitStack() as attempt:
+        attempt.enter_context(reserved_port(address.port))
+        listener = await network.listen(*address, _CloseAtOnce)
+        listener.close()
+        reservations.push(attempt.pop_all())
+    return Address(*listener.address)
+
+
+@atexit.register
+def _forget_ports(keep: int = 0) -> None:
+    while len(_recent) > keep:
+        _recent.popleft()[1].close()
 
 
 class _CloseAtOnce(asyncio.BufferedProtocol):

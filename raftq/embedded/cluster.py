@@ -1,10 +1,11 @@
 """Several real nodes on the loopback interface, for tests and experiments."""
 
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raftq.client.transport.url import default_admin_password
-from raftq.embedded.address import format_address, free_addresses
+from raftq.embedded.address import format_address, free_addresses, reserve_given_port
 from raftq.embedded.lifecycle import READY_SECONDS, Lifecycle, wait_until_ready
 from raftq.embedded.node import BlockingNode, Node, RunIn
 from raftq.env import Clock
@@ -89,6 +90,8 @@ class Cluster(Lifecycle[BlockingCluster]):
         self._groups = groups
         self._listen: dict[str, str] = {}
         self._members: dict[str, str] = {}
+        # Held until `stop`, so that a node that is down finds its ports free again.
+        self._reservations = ExitStack()
 
     @property
     def url(self) -> str:
@@ -112,17 +115,8 @@ class Cluster(Lifecycle[BlockingCluster]):
             Corrupted: A data directory is damaged.
             NoQuorum: The cluster did not become ready in time.
         """
-        count = len(self.names)
-        free = await free_addresses(RealNetwork(), RealEntropy(), 2 * count)
-        for position, name in enumerate(self.names):
-            own = (
-                free[position]._replace(port=self._port + position)
-                if self._port
-                else free[position]
-            )
-            self._listen[name] = format_address(own)
-            self._members[name] = format_address(free[count + position])
         try:
+            await self._pick_addresses()
             # Lower names dial higher ones, so in this order no connection is refused.
             for name in reversed(self.names):
                 await type(self).start_node(self, name)
@@ -131,6 +125,19 @@ class Cluster(Lifecycle[BlockingCluster]):
         except BaseException:
             await type(self).stop(self)
             raise
+
+    async def _pick_addresses(self) -> None:
+        count = len(self.names)
+        given = range(self._port, self._port + count) if self._port else ()
+        for port in given:
+            reserve_given_port(port, self._reservations)
+        free = await free_addresses(
+            RealNetwork(), RealEntropy(), 2 * count, reservations=self._reservations
+        )
+        for position, name in enumerate(self.names):
+            own = free[position]._replace(port=given[position]) if given else free[position]
+            self._listen[name] = format_address(own)
+            self._members[name] = format_address(free[count + position])
 
     async def start_node(self, name: str) -> Node:
         """Start the node `name`, also after `stop_node` or `kill_node`. Raises as `start` does."""
@@ -193,3 +200,4 @@ class Cluster(Lifecycle[BlockingCluster]):
         # Skip leadership transfers, because no node will remain to take over.
         for node in self.nodes.values():
             node.kill()
+        self._reservations.close()

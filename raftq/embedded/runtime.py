@@ -3,6 +3,7 @@
 import asyncio
 import errno
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
@@ -16,6 +17,7 @@ from raftq.embedded.address import (
     parse_address,
     parse_advertised,
     repeatable_address,
+    reserve_given_port,
     with_peer_advertise,
 )
 from raftq.embedded.monitor import ReadinessLog
@@ -190,19 +192,11 @@ class LoopRuntime:
             )
         own = config.members[0]
         picks_peer_port = self._options.members is None and own.port == 0
-        if picks_peer_port:
-            # Stored at the first start, so that other nodes can join later.
-            if config.listen.port:
-                # The same again after a wipe, where the other members will dial.
-                key = f"{own.name} {config.listen.host}:{config.listen.port}"
-                free = await repeatable_address(RealNetwork(), own.host, key)
-            else:
-                [free] = await free_addresses(RealNetwork(), RealEntropy(), 1, host=own.host)
-            config = replace(
-                config, members=(Member(own.name, own.host, free.port),), peer_listen=None
-            )
         try:
-            await self._start(config)
+            with ExitStack() as reservations:
+                if picks_peer_port:
+                    config = await self._with_peer_port(config, reservations)
+                await self._start(config)
         except OSError as error:
             is_alone = self._node is not None and len(self._node.identity.members) == 1
             if not (picks_peer_port and is_alone and error.errno == errno.EADDRINUSE):
@@ -220,6 +214,21 @@ class LoopRuntime:
             self._close_admin_port()
             await self._restart(self._addresses)
         return self._addresses
+
+    async def _with_peer_port(self, config: NodeConfig, reservations: ExitStack) -> NodeConfig:
+        """Pick a peer port. It is stored at the first start, so that other nodes can join later."""
+        own, network = config.members[0], RealNetwork()
+        for given in filter(None, (config.listen, self._admin_address)):
+            reserve_given_port(given.port, reservations)
+        if config.listen.port:
+            # The same again after a wipe, where the other members will dial.
+            key = f"{own.name} {config.listen.host}:{config.listen.port}"
+            free = await repeatable_address(network, own.host, key, reservations)
+        else:
+            [free] = await free_addresses(
+                network, RealEntropy(), 1, host=own.host, reservations=reservations
+            )
+        return replace(config, members=(Member(own.name, own.host, free.port),), peer_listen=None)
 
     async def serve(
         self, on_started: Callable[[Addresses], object], stopping: asyncio.Event

@@ -11,10 +11,12 @@ Rules
 
 import asyncio
 import contextlib
+import errno
 import functools
 import ipaddress
 import os
 import socket
+from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
 import aiohappyeyeballs
@@ -100,6 +102,23 @@ def own_host() -> str:
 def process_slot(slots: int) -> int:
     """This process's slot among `slots`. Consecutively started processes get different slots."""
     return os.getpid() % slots
+
+
+@contextlib.contextmanager
+def reserved_port(port: int) -> Iterator[None]:
+    """Keep every process on this host from reserving the TCP port `port`, but not from binding it.
+
+    The lock is the UDP port of that number on loopback, which the kernel frees if the process dies.
+
+    Raises: OSError if the port is reserved already.
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as lock:
+        try:
+            lock.bind(("127.0.0.1", port))
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:  # A host without this address does without locks.
+                raise
+        yield
 
 
 class _SocketSetup(asyncio.BufferedProtocol):
