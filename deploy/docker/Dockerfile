@@ -17,5 +17,6 @@ ENV PATH=/opt/raftq/bin:$PATH
 USER 10001:10001
 # Clients, peers, health checks and metrics, the gateway.
 EXPOSE 7400 7500 7600 9324
-ENTRYPOINT ["raftq"]
+# Process 1 drops a signal that it has no handler for. A blocked one waits until raftq has started and unblocks it.
+ENTRYPOINT ["env", "--block-signal=TERM,INT", "raftq"]
 CMD ["--help"]

@@ -37,6 +37,8 @@ def main() -> None:
         signal.signal(signal.SIGINT, lambda *_: os._exit(_INTERRUPTED))
     if os.getpid() == 1:  # A container's first process gets only the signals that it handles.
         signal.signal(signal.SIGTERM, lambda *_: os._exit(_TERMINATED))
+    # The image's entry point blocks both, so that they wait for these handlers instead of being dropped.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM, signal.SIGINT))
     gc.disable()  # Imports leave little garbage. Freezing them also spares the collection at exit.
     # Imported here, after the signal handlers are installed.
     from raftq.cli.main import preload, run  # noqa: PLC0415
