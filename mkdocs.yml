@@ -65,6 +65,7 @@ nav:
       - Run a cluster: operating/local-cluster.md
       - Deploy on three machines: operating/deploy.md
       - Run in containers: operating/containers.md
+      - Scale workers on Kubernetes: operating/autoscaling.md
       - Monitor a cluster: operating/monitoring.md
       - Dashboard: operating/dashboard.md
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md

@@ -10,6 +10,33 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not respond. Check the process and the network."
 
+      # Service discovery drops the target of a deleted pod, so its `up` vanishes instead of becoming 0. The other nodes
+      # still list it, until it is removed from the cluster. Nodes that list no members are compared with their recent number.
+      - alert: RaftqNodeMissing
+        expr: |
+          max by (job, member) (raftq_member_is_self) == 0
+            unless on (job, member) (last_over_time(raftq_member_is_self[1d]) == 1 and on (job, instance) up == 0)
+          or
+          count by (job) (up{job=~"raftq.*"}) < max_over_time(count by (job) (up{job=~"raftq.*"})[1h:1m])
+            and on (job) raftq_node_is_ready unless on (job) raftq_member_is_self
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ or $labels.member \"A node\" }} of {{ $labels.job }} is not among the targets. Check its pod and the service discovery."
+
+      # No node is left to list the others. Prometheus cannot tell this from a cluster that was deleted on purpose, so the
+      # alert for a job ends after a day. The one without a job lasts while there is no target at all.
+      - alert: RaftqClusterMissing
+        expr: |
+          group by (job) (last_over_time(up{job=~"raftq.*"}[1d])) unless on (job) up
+          or on () absent(up{job=~"raftq.*"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ or $labels.job \"raftq\" }} has no targets. Check its pods and the service discovery."
+
       - alert: RaftqNodeNotReady
         expr: raftq_node_is_ready == 0
         for: 10m

@@ -97,6 +97,7 @@ class NodeCollector(Collector):
             "1 while the node refuses publishes for lack of space.",
             value=any(group.log.is_full for group in node.host.groups.values()),
         )
+        yield self._members()
         yield self._slowness()
         yield from self._groups()
         yield self._dead_groups()
@@ -105,6 +106,18 @@ class NodeCollector(Collector):
         yield self._standby_lag()
         yield self._refused_requests()
         yield from self._latencies()
+
+    def _members(self) -> Metric:
+        """The label is not `node`, which a scrape of Kubernetes pods often sets itself."""
+        family = GaugeMetricFamily(
+            "raftq_member_is_self",
+            "For each member of the cluster, 1 if it is this node; a maximum of 0 means that it is not scraped.",
+            labels=["member"],
+        )
+        identity = self._node.host.identity
+        for member in identity.members:
+            family.add_metric([member.name], member.name == identity.name)
+        return family
 
     def _slowness(self) -> Metric:
         family = GaugeMetricFamily(

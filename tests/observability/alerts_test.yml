@@ -91,6 +91,8 @@ tests:
   # A paused queue with an old backlog and no consumer raises one alert, after an hour.
   - interval: 1m
     input_series:
+      - series: 'up{job="raftq",instance="n1"}'
+        values: 1x70
       - series: 'raftq_queue_paused{job="raftq",instance="n1",queue="jobs",subscription="default"}'
         values: 1x70
       - series: 'raftq_queue_oldest_message_age_seconds{job="raftq",instance="n1",queue="jobs",subscription="default"}'

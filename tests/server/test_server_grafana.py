@@ -3,28 +3,20 @@
 import asyncio
 import json
 import re
-import shutil
 import subprocess
 from collections import defaultdict
 from pathlib import Path
-from urllib.parse import urlencode
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from server_prometheus import NEEDS_PROMETHEUS, prometheus_server
 from server_world import NAMES, World
 
 from raftq.embedded.metrics import metrics_page
 from raftq.embedded.security_metrics import SecurityCollector
 from raftq.observability.admin_port import AdminPort
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        not (shutil.which("prometheus") and shutil.which("promtool")),
-        reason="needs prometheus and promtool",
-    ),
-]
+pytestmark = [pytest.mark.slow, NEEDS_PROMETHEUS]
 
 DASHBOARD = json.loads((Path(__file__).parents[2] / "deploy/grafana/raftq.json").read_text())
 PANELS = {panel["title"]: panel["targets"] for panel in DASHBOARD["panels"]}
@@ -89,30 +81,9 @@ def api(tmp_path_factory):
     (directory / "prometheus.yml").write_text("")
     backfill = ["promtool", "tsdb", "create-blocks-from", "openmetrics", "scrapes", "data"]
     subprocess.run(backfill, cwd=directory, check=True)
-    command = [
-        "prometheus",
-        "--config.file=prometheus.yml",
-        "--storage.tsdb.path=data",
-        "--web.listen-address=127.0.0.1:0",
-        "--query.lookback-delta=500ms",  # Imported data has no staleness markers.
-    ]
-    with subprocess.Popen(command, cwd=directory, stderr=subprocess.PIPE, text=True) as server:
-        try:
-            log = ""
-            while "Server is ready" not in log or "Listening on" not in log:
-                line = server.stderr.readline()
-                assert line, log
-                log += line
-            [address] = re.findall(r'"Listening on".* address=(\S+)', log)
-
-            def get(path, parameters):
-                url = f"http://{address}/api/v1/{path}?{urlencode(parameters)}"
-                with build_opener(ProxyHandler({})).open(url) as response:
-                    return json.load(response)["data"]
-
-            yield get
-        finally:
-            server.kill()
+    # Imported data has no staleness markers.
+    with prometheus_server(directory, "--query.lookback-delta=500ms") as get:
+        yield get
 
 
 def expand(query):
