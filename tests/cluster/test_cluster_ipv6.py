@@ -89,7 +89,10 @@ async def scenario(root, addresses):
                 [message] = await client.receive("jobs", wait=10)
                 assert bytes(message.body) == host.encode()
                 await message.ack()
-                status = await client.status()
+                for _ in range(600):  # A node registers its client address a little later.
+                    if (status := await client.status())["nodes"][1]["client"]:
+                        break
+                    await asyncio.sleep(0.05)
             assert {each["name"]: each["peer"] for each in status["nodes"]} == members
             assert status["nodes"][1]["client"] == f"{addresses[0]}:7402"
             await fetch(f"http://{host}:7601/health/live")

@@ -97,7 +97,7 @@ def test_a_node_does_not_pick_its_own_client_port_for_its_peers(tmp_path, monkey
     monkeypatch.setattr(addresses, "xxh3_64_intdigest", lambda key, seed: own.port - 20_000 + seed)
     with Node(data=tmp_path, listen=str(own)) as node, node.client() as client:
         [member] = client.status()["nodes"]
-    assert member["client"] == str(own) != member["peer"]
+        assert node.client_address == str(own) != member["peer"]
 
 
 @pytest.mark.slow
