@@ -93,8 +93,9 @@ async def scenario(root, addresses):
                     if (status := await client.status())["nodes"][1]["client"]:
                         break
                     await asyncio.sleep(0.05)
-            assert {each["name"]: each["peer"] for each in status["nodes"]} == members
-            assert status["nodes"][1]["client"] == f"{addresses[0]}:7402"
+            plain = addresses[0].strip("[]")  # As released nodes expect of a seed.
+            assert status["nodes"][1]["peer"] == f"{plain}:7502"
+            assert status["nodes"][1]["client"] == f"{plain}:7402"
             await fetch(f"http://{host}:7601/health/live")
             assert "raftq_node_info" in await fetch(f"http://{host}:7601/metrics")
         await check_gateway("::", addresses)

@@ -174,13 +174,10 @@ class Discovery:
             return error
         # A stale DNS record can lead to another cluster's node, even to one of the same name.
         peer = next(each["peer"] for each in status["nodes"] if each["name"] == status["node"])
-        address = Address(seed.host.lower(), seed.port)
-        # An older node writes an IPv6 address without brackets.
-        spellings = (str(address), f"{address.host}:{address.port}")
-        if status["node"] != seed.name or peer.lower() not in spellings:
+        if (status["node"], peer.lower()) != (seed.name, f"{seed.host}:{seed.port}".lower()):
             return ClusterMismatch(
                 f"{seed.host} leads to node {status['node']!r} with the peer address {peer}, "
-                f"not to the seed {seed.name}={address}"
+                f"not to the seed {seed.name}={Address(seed.host, seed.port)}"
             )
         return status
 

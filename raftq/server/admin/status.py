@@ -5,7 +5,6 @@ from itertools import islice
 from typing import Final
 
 from raftq import levels
-from raftq.env.network import Address
 from raftq.errors import Busy, RaftqError
 from raftq.host import Group, Member
 from raftq.host.alarms import full_text
@@ -161,8 +160,9 @@ class StatusOperations:
         node = machine.node(member.name) if machine else None
         return {
             "name": member.name,
-            "peer": str(Address(member.host, member.port)),
-            "client": str(Address(node.host, node.port)) if node and node.host else None,
+            # No brackets around an IPv6 address: released nodes compare this with their seeds.
+            "peer": f"{member.host}:{member.port}",
+            "client": f"{node.host}:{node.port}" if node and node.host else None,
             "up": member.name == host.identity.name or member.name in host.links.up(),
             "replacement": host.links.candidate(member.name) is not None,
             "load": load,
