@@ -70,6 +70,7 @@ def test_embedded_nodes_join_a_secured_cluster_and_the_first_one_is_removed(tmp_
         assert "n3 leads group 1" in run("cluster", "transfer", 1, "n3")
         assert "1800 s" in run("cluster", "configure", "--down-timeout", "30m")
         assert run("cluster", "what-if", "n2", "n3", status=1).endswith(" q\n")
+        assert json.loads(run("cluster", "wait-to-stop", "n2", "--json")) == {"node": "n2"}
         assert "join another node first" in run("cluster", "remove", "n2", status=1)
         assert [message.body for message in client.receive("q", wait=10)] == [b"kept"]
     run("log", "verify", data)

@@ -10,6 +10,7 @@ from raftq.cli.cluster import scaling
 from raftq.cli.cluster.abandon import abandon
 from raftq.cli.cluster.recover import recover
 from raftq.cli.cluster.relocate import relocate
+from raftq.cli.cluster.stopping import wait_to_stop
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
@@ -29,6 +30,7 @@ app.command()(abandon)
 app.command()(relocate)
 for _command in scaling.COMMANDS:
     app.command()(_command)
+app.command()(wait_to_stop)
 
 _RATES: Final = ("published", "delivered", "settled")
 _STATUS_RETRIES = 8
