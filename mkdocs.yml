@@ -65,6 +65,7 @@ nav:
       - Run a cluster: operating/local-cluster.md
       - Deploy on three machines: operating/deploy.md
       - Run in containers: operating/containers.md
+      - Run on Kubernetes: operating/kubernetes.md
       - Scale workers on Kubernetes: operating/autoscaling.md
       - Monitor a cluster: operating/monitoring.md
       - Dashboard: operating/dashboard.md
@@ -137,5 +138,6 @@ nav:
       - 0025 One scheduler: decisions/0025-one-scheduler.md
       - 0026 Early responses: decisions/0026-early-responses.md
       - 0027 Quiet when idle: decisions/0027-quiet-when-idle.md
+      - 0028 Upgrades on Kubernetes: decisions/0028-upgrades-on-kubernetes.md
       - 0029 One thread reads: decisions/0029-one-thread-reads.md
       - Differences from the Raft paper: decisions/raft-divergence.md

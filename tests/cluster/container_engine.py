@@ -25,18 +25,46 @@ _ENTER = """
     ip link set lo up
     ip link add eth0 type veth peer name port$0 netns /proc/self/fd/$1
     nsenter --net=/proc/self/fd/$1 ip link set port$0 master lan up
-    ip address add 10.78.0.$0/24 dev eth0
+    ip address add $3 dev eth0
     ip link set eth0 up
     mount --bind "$2" /var/lib/raftq
-    shift 2
+    shift 3
     exec unshare --map-user=10001 --map-group=10001 "$@"
 """
+
+
+def container_spec(pod, name, host):
+    """What the kubelet makes of a pod's spec."""
+    [container] = pod["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+
+    def value(variable):
+        if "value" in variable:
+            return variable["value"]
+        if variable["valueFrom"].get("fieldRef", {}).get("fieldPath") == "metadata.name":
+            return name
+        assert variable["valueFrom"] == {"secretKeyRef": {"name": "admin", "key": "password"}}
+        return "a password for the tests"
+
+    def url(probe):
+        get = container[probe]["httpGet"]
+        return f"{get['scheme'].lower()}://127.0.0.1:{ports[get['port']]}{get['path']}"
+
+    assert url("startupProbe") == url("livenessProbe")
+    return {
+        "host": host,
+        "args": container["args"],
+        "env": {variable["name"]: value(variable) for variable in container["env"]},
+        "live": url("livenessProbe"),
+        "ready": url("readinessProbe"),
+    }
 
 
 class Engine:
     """`specs` has each container's `host`, `args`, `env` and `ready`, the URL of its readiness probe."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, *, ipv6=False):
+        self._network = "fd78::{}/64 nodad" if ipv6 else "10.78.0.{}/24"
         self.directory = directory
         self.specs = {}
         self.processes = {}
@@ -49,8 +77,8 @@ class Engine:
         for path in filter(os.path.exists, ["/etc/ld.so.cache"]):
             shutil.copy(path, directory / "etc")
         (directory / "etc/nsswitch.conf").write_text("hosts: files\n")
-        script = """
-            ip link set lo up; ip link add lan up type bridge; ip address add 10.78.0.1/24 dev lan
+        script = f"""
+            ip link set lo up; ip link add lan up type bridge; ip address add {self._network.format(1)} dev lan
             mount --bind lib /var/lib; mount --bind etc /etc
         """
         subprocess.run(["sh", "-ec", script], cwd=directory, check=True)
@@ -61,22 +89,32 @@ class Engine:
         for name in names:
             spec, number = self.specs[name], next(self._numbers)
             (volume := self.directory / "volumes" / name).mkdir(parents=True, exist_ok=True)
-            enter = ["sh", "-ec", _ENTER, str(number), str(self._bridge), volume]
+            address = self._network.format(number)
+            enter = ["sh", "-ec", _ENTER, str(number), str(self._bridge), volume, address]
             command = ["unshare", "--net", "--mount", "--pid", "--kill-child", *enter]
-            inherited = {key: os.environ[key] for key in os.environ if key.startswith("PYTHON")}
-            path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-            with (self.directory / f"{name}.log").open("a") as log:
-                self.processes[name] = subprocess.Popen(
-                    [*command, "raftq", *spec["args"]],
-                    env={**inherited, "PATH": path, **spec["env"]},
-                    stdout=log,
-                    stderr=log,
-                    pass_fds=[self._bridge],
-                    start_new_session=True,
-                )
-            self.addresses[name] = f"10.78.0.{number}"
+            self.processes[name] = self.execute(name, [*command, "raftq", *spec["args"]])
+            self.addresses[name] = address.partition("/")[0]
         if publish:
             self.publish(*names)
+
+    def execute(self, name, command):
+        """Start a command with a container's variables and log."""
+        inherited = {key: os.environ[key] for key in os.environ if key.startswith("PYTHON")}
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        with (self.directory / f"{name}.log").open("a") as log:
+            return subprocess.Popen(
+                command,
+                env={**inherited, "PATH": path, **self.specs[name]["env"]},
+                stdout=log,
+                stderr=log,
+                pass_fds=[self._bridge],
+                start_new_session=True,
+            )
+
+    def withdraw(self):
+        """Delete all DNS records."""
+        self._records.clear()
+        self.publish()
 
     def publish(self, *names):
         self._records |= {self.specs[name]["host"]: self.addresses[name] for name in names}
@@ -103,11 +141,13 @@ class Engine:
 
     def probe(self, name, kind="ready"):
         """Whether a probe passes, and its response. Like the kubelet, it verifies no certificate."""
-        assert self.processes[name].poll() is None, f"{name} has exited"
+        if self.processes[name].poll() is not None:
+            raise ProcessLookupError(f"{name} has exited")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
-        url = self.specs[name][kind].replace("127.0.0.1", self.addresses[name])
+        host = self.addresses[name]
+        url = self.specs[name][kind].replace("127.0.0.1", f"[{host}]" if ":" in host else host)
         try:
             with opener.open(url, timeout=5) as response:
                 return True, response.read().decode()

@@ -1,6 +1,6 @@
 """`container_scenarios.py NAME DIRECTORY`: runs one scenario of test_cluster_containers.py.
 
-DIRECTORY/specs.json lists the revisions of the deployment, each with its containers by name.
+DIRECTORY/specs.json has the containers by name.
 """
 
 import itertools
@@ -22,8 +22,8 @@ def nodes_of(engine):
 
 
 def connect(engine):
-    """A client with the gateway's settings."""
-    env = engine.specs["gateway"]["env"]
+    """A client with the settings that the containers have for theirs."""
+    env = next(spec["env"] for spec in list(engine.specs.values()) if "RAFTQ_URL" in spec["env"])
     login = f"{env['RAFTQ_USER']}:{env['RAFTQ_PASSWORD']}@" if "RAFTQ_USER" in env else ""
     url = env["RAFTQ_URL"].replace("://", f"://{login}")
     return Client(url, tls_ca=env.get("RAFTQ_TLS_CA"), timeout=WAIT_SECONDS)
@@ -74,7 +74,7 @@ def roll(engine, names):
         engine.wait(name)
 
 
-def new_addresses_and_a_lost_volume(engine, _revisions):
+def new_addresses_and_a_lost_volume(engine):
     nodes = nodes_of(engine)
     engine.start(*nodes, publish=False)
     engine.wait(*nodes, kind="live")
@@ -94,7 +94,7 @@ def new_addresses_and_a_lost_volume(engine, _revisions):
     engine.wait(*nodes, "gateway")
 
 
-def every_volume_in_turn(engine, _revisions):
+def every_volume_in_turn(engine):
     nodes = nodes_of(engine)
     engine.start(*nodes)
     engine.wait(*nodes)
@@ -109,7 +109,7 @@ def every_volume_in_turn(engine, _revisions):
     receive(engine, sent)
 
 
-def two_lost_volumes(engine, _revisions):
+def two_lost_volumes(engine):
     first, second, survivor = nodes = nodes_of(engine)
     engine.start(*nodes)
     engine.wait(*nodes)
@@ -129,7 +129,7 @@ def two_lost_volumes(engine, _revisions):
     receive(engine, sent)
 
 
-def recovery_from_one_volume(engine, _revisions):
+def recovery_from_one_volume(engine):
     *lost, survivor = nodes = nodes_of(engine)
     engine.start(*nodes)
     engine.wait(*nodes)
@@ -146,7 +146,7 @@ def recovery_from_one_volume(engine, _revisions):
     receive(engine, sent)
 
 
-def a_wrong_password(engine, _revisions):
+def a_wrong_password(engine):
     nodes = nodes_of(engine)
     engine.start(*nodes)
     engine.wait(*nodes)
@@ -157,33 +157,7 @@ def a_wrong_password(engine, _revisions):
     engine.wait(nodes[1], saying="check RAFTQ_ADMIN_PASSWORD")
 
 
-def scaling(engine, revisions):
-    three, five = revisions
-    old = nodes_of(engine)
-    engine.start(*old)
-    engine.wait(*old)
-    with sending(engine, sent := fill(engine)):
-        engine.specs = five
-        new = [name for name in nodes_of(engine) if name not in old]
-        engine.start(*new)
-        engine.wait(*new)
-        roll(engine, old)
-        with connect(engine) as client:
-            client.cluster.rebalance()
-            client.cluster.wait()
-            for name in reversed(new):
-                client.cluster.remove(name)
-                assert engine.processes.pop(name).wait(WAIT_SECONDS) == 0
-        engine.specs = three
-        roll(engine, old)
-    with connect(engine) as client:
-        status = client.status()
-    assert ([node["name"] for node in status["nodes"]], status["warnings"]) == (old, [])
-    receive(engine, sent)
-
-
 if __name__ == "__main__":
     engine = Engine(Path(sys.argv[2]))
-    revisions = json.loads((engine.directory / "specs.json").read_text())
-    engine.specs = revisions[0]
-    globals()[sys.argv[1]](engine, revisions)
+    engine.specs = json.loads((engine.directory / "specs.json").read_text())
+    globals()[sys.argv[1]](engine)

@@ -1,16 +1,18 @@
 """Validates the Dockerfile, the Compose file and the Helm chart, and runs the commands they render."""
 
+import io
 import json
 import re
 import shutil
 import subprocess
 import sys
+import zipfile
 from functools import cache
 from pathlib import Path
 
 import pytest
 import yaml
-from container_engine import ISOLATE
+from container_engine import ISOLATE, container_spec
 
 from raftq.env.tls import certificates
 from raftq.version import VERSION
@@ -52,30 +54,19 @@ def objects(values):
 
 
 def pod_spec(workload, name, host):
-    """What the kubelet makes of a pod template."""
-    [container] = workload["spec"]["template"]["spec"]["containers"]
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    return container_spec(workload["spec"]["template"]["spec"], name, host)
 
-    def value(variable):
-        if "value" in variable:
-            return variable["value"]
-        if variable["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}:
-            return name
-        assert variable["valueFrom"] == {"secretKeyRef": {"name": "admin", "key": "password"}}
-        return "a password for the tests"
 
-    def url(probe):
-        get = container[probe]["httpGet"]
-        return f"{get['scheme'].lower()}://127.0.0.1:{ports[get['port']]}{get['path']}"
-
-    assert url("startupProbe") == url("livenessProbe")
-    return {
-        "host": host,
-        "args": container["args"],
-        "env": {variable["name"]: value(variable) for variable in container["env"]},
-        "live": url("livenessProbe"),
-        "ready": url("readinessProbe"),
-    }
+def extract_release(directory, *paths):
+    """Put these paths of release 0.3.0 in the directory."""
+    need("git")
+    command = ["git", "archive", "--format=zip", "4ecd4dd1", *paths]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if done.returncode:
+        pytest.skip("needs commit 4ecd4dd1 in the git history; run `git fetch --unshallow`")
+    with zipfile.ZipFile(io.BytesIO(done.stdout)) as archive:
+        archive.extractall(directory)
+    return directory
 
 
 def chart_specs(values=SECURED):
@@ -106,7 +97,7 @@ def compose_specs():
     return specs
 
 
-def play(scenario, directory, *revisions):
+def play(scenario, directory, specs=None, script="container_scenarios.py"):
     need("unshare", "nsenter", "ip", "mount")
     trial = "ip link add type veth; ip link add type bridge; unshare --map-user=10001 true"
     tried = subprocess.run([*ISOLATE, "sh", "-ec", trial], capture_output=True, check=False)
@@ -116,8 +107,8 @@ def play(scenario, directory, *revisions):
     certificates.create(tls, ["*.mq-nodes.shop.svc.cluster.local"], 30)
     for old, new in {"ca.pem": "ca.crt", "node.pem": "tls.crt", "node.key": "tls.key"}.items():
         (tls / old).rename(tls / new)
-    (directory / "specs.json").write_text(json.dumps(revisions))
-    script = Path(__file__).with_name("container_scenarios.py")
+    (directory / "specs.json").write_text(json.dumps(specs))
+    script = Path(__file__).with_name(script)
     try:
         subprocess.run([*ISOLATE, sys.executable, script, scenario, directory], check=True)
     finally:
@@ -168,6 +159,20 @@ def test_the_chart_refuses_a_misspelt_value():
         render("tls.secret=tls")
 
 
+@pytest.mark.parametrize(
+    ("values", "host"),
+    [
+        ("image.tag=latest", "[::]"),
+        ("image.tag=0.3.0", "0.0.0.0"),
+        ("listenHost=0.0.0.0", "0.0.0.0"),
+    ],
+)
+def test_the_pods_listen_on_both_families_if_their_image_can(values, host):
+    specs = chart_specs(f"{values},gateway.enabled=true")
+    assert {f"--listen={host}:7400", f"--admin-listen={host}:7600"} < set(specs["mq-0"]["args"])
+    assert f"--listen={host}:9324" in specs["gateway"]["args"]
+
+
 def test_the_chart_moves_the_nodes_to_tls_before_the_gateways():
     plain = chart_specs("auth.secretName=admin,gateway.enabled=true")
     allow, prefer = (chart_specs(f"{SECURED},tls.mode={mode}") for mode in ("allow", "prefer"))
@@ -212,11 +217,10 @@ def test_the_chart_survives_new_addresses_and_a_lost_volume(tmp_path):
         "two_lost_volumes",
         "recovery_from_one_volume",
         "a_wrong_password",
-        "scaling",
     ],
 )
 def test_the_chart_at_length(tmp_path, scenario):
-    play(scenario, tmp_path, chart_specs(), chart_specs(f"{SECURED},replicas=5"))
+    play(scenario, tmp_path, chart_specs())
 
 
 @pytest.mark.soak

@@ -1,4 +1,11 @@
-# docs/operating/containers.md explains how to install, scale and repair the cluster.
+# docs/operating/kubernetes.md explains how to install, upgrade, scale and repair the cluster.
+
+# For the `condition` of a chart that depends on this one. This chart does not read it.
+enabled: true
+# The name of the StatefulSet and the Service: by default the release's name, and RELEASE-NAME as a
+# dependency, where NAME is nameOverride, the alias or "raftq". It cannot be changed later.
+fullnameOverride: ""
+nameOverride: ""
 
 image:
   # No image is published: build deploy/docker/Dockerfile and push it to your registry.
@@ -10,13 +17,22 @@ image:
 
 # Before you lower this, run `raftq cluster remove` for each node that goes.
 replicas: 3
+# Under `helm template` and Argo CD, set this to the former `replicas` when you lower that.
+seedCount: 0
+# With OnDelete, an upgrade restarts no node, and a pod gets the new settings when you delete it.
+updateStrategy: RollingUpdate
 # Replicas of each group in a new cluster: 1, 3 or 5. Later, use `raftq cluster configure` too.
 replicationFactor: 3
 electionTimeout: 1s
 # Part of the nodes' stored addresses, like the release name and the namespace.
 clusterDomain: cluster.local
+# The Services' families, such as [IPv6]. By default the Kubernetes cluster's first.
+ipFamilies: []
+# By default "[::]", which is IPv4 and IPv6. An image older than 0.4.0 needs 0.0.0.0 for IPv4.
+listenHost: ""
 
 storage:
+  # To raise it later, follow the steps that `helm upgrade` prints.
   size: 20Gi
   # By default the cluster's default class.
   className: ""
@@ -45,6 +61,8 @@ podAnnotations: {}
 extraEnv: []
 # How long a node may take to open its logs before it is restarted.
 startupSeconds: 1800
+# How long a deleted pod may go on serving because a quorum needs it.
+stopSeconds: 604800
 
 gateway:
   enabled: false

@@ -1,23 +1,26 @@
+{{/* `helm upgrade --reuse-values` lacks the values that a release's chart did not have, so no template may require one. */}}
+
 {{/* The DNS domain of the nodes. */}}
 {{- define "raftq.domain" -}}
-{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ include "raftq.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The host names of all nodes, separated by commas. */}}
+{{/* Host names of nodes, separated by commas. Takes a list of the root context and their number. */}}
 {{- define "raftq.hosts" -}}
-{{- range $ordinal := until (max 1 .Values.replicas | int) -}}
-{{ if $ordinal }},{{ end }}{{ $.Release.Name }}-{{ $ordinal }}.{{ include "raftq.domain" $ }}
+{{- $root := first . }}
+{{- range $ordinal := until (max 1 (last .) | int) -}}
+{{ if $ordinal }},{{ end }}{{ include "raftq.name" $root }}-{{ $ordinal }}.{{ include "raftq.domain" $root }}
 {{- end }}
 {{- end }}
 
 {{- define "raftq.url" -}}
-raftq{{ if .Values.tls.secretName }}s{{ end }}://{{ include "raftq.hosts" . }}
+raftq{{ if .Values.tls.secretName }}s{{ end }}://{{ include "raftq.hosts" (list . .Values.replicas) }}
 {{- end }}
 
 {{/* Takes a list of the root context and the component. */}}
 {{- define "raftq.selector" -}}
 app.kubernetes.io/name: raftq
-app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/instance: {{ include "raftq.name" (first .) | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
@@ -27,13 +30,18 @@ app.kubernetes.io/version: {{ (first .).Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- end }}
 
+{{- define "raftq.ipFamilies" -}}
+{{- with .Values.ipFamilies }}
+ipFamilies: {{ toJson . }}
+ipFamilyPolicy: {{ if rest . }}RequireDualStack{{ else }}SingleStack{{ end }}
+{{- end }}
+{{- end }}
+
 {{/* What the pods of nodes and gateways share. */}}
 {{- define "raftq.pod" -}}
 automountServiceAccountToken: false
 # A service named raftq would add variables that start with RAFTQ_.
 enableServiceLinks: false
-# A node exits within 20 seconds of SIGTERM, and a gateway within 15.
-terminationGracePeriodSeconds: 30
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001

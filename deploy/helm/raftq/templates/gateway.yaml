@@ -4,9 +4,9 @@
 {{- if eq $values.tls.mode "allow" }}
 {{- $_ := set $values.tls "secretName" "" }}
 {{- end }}
-{{- with dict "Values" $values "Release" .Release "Chart" .Chart }}
-{{- $gateway := list . "gateway" }}
-{{- $name := printf "%s-gateway" .Release.Name -}}
+{{- $name := printf "%s-gateway" (include "raftq.name" .) }}
+{{- with set (omit . "Values") "Values" $values }}
+{{- $gateway := list . "gateway" -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -24,12 +24,14 @@ spec:
         {{- include "raftq.labels" $gateway | nindent 8 }}
     spec:
       {{- include "raftq.pod" . | nindent 6 }}
+      # A gateway exits within 15 seconds of SIGTERM.
+      terminationGracePeriodSeconds: 30
       containers:
         - name: gateway
           {{- include "raftq.container" . | nindent 10 }}
           args:
             - gateway
-            - --listen=0.0.0.0:9324
+            - --listen={{ include "raftq.listenHost" . }}:9324
             - --workers={{ .Values.gateway.workers }}
             - --allow-host={{ $name }}.{{ .Release.Namespace }}
             - --allow-host={{ $name }}.{{ .Release.Namespace }}.svc
@@ -66,6 +68,7 @@ metadata:
     {{- include "raftq.labels" $gateway | nindent 4 }}
 spec:
   type: {{ .Values.gateway.serviceType }}
+  {{- include "raftq.ipFamilies" . | indent 2 }}
   selector:
     {{- include "raftq.selector" $gateway | nindent 4 }}
   ports:

@@ -1,17 +1,33 @@
-{{- $node := list . "node" -}}
+{{- $name := include "raftq.name" . }}
+{{- $node := list . "node" }}
+{{- $spec := include "raftq.node" . }}
+{{- $checksum := list (fromYaml $spec) .Values.podAnnotations (include "raftq.labels" $node) | toJson | sha256sum }}
+{{- include "raftq.checkName" . }}
+{{- include "raftq.checkStorage" . }}
+{{- include "raftq.checkShrinking" . }}
+{{- include "raftq.checkRestarts" (list . $checksum) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels:
     {{- include "raftq.labels" $node | nindent 4 }}
+  annotations:
+    raftq/chart: {{ quote .Chart.Name }}
 spec:
-  serviceName: {{ .Release.Name }}-nodes
+  serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
   # No node is ready before the others run. Updates still restart one pod at a time.
   podManagementPolicy: Parallel
   updateStrategy:
+    {{- if eq (toString .Values.updateStrategy) "OnDelete" }}
+    type: OnDelete
+    {{- else }}
     type: RollingUpdate
+    # Without this, a deleted pod comes back as it was until the rollout reaches it.
+    rollingUpdate:
+      partition: 0
+    {{- end }}
   selector:
     matchLabels:
       {{- include "raftq.selector" $node | nindent 6 }}
@@ -19,73 +35,9 @@ spec:
     metadata:
       labels:
         {{- include "raftq.labels" $node | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+      annotations: {{ merge (dict "raftq/checksum" $checksum) (.Values.podAnnotations | default dict) | toJson }}
     spec:
-      {{- include "raftq.pod" . | nindent 6 }}
-      affinity:
-        podAntiAffinity:
-          {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "raftq.selector" $node | fromYaml)) }}
-          {{- if eq .Values.antiAffinity "required" }}
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - {{ toJson $term }}
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm: {{ toJson $term }}
-          {{- end }}
-      {{- with .Values.topologySpreadConstraints }}
-      topologySpreadConstraints: {{ toJson . }}
-      {{- end }}
-      containers:
-        - name: node
-          {{- include "raftq.container" . | nindent 10 }}
-            - name: data
-              mountPath: /var/lib/raftq
-          args:
-            - node
-            - --seeds={{ include "raftq.hosts" . }}
-            - --data=/var/lib/raftq/data
-            - --listen=0.0.0.0:7400
-            - --admin-listen=0.0.0.0:7600
-            - --replication-factor={{ .Values.replicationFactor }}
-            - --election-timeout={{ .Values.electionTimeout }}
-            - --log-json
-            {{- include "raftq.tlsArgs" . | indent 12 }}
-            {{- if and .Values.tls.secretName (ne .Values.tls.mode "require") }}
-            - --tls-mode={{ .Values.tls.mode }}
-            {{- end }}
-          env:
-            - name: RAFTQ_NAME
-              valueFrom:
-                fieldRef: {fieldPath: metadata.name}
-            {{- with .Values.auth.secretName }}
-            - name: RAFTQ_ADMIN_PASSWORD
-              valueFrom:
-                secretKeyRef: {name: {{ quote . }}, key: password}
-            {{- end }}
-            {{- include "raftq.clientEnv" . | nindent 12 }}
-            {{- range .Values.extraEnv }}
-            - {{ toJson . }}
-            {{- end }}
-          ports:
-            - {name: client, containerPort: 7400}
-            - {name: peer, containerPort: 7500}
-            - {name: admin, containerPort: 7600}
-          # Only readiness depends on the other nodes, so a node that waits for them is not restarted.
-          startupProbe:
-            {{- include "raftq.probe" (list . "admin" "/health/live") | nindent 12 }}
-            periodSeconds: 2
-            failureThreshold: {{ div .Values.startupSeconds 2 }}
-          livenessProbe:
-            {{- include "raftq.probe" (list . "admin" "/health/live") | nindent 12 }}
-            periodSeconds: 10
-            failureThreshold: 6
-          readinessProbe:
-            {{- include "raftq.probe" (list . "admin" "/health/ready") | nindent 12 }}
-            periodSeconds: 2
-          resources: {{ toJson .Values.resources }}
+      {{- $spec | nindent 6 }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -101,7 +53,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels:
     {{- include "raftq.labels" $node | nindent 4 }}
 spec:

@@ -2,10 +2,11 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-nodes
+  name: {{ include "raftq.name" . }}-nodes
   labels:
     {{- include "raftq.labels" $node | nindent 4 }}
 spec:
+  {{- include "raftq.ipFamilies" . | indent 2 }}
   clusterIP: None
   # The nodes must resolve each other's names to become ready.
   publishNotReadyAddresses: true
@@ -20,10 +21,11 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "raftq.name" . }}
   labels:
     {{- include "raftq.labels" $node | nindent 4 }}
 spec:
+  {{- include "raftq.ipFamilies" . | indent 2 }}
   selector:
     {{- include "raftq.selector" $node | nindent 4 }}
   ports:

@@ -1,0 +1,96 @@
+{{/* What the chart takes from the objects that exist. Under `helm template`, `lookup` finds none. */}}
+
+{{/*
+Sets .raftq, once, to the cluster's `name`, its StatefulSet as `set`, its `pods` and `claims` by
+ordinal, and the ordinals of the `ready` pods.
+*/}}
+{{- define "raftq.lookUp" -}}
+{{- if not .raftq }}
+  {{- $namespace := .Release.Namespace }}
+  {{- $claims := (lookup "v1" "PersistentVolumeClaim" $namespace "").items }}
+  {{- $name := .Values.fullnameOverride | default .Release.Name }}
+  {{- if and (contains "/charts/" .Template.BasePath) (not .Values.fullnameOverride) }}
+    {{- /* A dependency leaves the release's name to its parent, unless it has volumes under that name. */}}
+    {{- $own := printf "%s-%s" $name (.Values.nameOverride | default .Chart.Name) | lower | replace "_" "-" }}
+    {{- if gt (len $own) 52 }}
+      {{- $own = printf "%s-%s" (trunc 43 $own) (sha256sum $own | trunc 8) }}
+    {{- end }}
+    {{- $owner := lookup "apps/v1" "StatefulSet" $namespace $name | dig "metadata" "annotations" "raftq/chart" .Chart.Name }}
+    {{- $old := include "raftq.byOrdinal" (list $claims $name) | fromJson }}
+    {{- if or (not $old) (ne $owner .Chart.Name) (include "raftq.byOrdinal" (list $claims $own) | fromJson) }}
+      {{- $name = $own }}
+    {{- end }}
+  {{- end }}
+  {{- $pods := include "raftq.byOrdinal" (list (lookup "v1" "Pod" $namespace "").items $name) | fromJson }}
+  {{- $ready := list }}
+  {{- range $ordinal, $pod := $pods }}
+    {{- range dig "status" "conditions" list $pod }}
+      {{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
+        {{- $ready = append $ready (int $ordinal) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+  {{- $claims = include "raftq.byOrdinal" (list $claims $name) | fromJson }}
+  {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
+  {{- $_ := set . "raftq" (dict "name" $name "set" $set "pods" $pods "claims" $claims "ready" $ready) }}
+{{- end }}
+{{- end }}
+
+{{/* Takes a list of pods or claims and a cluster's name. Returns those of its nodes by ordinal, as JSON. */}}
+{{- define "raftq.byOrdinal" -}}
+{{- $found := dict }}
+{{- $wanted := printf "raftq %s node" (last .) }}
+{{- range first . }}
+  {{- $labels := .metadata.labels | default dict }}
+  {{- $has := cat (get $labels "app.kubernetes.io/name") (get $labels "app.kubernetes.io/instance") (get $labels "app.kubernetes.io/component") }}
+  {{- if and (eq $has $wanted) (regexMatch "-[0-9]+$" .metadata.name) }}
+    {{- $_ := set $found (regexFind "[0-9]+$" .metadata.name) . }}
+  {{- end }}
+{{- end }}
+{{- toJson $found }}
+{{- end }}
+
+{{/* The name of the StatefulSet, with which all other names start. The nodes store it. */}}
+{{- define "raftq.name" -}}
+{{- include "raftq.lookUp" . }}
+{{- .raftq.name }}
+{{- end }}
+
+{{/*
+How many nodes --seeds lists. Listed nodes that are all empty found a cluster, so the list covers every
+claim that may hold data, also above `replicas`.
+*/}}
+{{- define "raftq.seedCount" -}}
+{{- include "raftq.lookUp" . }}
+{{- $count := max .Values.replicas (.Values.seedCount | default 0) }}
+{{- $installed := dig "metadata" "creationTimestamp" "" .raftq.set }}
+{{- /* Founding needs every pod. So while one of the first pods has never run, the claims made for them are empty. */}}
+{{- $unfounded := false }}
+{{- if and $installed (not .raftq.ready) }}
+  {{- $soonAfter := toDate "2006-01-02T15:04:05Z07:00" $installed | dateModify "10s" }}
+  {{- range .raftq.pods }}
+    {{- $created := toDate "2006-01-02T15:04:05Z07:00" .metadata.creationTimestamp }}
+    {{- if and (eq .status.phase "Pending") ($created.Before $soonAfter) }}
+      {{- $unfounded = true }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range $ordinal, $claim := .raftq.claims }}
+  {{- if or (not $unfounded) (lt $claim.metadata.creationTimestamp $installed) }}
+    {{- $count = max $count (add1 $ordinal) }}
+  {{- end }}
+{{- end }}
+{{- $count }}
+{{- end }}
+
+{{/* Before 0.4.0, raftq takes [::] to mean IPv6 only. So what may be such an image on IPv4 keeps 0.0.0.0. */}}
+{{- define "raftq.listenHost" -}}
+{{- include "raftq.lookUp" . }}
+{{- $ipv4 := contains "--listen=0.0.0.0:" (list .raftq.set.spec .raftq.pods | toJson) }}
+{{- range .raftq.pods }}
+  {{- $ipv4 = and $ipv4 (not (contains ":" (.status.podIP | default ""))) }}
+{{- end }}
+{{- $tag := .Values.image.tag | default "" }}
+{{- $old := or (regexMatch `^v?0\.[0-3]\.` $tag) (and (ne $tag "") $ipv4) }}
+{{- .Values.listenHost | default (ternary "0.0.0.0" "[::]" $old) }}
+{{- end }}
