@@ -137,7 +137,9 @@ DISK_RESERVE_BYTES = 64 * MIB
 HEARTBEAT_MICROS = 50_000
 """Microseconds between a leader's heartbeats."""
 IDLE_HEARTBEAT_MICROS = 100_000
-"""Microseconds between the heartbeats of an idle group, whose replicas all have the whole log."""
+"""Microseconds between the heartbeats of an idle group, and between the beats that replace them."""
+QUIET_HEARTBEAT_MICROS = 1 * SECOND
+"""Microseconds between the heartbeats of a quiet group, which only compare clocks and digests."""
 IDLE_GROUP_MICROS = 1 * SECOND
 """Microseconds without an entry after which a group is idle."""
 ELECTION_MICROS_MIN = 300_000

@@ -222,7 +222,7 @@ _TABLE: Final = (
            needs=None, mirror="follows", replay=True),
     Option("dedicated", "Dedicated Raft groups", _PARTITIONS, _FLAG,
            help="Give each partition, up to 64, its own Raft group, apart from other queues' logs and syncs. "
-                "Idle groups still cost heartbeats, so use it for a few busy queues.",
+                "Each group costs files and some CPU even when idle, so use it for a few busy queues.",
            needs=None, mirror="never", replay=False, fixed="placement"),
     Option("protected", "Protected from deletion", _OTHER, _FLAG,
            help="Refuse to delete the queue.",

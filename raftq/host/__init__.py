@@ -14,6 +14,7 @@ Layout, highest first
 ---------------------
     host                             the node's replicas, links and timer
     bootstrap, feature_level         cluster formation; agreement on the feature level
+    quiet                            one beat on a link for all idle groups behind it
     changes, moves                   membership changes that replace or move replicas
     copies/                          keeps copies of a data directory from acting as the member
     group                            one replica; owns the next row, the proposals and `lag`

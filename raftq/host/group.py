@@ -182,6 +182,10 @@ class Maintenance:
 class Group:
     """One replica. The host creates it, delivers its messages and runs its iterations."""
 
+    _quiet_peers: Mapping[ReplicaId, str]
+    _beats_at: Mapping[str, Micros]
+    """Both are set by `begin_quiet`, and read only while the core is quiet."""
+
     def __init__(
         self,
         *,
@@ -437,8 +441,9 @@ class Group:
         """Process a Raft message from a peer."""
         if self.quarantined or self.stopped or self.repair.should_drop(message):
             return
-        self._tick_core()
         raft = self.raft
+        was_quiet = raft.is_quiet
+        self._tick_core()
         if raft.leader == NOBODY:
             self.lag.disconnected()
         raft.step(message)
@@ -446,12 +451,12 @@ class Group:
             self.lag.observe(message.commit_index, applied=self.applied_index, now=raft.now)
         if self.predictor.prediction is not None:
             self._apply_predicted(self.predictor.prediction)
-        if type(message) not in REPLIES or self._has_work():
+        if type(message) not in REPLIES or self._has_work() or was_quiet != raft.is_quiet:
             self.wake()
 
     def _has_work(self) -> bool:
         """Whether a response or a sync needs an iteration. Those beyond an entry's quorum do not."""
-        return self._proposals.is_pending or not self.raft.is_quiet
+        return self._proposals.is_pending or not self.raft.is_drained
 
     def wake_for_maintenance(self) -> None:
         """Schedule an iteration that includes maintenance."""
@@ -509,6 +514,7 @@ class Group:
         """Stop the replica and fail its waiting proposals and reads."""
         if not self.stopped:
             self.stopped = True
+            self.raft.end_quiet()
             self._fail_waiting()
             self.log.on_failure = lambda _: None
             try:
@@ -517,9 +523,44 @@ class Group:
                 # Acknowledged writes are durable, and the node's other groups must still be closed.
                 _log.error("cannot close the log", group=self.group, error=str(error))
 
+    # --- Quiet replicas (`quiet.py`) ------------------------------------------------------------
+
+    def quiet_peers(self) -> dict[ReplicaId, str] | None:
+        """The peers whose beats this replica needs in order to be quiet; None if it cannot be now."""
+        is_troubled = self.stopped or self.quarantined or self.log.is_full
+        peers = None if is_troubled else self.raft.quiet_peers()
+        if peers is None or any(peer not in self.nodes for peer in peers):
+            return None
+        return {peer: self.nodes[peer] for peer in peers}
+
+    def begin_quiet(self, peers: Mapping[ReplicaId, str], beats_at: Mapping[str, Micros]) -> None:
+        """`beats_at` has the time of each node's last beat, and is kept current until `end_quiet`."""
+        self._quiet_peers, self._beats_at = peers, beats_at
+        self.raft.begin_quiet()
+        self.wake()
+
+    def end_quiet(self) -> None:
+        if self.raft.is_quiet:
+            self._report_beats()
+            self.raft.end_quiet()
+            self.wake()
+
+    def keep_time(self, now: Micros, wall: Micros) -> None:
+        """Tick a quiet leader without an iteration, so that requests read a current log time."""
+        self._report_beats()
+        self.raft.tick(now, wall)
+        if not self.raft.is_quiet:
+            self.wake()
+
+    def _report_beats(self) -> None:
+        for peer, node in self._quiet_peers.items():
+            self.raft.heard(peer, self._beats_at[node])
+
     # --- The Ready loop -------------------------------------------------------------------------
 
     def _tick_core(self) -> None:
+        if self.raft.is_quiet:
+            self._report_beats()
         self.raft.tick(self._clock.monotonic(), self._clock.wall())
 
     def iterate(self) -> None:
@@ -529,9 +570,13 @@ class Group:
             return
         now = self._clock.monotonic()
         is_due = now >= self.deadline
+        if self.raft.is_quiet:
+            self._report_beats()
         self.raft.tick(now, self._clock.wall())
         if now >= min(self.log.deadline, self.log.next_space_check):
             self.log.tick(now)
+            if self.log.is_full:
+                self.end_quiet()  # To notice free space, and transfer leadership, without delay.
         if now >= self._maintenance.run_at or self.raft.log.damaged:
             self._maintenance.tick(now)
             self._loader.tick()
@@ -787,6 +832,7 @@ class Group:
         """Stop taking part in the group, keep all data, and report the reason."""
         _log.error("replica quarantined", group=self.group, replica=self.replica, reason=reason)
         self.quarantined = reason
+        self.raft.end_quiet()
         was_leading, self.leading = self.leading, False
         self._admission = None
         self._fail_waiting()

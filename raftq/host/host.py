@@ -20,6 +20,7 @@ from raftq.host.delays import slowness
 from raftq.host.feature_level import ANNOUNCEMENT, LevelAgreement
 from raftq.host.group import Effect, Group, GroupHooks, Observer
 from raftq.host.identity import Identity
+from raftq.host.quiet import QuietGroups
 from raftq.host.roster import is_removal
 from raftq.host.transport.link import Link
 from raftq.host.transport.links import Links
@@ -81,6 +82,7 @@ class Host:
         self.links = Links(environment, identity, self, loop, supported_level, tuning)
         self.delays = self.links.delays
         self.delays.on_change = self._delays_changed
+        self._quiet = QuietGroups(self.groups, self.links, environment.clock, loop)
         self._tuning = tuning
         self._hooks = hooks
         self.catch_up = CatchUpBudget(environment.clock)
@@ -155,6 +157,7 @@ class Host:
 
     def _open_links(self) -> None:
         self.delays.start()
+        self._quiet.start()
         self._generations.start()
         self.links.open()
         self.bootstrap_state.begin()
@@ -192,6 +195,7 @@ class Host:
             self._opening.cancel()
         self._generations.stop()
         self.delays.stop()
+        self._quiet.stop()
         self.links.close()
 
     def add_group(
@@ -234,6 +238,7 @@ class Host:
     def remove_group(self, group: GroupId) -> None:
         member = self.groups.pop(group, None)
         if member is not None:
+            self._quiet.removed(group)
             member.stop()
 
     def change_members(self, identity: Identity) -> None:
@@ -329,6 +334,7 @@ class Host:
             return
         self.links.log_event("link lost", node, node)
         self.bootstrap_state.link_lost(node)
+        self._quiet.lost(node)
         for group in self.groups.values():
             group.link_changed(node, is_up=False)
         self._on_link_lost(node)
@@ -336,6 +342,9 @@ class Host:
     def peer_delayed(self, node: str, micros: int) -> None:
         for group in self.groups.values():
             group.peer_delayed(node, micros)
+
+    def beat(self, node: str, body: memoryview) -> None:
+        self._quiet.received(node, body)
 
     def raft_message(self, node: str, group: GroupId, message: Message) -> None:
         member = self.groups.get(group)

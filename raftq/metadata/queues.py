@@ -46,7 +46,7 @@ MAX_ALL_PARTITIONS: Final = 100_000
 MAX_CONFIG_BYTES: Final = 64 * KIB
 """Encoded size. Fits all options, and 64 labels with names and values of 256 ASCII characters."""
 MAX_DEDICATED_PARTITIONS: Final = 64
-"""Per queue. Even an idle group costs each of its nodes heartbeats and a directory."""
+"""Per queue. Even an idle group costs each of its nodes a heartbeat a second and a directory."""
 RETRY_AFTER_SECONDS: Final = 1
 
 _NAME: Final = re.compile(rf"(?!\.|__)[A-Za-z0-9._-]{{1,{MAX_QUEUE_NAME}}}")

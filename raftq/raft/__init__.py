@@ -15,7 +15,7 @@ Imports go downwards only.
     replication            the leader's appends and heartbeats, and their responses
     snapshots, deferred    sending snapshots; followers that get entries later, in bulk
     commit, reads          the leader's own log and commit index; linearizable reads
-    transfer               leadership transfer
+    transfer, quiet        leadership transfer; replicas whose links beat for them
     replica                the state that the modules above work on
     log, persistence       the log in memory; which part of it is durable
     progress, clock        the leader's record of a follower; log time
@@ -74,6 +74,7 @@ Rules
 19. The configured timeouts are minimums. They grow with the delays that the shell measures
     (`timing.Delays`), and time in which a peer's data is still arriving is no silence. Neither affects
     safety: only responses commit entries and confirm reads.
+20. While a replica is quiet, a beat of its peer's link counts as contact, and as nothing else (`quiet.py`).
 
 `docs/decisions/raft-divergence.md` explains where and why this departs from the paper.
 """

@@ -22,7 +22,6 @@ from raftq.raft.entry import MEMBERSHIP, Command, build
 from raftq.raft.membership import Membership
 from raftq.raft.progress import FollowerProgress
 from raftq.raft.replica import RemovedMember, Replica
-from raftq.raft.timing import next_heartbeat
 
 DEPARTURE_MICROS_MAX: Final = 10 * ELECTION_MICROS_MAX
 """How long a leader keeps replicating to a removed member, which may be down."""
@@ -39,8 +38,8 @@ def append(leader: Replica, kind: int, commands: Sequence[Command], stamp: Micro
     if leader.commit_index == log.last_index:
         leader.uncommitted_since = leader.now
     leader.appended_at = leader.now
-    if leader.heartbeat_at - leader.now > leader.timing.heartbeat:  # The group was idle.
-        leader.heartbeat_at = next_heartbeat(leader.now, leader.timing.heartbeat)
+    if leader.is_idle:
+        leader.wake()
     index = Index(log.last_index + 1)
     log.append(
         build(

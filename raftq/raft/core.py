@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftq.errors import Corrupted
 from raftq.ids import NOBODY, Index, Micros, ReplicaId, WriteSeq
 from raftq.limits import MAX_APPEND_BYTES
-from raftq.raft import changes, commit, election, follower, replication, snapshots, transfer
+from raftq.raft import changes, commit, election, follower, quiet, replication, snapshots, transfer
 from raftq.raft.clock import PRECISION_MICROS
 from raftq.raft.entry import COMMANDS, Command, Entry
 from raftq.raft.membership import Membership
@@ -143,6 +143,8 @@ class Raft(Replica):
         """Monotonic time at which `tick` must be called at the latest."""
         if self.role is Role.LEADER:
             return min(self.heartbeat_at, self.next_deferred_send)
+        if self.is_quiet:
+            return self.fast_deadline
         return min(self.election_deadline, self.fast_deadline)
 
     def status(self) -> Status:
@@ -156,7 +158,9 @@ class Raft(Replica):
         self.now = monotonic
         self.wall = wall
         offset = wall - monotonic
-        if abs(offset - self.reported_offset) >= PRECISION_MICROS:
+        if (change := abs(offset - self.reported_offset)) >= PRECISION_MICROS:
+            if change >= self.timing.heartbeat and self.role is Role.LEADER:
+                self.wake()  # To learn soon whether the other clocks have jumped too.
             self.reported_offset = offset
             self.clocks.observe(self.replica, offset)
         if self.role is Role.LEADER:
@@ -200,6 +204,24 @@ class Raft(Replica):
             replication.peer_delayed(self, replica, micros)
         elif self.diverged is None:
             election.peer_delayed(self, replica, micros)
+
+    # --- Quiet replicas (`quiet.py`) ------------------------------------------------------------
+
+    def quiet_peers(self) -> tuple[ReplicaId, ...] | None:
+        """The replicas whose beats this one needs in order to be quiet; None if it cannot be now."""
+        return quiet.peers(self)
+
+    def begin_quiet(self) -> None:
+        """The beats of all `quiet_peers` list the current term."""
+        quiet.begin(self)
+
+    def end_quiet(self) -> None:
+        """One of those beats is missing or late. A leader sends a heartbeat at the next `tick`."""
+        quiet.end(self)
+
+    def heard(self, peer: ReplicaId, at: Micros) -> None:
+        """While quiet, before each `tick`: when the last beat of one of `quiet_peers` arrived."""
+        quiet.heard(self, peer, at)
 
     # --- Requests -------------------------------------------------------------------------------
 
@@ -260,7 +282,7 @@ class Raft(Replica):
     # --- Ready and completions ------------------------------------------------------------------
 
     @property
-    def is_quiet(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether `ready` would return None. A cheaper check, and often true after a response."""
         return not (
             (self.apply_next <= self.commit_index and not follower.applies_later(self))

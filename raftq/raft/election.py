@@ -95,6 +95,7 @@ def other_voters(voter: Replica) -> list[ReplicaId]:
 
 def pre_campaign(voter: Replica) -> None:
     """Start a pre-vote."""
+    voter.wake()
     voter.fast_deadline = NEVER
     voter.draw_election_timeout()
     voter.leader = voter.transferee = NOBODY
@@ -313,6 +314,7 @@ def leader_link_lost(voter: Replica, replica: ReplicaId) -> None:
     """Start fast failover. It starts again only after another message from the leader."""
     if voter.role is not Role.FOLLOWER or voter.leader != replica or not voter.leader_link_active:
         return
+    voter.wake()
     voter.leader_link_active = False
     voter.contact = LONG_AGO
     voter.lost_leader = replica

@@ -17,7 +17,7 @@ from raftq.raft.messages import Message, SnapshotChunk
 from raftq.raft.persistence import Persistence
 from raftq.raft.progress import FollowerProgress
 from raftq.raft.ready import Allowance, HardState, LogReader, SnapshotMeta, SnapshotRequest
-from raftq.raft.timing import NO_DELAYS, Timing
+from raftq.raft.timing import NO_DELAYS, Timing, next_heartbeat
 
 LONG_AGO: Final = Micros(-(1 << 62))
 NO_CHECKPOINT: Final = (Index(0), bytes(16))
@@ -99,6 +99,10 @@ class Replica:
         self.checkpoint_claim = NO_CHECKPOINT
         """The leader's latest state machine digest."""
 
+        # All roles (quiet.py).
+        self.is_quiet = False
+        """Whether the beats of links replace its heartbeats, or those of its leader."""
+
         # All roles: the contents of the next Ready.
         self.send_now: list[Message] = []
         self.send_after: list[Message] = []
@@ -157,6 +161,8 @@ class Replica:
         self.round = 0
         """Number of the newest heartbeat round; never reset, so a late reply fits no later term."""
         self.heartbeat_at = NEVER
+        self.is_idle = False
+        """Whether the group was idle at the last regular heartbeat, and nothing has happened since."""
         self.next_deferred_send = NEVER
         """When the next deferred follower is due to get its entries."""
         self.appended_at = Micros(0)
@@ -239,9 +245,18 @@ class Replica:
         )
         self.await_election()
 
+    def wake(self) -> None:
+        """Something has happened: this replica is no longer quiet or idle."""
+        self.is_quiet = False
+        if self.is_idle:
+            self.is_idle = False
+            soon = next_heartbeat(self.now, self.timing.heartbeat)
+            self.heartbeat_at = min(self.heartbeat_at, soon)
+
     def become_follower(self, term: Term, leader: ReplicaId) -> None:
         """Follow `leader`, which may be NOBODY, in `term`."""
         assert term >= self.term
+        self.wake()
         if term > self.term or leader != NOBODY:
             self.earlier_votes = {}
         if term > self.term:

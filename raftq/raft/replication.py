@@ -14,7 +14,8 @@ Rules:
 6. Entries and snapshot chunks are sent again only on evidence that they were lost, never because
    time has passed. On a slow link a second copy would delay the responses further.
 7. An idle group sends fewer heartbeats. Election timeouts count from the last one, so failover takes no
-   longer. An entry, a missed response or a measured delay brings the usual rate back.
+   longer. An entry, a missed response or a measured delay brings the usual rate back. From feature
+   level 4 an idle group goes quiet instead, as soon as its links confirm it (`quiet.py`).
 """
 
 from typing import Final
@@ -330,6 +331,7 @@ def _knows_of_removal(leader: Replica, progress: FollowerProgress, last_index: I
 
 
 def _mark_amnesiac(leader: Replica, progress: FollowerProgress, last_index: Index) -> None:
+    leader.wake()
     progress.amnesiac = True
     leader.matches.pop(progress.replica, None)
     leader.send_now.append(Amnesiac(leader.replica, progress.replica, leader.term))
@@ -373,9 +375,10 @@ def on_amnesiac(leader: Replica, message: Amnesiac) -> None:
 
 
 def heartbeat_due(leader: Replica) -> None:
-    now, timing = leader.now, leader.timing
-    interval = timing.idle_heartbeat if _is_idle(leader) else timing.heartbeat
-    leader.heartbeat_at = next_heartbeat(now, interval)
+    now = leader.now
+    leader.is_idle = _is_idle(leader)
+    leader.is_quiet &= leader.is_idle
+    leader.heartbeat_at = next_heartbeat(now, _heartbeat_interval(leader))
     if not has_active_quorum(leader, leader.electorate):
         leader.become_follower(leader.term, NOBODY)
         return
@@ -398,14 +401,30 @@ def _is_idle(leader: Replica) -> bool:
     last = leader.log.last_index
     return (
         leader.now - leader.appended_at >= IDLE_GROUP_MICROS
-        and leader.commit_index == last
+        and leader.commit_index == leader.persistence.index == last
         and leader.transfer_to == NOBODY
-        and not leader.delays.exchange
+        and not leader.departing
+        and not leader.reads_waiting
         and all(
-            progress.match == last and progress.round_acked == progress.sent_round
+            progress.match == last
+            and progress.stage is ReplicationStage.REPLICATE
+            and not progress.damaged
+            and leader.is_responding(progress)
             for progress in leader.progress.values()
         )
     )
+
+
+def _heartbeat_interval(leader: Replica) -> int:
+    timing = leader.timing
+    if leader.is_quiet:
+        return timing.quiet_heartbeat
+    may_skip = (
+        leader.is_idle
+        and not leader.delays.exchange
+        and all(each.round_acked == each.sent_round for each in leader.progress.values())
+    )
+    return timing.idle_heartbeat if may_skip else timing.heartbeat
 
 
 def has_active_quorum(leader: Replica, membership: Membership) -> bool:
@@ -432,6 +451,7 @@ def peer_delayed(leader: Replica, replica: ReplicaId, micros: int) -> None:
 
 def link_down(leader: Replica, replica: ReplicaId) -> None:
     """Appends in flight are lost. Pause until the link is back or a heartbeat response arrives."""
+    leader.wake()
     progress = leader.progress.get(replica)
     if progress is not None and progress.stage is ReplicationStage.REPLICATE:
         progress.begin_probe(Index(progress.match + 1))
@@ -445,6 +465,7 @@ def link_up(leader: Replica, replica: ReplicaId) -> None:
     progress = leader.progress.get(replica)
     if progress is None:
         return
+    leader.wake()
     if progress.stage is ReplicationStage.SNAPSHOT:
         request_chunk(leader, progress)
     elif progress.stage is ReplicationStage.REPLICATE:

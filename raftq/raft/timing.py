@@ -9,6 +9,7 @@ from raftq.limits import (
     ELECTION_MICROS_MIN,
     HEARTBEAT_MICROS,
     IDLE_HEARTBEAT_MICROS,
+    QUIET_HEARTBEAT_MICROS,
 )
 
 
@@ -31,6 +32,12 @@ class Timing(NamedTuple):
         doubled = 2 * self.heartbeat
         fits = doubled <= min(IDLE_HEARTBEAT_MICROS, self.election_min // 3)
         return doubled if fits else self.heartbeat
+
+    @property
+    def quiet_heartbeat(self) -> int:
+        """A multiple of `idle_heartbeat`, so that these heartbeats are sent together with a beat."""
+        idle = self.idle_heartbeat
+        return max(QUIET_HEARTBEAT_MICROS // idle, 1) * idle
 
     def scaled(self, micros: int) -> int:
         """A duration that suits the default election timeout, adjusted to this one."""

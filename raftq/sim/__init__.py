@@ -9,6 +9,7 @@ The layers, highest first:
     bugs.py       known bugs, and the scenario that exposes each
     backups/      a run of backups, restores, a standby and promotions
     fleet/        fleets of real workers, and the scheduling rules
+    quiet_scenario.py   failovers of quiet groups, and their time limits
     summary.py    totals over many runs
     progress/     the progress mode: slow hardware, on which every call must end in time
     run.py        one run: cluster, workload, faults and result

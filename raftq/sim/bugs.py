@@ -18,6 +18,7 @@ from raftq.sim.fleet.plan import FleetPlan, Restart, Work, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
+from raftq.sim.quiet_scenario import quiet_leader_fails
 from raftq.sim.run import Plan, Result, run_plan
 from raftq.sim.scenario import ScenarioDriver
 from raftq.storage.sizes import Sizes
@@ -314,6 +315,8 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan]] = {
     "slot-not-counted": _plan(scenario=nothing_fails, limits=True),
     "prediction-skips-requeued": _plan(scenario=nothing_fails, operations=2_000),
     "answered-before-commit": _plan(scenario=nothing_fails),
+    "quiet-after-step-down": _plan(scenario=quiet_leader_fails),
+    "quiet-without-beats": _plan(scenario=quiet_leader_fails),
     "fixed-silence-limit": Conditions.parse("groups=1 client_round_trip=700ms"),
     "upload-not-reported": Conditions.parse("groups=1 client_mbit=4 message=400KB"),
     "fixed-attempt-limit": Conditions.parse("groups=1 client_mbit=4 message=4MB"),

@@ -88,6 +88,7 @@ class FrameKind:
     GROUP: Final = 72
     REPAIR: Final = 73
     PRESENCE: Final = 74
+    QUIET: Final = 75
 
 
 KIND_NAMES: Final[dict[int, str]] = {

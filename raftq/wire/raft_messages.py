@@ -23,6 +23,7 @@ Heartbeats are fixed-size rows, one per group and many per frame:
                        | commit_chain 16 bytes | checkpoint_index u64 | checkpoint_digest 16 bytes
     HEARTBEAT_REPLIES  group u32 | sender u64 | to u64 | term u64 | round u64 | last_index u64
                        | wall i64 | whole u8
+    QUIET              group u32 | term u64
 
 Rules:
 
@@ -31,14 +32,14 @@ Rules:
 3. Terms and indexes above `NUMBER_MAX` are refused, so that a faulty peer cannot exhaust them.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import itemgetter
 from re import findall
 from struct import Struct
 from typing import Any, Final
 
 from raftq.errors import ProtocolError
-from raftq.ids import GroupId
+from raftq.ids import GroupId, Term
 from raftq.raft import entry as entries
 from raftq.raft.messages import (
     Amnesiac,
@@ -70,6 +71,7 @@ _CHUNK: Final = Struct("<BBHQQQQQ16sqQI")
 _SNAPSHOT_REPLY: Final = Struct("<BBHQQQQ16sQ")
 _HEARTBEAT: Final = Struct("<IQQQQQ16sQ16s")
 _HEARTBEAT_REPLY: Final = Struct("<IQQQQQqB")
+_QUIET: Final = Struct("<IQ")
 HEARTBEAT_BYTES: Final = _HEARTBEAT.size
 HEARTBEAT_REPLY_BYTES: Final = _HEARTBEAT_REPLY.size
 
@@ -308,3 +310,18 @@ def decode_heartbeat_replies(body: memoryview) -> list[tuple[GroupId, HeartbeatR
             raise ProtocolError("a heartbeat reply has a number that is too large")
         rows.append((group, reply))
     return rows
+
+
+def encode_quiet(terms: Mapping[GroupId, Term]) -> bytes:
+    """The body of a QUIET frame."""
+    return b"".join([_QUIET.pack(*row) for row in terms.items()])
+
+
+def decode_quiet(body: memoryview) -> dict[GroupId, Term]:
+    """The inverse of `encode_quiet`. No replica adopts these terms, so any is valid.
+
+    Raises: ProtocolError.
+    """
+    if len(body) % _QUIET.size:
+        raise ProtocolError(f"quiet groups are rows of {_QUIET.size} bytes")
+    return dict(_QUIET.iter_unpack(body))

@@ -198,8 +198,8 @@ def test_heartbeats_of_many_groups_leave_as_one_frame(monkeypatch):
         world.led()
         world.run(2)
         frames.clear()
-        world.run(1)
-    # Thirty leaders with two followers each and, when idle, ten rounds a second.
+        world.run(10)
+    # Thirty leaders with two followers each and, when quiet, one round a second.
     assert sum(frames) == pytest.approx(600, rel=0.1)
     assert len(frames) <= 150, f"{len(frames)} frames for {sum(frames)} rows"
 

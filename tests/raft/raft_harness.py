@@ -123,7 +123,7 @@ class Cluster:
     def pump(self, node):
         """Do what the core asks for until it asks for nothing."""
         core = node.core
-        was_quiet = core.is_quiet
+        was_quiet = core.is_drained
         while node.alive and (ready := core.ready()) is not None:
             assert not was_quiet, "a shell would have left out this turn"
             if ready.write is not None:

@@ -105,6 +105,15 @@ def test_heartbeat_rows_there_and_back():
     assert raft_messages.decode_heartbeat_replies(memoryview(replies)) == HEARTBEAT_REPLIES
 
 
+def test_quiet_groups_are_whole_rows_with_golden_bytes():
+    terms, golden = {0: 7, 9: 1 << 40}, bytes.fromhex(GOLDEN.with_name("quiet.txt").read_text())
+    assert raft_messages.encode_quiet(terms) == golden
+    assert raft_messages.decode_quiet(memoryview(golden)) == terms
+    for length in range(13, len(golden)):
+        with pytest.raises(ProtocolError):
+            raft_messages.decode_quiet(memoryview(golden[:length]))
+
+
 @pytest.mark.parametrize("name", HANDSHAKES)
 def test_handshakes_there_and_back(name):
     value, encoder, decoder = HANDSHAKES[name]

@@ -151,6 +151,9 @@ class PeerConnection(BufferedProtocol):
             self._liveness.beat = kind
             for group, reply in raft_messages.decode_heartbeat_replies(body):
                 events.raft_message(node, group, reply)
+        elif kind == FrameKind.QUIET:
+            self._liveness.beat = kind
+            events.beat(node, body)
         elif kind == FrameKind.FORWARD and body == _FORWARDED_PING:
             pong = forwarding.encode_forward(FrameKind.PONG)
             self._link.send(FrameKind.FORWARDED, *pong, stream=frame.stream)

@@ -55,7 +55,7 @@ class Link:
         self.silent_since: int | None = None
         """If the last connection was lost while the peer was silent: when it was last heard."""
         self.has_sent_beat = False
-        """Whether heartbeats or their responses were sent since the connection last reset this."""
+        """Whether heartbeats, their responses or a QUIET frame were sent since the connection last reset this."""
         self.is_full = False
         """Whether the backlog exceeded `FULL_BYTES` at the connection's last write."""
         self._loop = loop
@@ -101,6 +101,13 @@ class Link:
             self._out += frame
             self._out_bytes += sum(map(len, frame))
             self.flush_soon()
+
+    def beat(self, body: bytes) -> None:
+        """Send a QUIET frame now."""
+        if self._connection is not None:
+            self.has_sent_beat = True
+            self._out += encode_frame(FrameKind.QUIET, 0, body)
+            self.flush()
 
     def request(
         self, kind: int, hops: int, body: Buffer, callback: OnResponse, user_id: int = 0

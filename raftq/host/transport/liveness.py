@@ -1,7 +1,8 @@
 """Judges the peer on one connection by its progress, and measures the link.
 
-Every node sends *beats* at a steady rate: heartbeats, their responses, or else a PING in each tick. They
-share the connection with entries and requests, and TCP keeps the order. So there are three cases:
+Every node sends *beats* at a steady rate: heartbeats, their responses, QUIET frames, or else a PING in
+each tick. They share the connection with entries and requests, and TCP keeps the order.
+So there are three cases:
 
     beats arrive                 the link is fine
     only other data arrives      the link is slow, and the beats are queued behind that data
@@ -58,8 +59,8 @@ class Liveness:
         """The kind of the last beat in the current read. The connection sets it."""
         self.is_replicating = False
         """Whether a Raft message other than a beat came since the last tick. The connection sets it."""
-        self._has_heartbeats = False
-        """Whether the last beat was no PING, so that the next is due within a heartbeat interval."""
+        self._last_beat: int = FrameKind.PING
+        """Unless it is a PING, the next is due within a heartbeat interval."""
         self._began: int = monitor.clock.monotonic()
         self._read_at = self._beat_at = self._began
         self._replicated_at = self._began
@@ -78,12 +79,12 @@ class Liveness:
         """Call after the frames of each read."""
         now, beat = self._monitor.clock.monotonic(), self.beat
         if now - self._read_at >= SLOW_MICROS and self._read_at != self._began:
-            is_regular = self._has_heartbeats and beat != FrameKind.PING
+            is_regular = FrameKind.PING not in {self._last_beat, beat}
             due = self._heartbeat_interval() if is_regular else 2 * TICK_MICROS
             self._record_pause(now - self._read_at - due)
         self._read_at, self._has_received = now, True
         if beat is not None:
-            self.beat, self._has_heartbeats = None, beat != FrameKind.PING
+            self.beat, self._last_beat = None, beat
             self._beat_at, self._bytes_since_beat = now, 0
             # The time until the next beat is due always counts. So a replica that has stopped
             # leading is missed, however much else its node sends.
@@ -97,12 +98,13 @@ class Liveness:
             self._delayed(self._link.node, micros)
 
     def _heartbeat_interval(self) -> int:
-        """That of the peer's groups. Only idle groups on a fast link use the longer one."""
+        """That of the peer's groups. Only quiet groups, and idle ones on a fast link, use the longer one."""
         timing = self._monitor.timing
         quiet = 0 if self.is_replicating else self._read_at - self._replicated_at
         is_idle = quiet >= IDLE_GROUP_MICROS - TICK_MICROS
         is_slow = self._link.node in self._monitor.current.round_trips
-        return timing.idle_heartbeat if is_idle and not is_slow else timing.heartbeat
+        skips = self._last_beat == FrameKind.QUIET or not is_slow
+        return timing.idle_heartbeat if is_idle and skips else timing.heartbeat
 
     def _record_pause(self, micros: int) -> None:
         if SLOW_MICROS <= micros <= DELAY_MEASURED_MICROS_MAX:  # A longer one was an outage.

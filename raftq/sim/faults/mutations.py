@@ -23,6 +23,7 @@ from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.group import Group
 from raftq.host.leader import transfer
 from raftq.host.proposals.predicted import Candidate
+from raftq.host.quiet import QuietGroups
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
@@ -349,6 +350,12 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "fixed_election_timeout": [Wrap(DelayMonitor, "update", _returns(None))],
     # The time in which a large entry arrives counts as silence.
     "arrival_is_silence": [Wrap(Raft, "peer_delayed", _returns(None))],
+    # A node goes on listing a group whose leader has stepped down.
+    "quiet_after_step_down": [
+        Wrap(QuietGroups, "_list", lambda list_, it, group, row: row and list_(it, group, row))
+    ],
+    # Groups stay quiet for as long as the connection is open.
+    "quiet_without_beats": [Wrap(QuietGroups, "_expire", _returns(None))],
     # A busy consumer keeps what it has fetched ahead.
     "busy_worker_keeps_jobs": [Wrap(Feed, "tick", _returns([]))],
     # A limited queue is asked for a message although no slot is free.
