@@ -22,6 +22,7 @@ WATCH = {"notify_only": True, "wait_us": 20 * SECOND}
 @pytest.fixture
 def caller(client, world):
     yield Caller(client, "q", visibility_timeout=600)
+    world.run(0.1)  # A follower lists a deleted queue until the next heartbeat.
     wire = world.connect()
     for queue in reversed(wire.control(do="list_queues")["queues"]):
         wire.control(do="delete_queue", name=queue["name"], force=True)

@@ -24,6 +24,7 @@ from raftq import AsyncClient, batch
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import TransactionAborted
+from raftq.limits import FEATURE_LEVEL
 from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.request import Request
 from raftq.wire import cbor, transactions
@@ -294,7 +295,12 @@ def use_cluster(world, wire):
     control(do="configure_cluster", groups=5, dry_run=True)
     control(do="cluster_progress")
     control(do="abandon_groups", groups=[], dry_run=True)
-    node = {"labels": {"rack": "r"}, "feature_level": 3, "port": PEER_PORT, "cluster": ""}
+    node = {
+        "labels": {"rack": "r"},
+        "feature_level": FEATURE_LEVEL,
+        "port": PEER_PORT,
+        "cluster": "",
+    }
     world.kill("n3")
     world.run(2)
     assert control(do="join_node", name="n3", host="n3", incarnation=7, **node)["waiting"]

@@ -11,6 +11,7 @@ from test_server_space import SMALL
 from raftq.client.client import AsyncClient
 from raftq.errors import ClusterMismatch, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.host import Member
+from raftq.limits import FEATURE_LEVEL
 from raftq.server import Address, Node, NodeConfig
 from raftq.server.routing.leaders import LeaderDirectory, voter_nodes
 from raftq.sim.environment.hardware import Hardware
@@ -162,7 +163,7 @@ def test_a_new_client_removes_the_node_that_it_is_connected_to(three):
 def test_refused_joins_change_nothing(three):
     with pytest.raises(ClusterMismatch, match="already has a node named 'n2'"):
         three.boot("twin", name="n2")
-    with pytest.raises(UnsupportedVersion, match="needs feature level 3"):
+    with pytest.raises(UnsupportedVersion, match=f"needs feature level {FEATURE_LEVEL}"):
         three.boot("old", max_feature_level=1)
     three.boot("other", join=None)
     three.run(1)
