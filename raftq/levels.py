@@ -2,7 +2,8 @@
 
 A log starts at level 1 and an entry raises it, so each entry replays under the rules it was written
 with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)`, or in a queue
-group `state.has(levels.BACKUPS)`, and does not compare a level with a number.
+group `state.has(levels.BACKUPS)`, and does not compare a level with a number. No log goes beyond `LOG_LEVEL`,
+so only a node's identity can answer for a rule above that.
 """
 
 from dataclasses import dataclass

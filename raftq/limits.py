@@ -14,6 +14,11 @@ FORMAT_VERSION = 1
 """The version byte of a batch, entry, write unit, segment and snapshot."""
 FEATURE_LEVEL = 4
 """The highest feature level this version supports. Every log starts at level 1."""
+LOG_LEVEL = 3
+"""The highest level that is activated in logs. Those above it change only what nodes send each other.
+
+Released tools replay the logs of a running cluster, and cannot follow an activation that they do not know.
+"""
 MAX_QUEUE_NAME = 80
 """Characters in the name of a queue or subscription."""
 MAX_KEY_BYTES = 1 * KIB

@@ -11,7 +11,7 @@ from compat_services import check_mirror, check_users, services
 from compat_site import Site, command, numbered
 from compat_third_services import check_paused
 
-from raftq.limits import FEATURE_LEVEL
+from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -59,7 +59,7 @@ def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path
         clusters(tmp_path, max_feature_level=level) as (east, west),
         Site(east.url, west.url, tmp_path) as site,
     ):
-        wait_for(f"level {level}", lambda: levels(east) == levels(west) == {level})
+        wait_for(f"level {level}", lambda: levels(east) == levels(west) == {min(level, LOG_LEVEL)})
         for phase in PHASES:
             queue_features(compat_features.check, east.url, phase)
             for name, (_, check) in services(LEVELS[commit]).items():

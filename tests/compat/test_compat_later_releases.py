@@ -45,6 +45,46 @@ def test_the_released_client_works_against_current_nodes(tree_of, commit, tmp_pa
         assert str(tree_of(commit)) in output
 
 
+def run_python(tree, *arguments):
+    with spawn(tree, *arguments, stdout=PIPE) as process:
+        output = process.stdout.read()
+    assert process.returncode == 0, output
+    return output
+
+
+@contextmanager
+def with_a_fair_queue(root):
+    """Its entries replay only at level 3. Yields the URL of a node at the current level."""
+    with Node(data=root / "node") as node:
+        node.ready()
+        with node.client() as client:
+            client.create_queue("fair", fair=True)
+            client.send("fair", b"x", key=b"k")
+            drain(client, "fair", 1)
+            status = client.status()
+        assert {each["feature_level"] for each in (status, *status["groups"])} == {FEATURE_LEVEL}
+        yield node.url
+
+
+def test_the_released_history_replays_the_logs_of_current_nodes(tree_of, tmp_path):
+    with with_a_fair_queue(tmp_path) as url:
+        history = ("queue", "history", "fair", "--offset", 0, "--url", url)
+        assert "acknowledged" in run_python(tree_of(THIRD), "-m", "raftq", *history)
+
+
+IDENTIFY_NODES = """
+import sys
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.remote import remote_nodes
+print([(node.problem, node.identity.level) for node in remote_nodes(Connection(sys.argv[1]))])
+"""
+
+
+def test_the_released_audit_accepts_current_nodes(tree_of, tmp_path):
+    with with_a_fair_queue(tmp_path) as url:
+        assert run_python(tree_of(THIRD), "-c", IDENTIFY_NODES, url) == "[('', 3)]\n"
+
+
 @pytest.mark.parametrize("commit", [SECOND, THIRD])
 def test_the_current_client_works_against_released_nodes(tree_of, commit, tmp_path):
     password = tmp_path / "password"

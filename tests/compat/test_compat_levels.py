@@ -1,7 +1,7 @@
 """Goal: a released rule keeps its feature level, because old entries replay under it."""
 
 from raftq import levels
-from raftq.limits import FEATURE_LEVEL
+from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
 RELEASED = {
     1: "BASE",
@@ -28,6 +28,11 @@ def test_released_rules_keep_their_levels():
 
 def test_every_rule_is_at_a_supported_level():
     assert {rule.level for rule in RULES.values()} == set(range(1, FEATURE_LEVEL + 1))
+
+
+def test_only_peer_messages_are_above_the_level_of_the_logs():
+    """Any other rule is looked up in a state machine, and never applies unless `LOG_LEVEL` is raised."""
+    assert {name for name, rule in RULES.items() if rule.level > LOG_LEVEL} == {"QUIET_GROUPS"}
 
 
 def test_a_rule_applies_from_its_level():

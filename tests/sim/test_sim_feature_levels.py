@@ -10,6 +10,7 @@ from raftq.host import identity as identities
 from raftq.limits import FEATURE_LEVEL, SECOND
 from raftq.queue.commands.layout import ACTIVATE_LEVEL
 from raftq.queue.machine import QueueMachine
+from raftq.server.controller.feature_level import active_level
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.run import simulate
@@ -49,7 +50,8 @@ def create(cluster, name="q", **options):
 
 def levels(cluster, node):
     host = cluster.servers[node].host
-    return {host.identity.level, *(group.machine.level for group in host.groups.values())}
+    agreed = host.identity.level
+    return {agreed, *(active_level(group.machine.level, agreed) for group in host.groups.values())}
 
 
 def restart_upgraded(cluster, node):

@@ -15,9 +15,11 @@ from raftq.errors import (
     ReplicaDamaged,
 )
 from raftq.host import Group
+from raftq.host.identity import PATH as IDENTITY_PATH
 from raftq.host.identity import group_directory
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
+from raftq.server.compat import old_audits
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.read_budget import ReadBudget
@@ -76,7 +78,11 @@ class LogExport:
         data, size = b"", None
         try:
             with closing(self._context.environment.disk.open(path)) as file:
-                data, size = file.read(fields["position"], fields["length"]), file.size()
+                if path == IDENTITY_PATH:
+                    whole = old_audits.identity_file(bytes(file.read(0, file.size())))
+                    data, size = whole[fields["position"] :][: fields["length"]], len(whole)
+                else:
+                    data, size = file.read(fields["position"], fields["length"]), file.size()
         except FileNotFoundError:
             pass
         except OSError as error:

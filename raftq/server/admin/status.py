@@ -16,7 +16,7 @@ from raftq.server.admin.paging import PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
 from raftq.server.admin.queues import shown_queue, visible_queues
 from raftq.server.context import NodeContext
-from raftq.server.controller.feature_level import active_level
+from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.replicas.manifest import moved_aside
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.dispatcher import serves
@@ -188,7 +188,7 @@ class StatusOperations:
             "cluster": f"{identity.cluster:032x}" if identity.cluster else "",
             "node": identity.name,
             "version": VERSION,
-            "feature_level": machine.level if machine is not None else None,
+            "feature_level": active_level(machine.level, identity.level) if machine else None,
             "state": identity.state,
             "warnings": [*context.host.warnings(), *_fewer_replicas(context)],
             "slow": self._stats.slowness(),
@@ -198,7 +198,9 @@ class StatusOperations:
                 for each in identity.members
             ],
             "groups": [
-                group_status(each) for each in context.host.groups.values() if each.group in page
+                group_status(each, identity.level)
+                for each in context.host.groups.values()
+                if each.group in page
             ],
             "placement": [self._placement(each) for each in records if each.group in page],
             "replication_factor": machine.settings.replication_factor if machine else None,
@@ -283,7 +285,7 @@ def changing(machine: MetadataMachine) -> list[ops.ReplicaChange]:
     return found
 
 
-def group_status(group: Group) -> ops.GroupStatus:
+def group_status(group: Group, agreed_level: int) -> ops.GroupStatus:
     status = group.raft.status()
     followers = {follower.replica: follower for follower in status.followers}
     members = status.membership.members()
@@ -294,7 +296,7 @@ def group_status(group: Group) -> ops.GroupStatus:
         "term": group.raft.term,
         "commit_index": group.raft.commit_index,
         "applied_index": group.applied_index,
-        "feature_level": active_level(group),
+        "feature_level": active_level(applied_level(group), agreed_level),
         "quarantined": group.quarantined,
         "replica": group.replica,
         "may_vote": status.may_vote,

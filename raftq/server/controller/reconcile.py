@@ -43,7 +43,7 @@ from raftq.queue.config import QueueConfig
 from raftq.queue.replies import DropWaits
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.controller.cluster import ClusterController
-from raftq.server.controller.feature_level import activation, active_level
+from raftq.server.controller.feature_level import activation, applied_level
 from raftq.server.controller.members import MembershipController
 from raftq.server.controller.moves import advance_metadata_group, advance_move
 from raftq.server.controller.offers import RecoveryOffers
@@ -120,7 +120,7 @@ class Reconciler:
     def _require_level(self) -> None:
         """Retries a failed write, and covers replicas that a recovery copied from another node."""
         host = self._context.host
-        host.levels.advance(at_least=max(map(active_level, host.groups.values()), default=1))
+        host.levels.advance(at_least=max(map(applied_level, host.groups.values()), default=1))
 
     def _arm(self, seconds: float) -> None:
         self.stop()

@@ -28,7 +28,7 @@ from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import FEATURE_LEVEL, KIB, MIB
 from raftq.raft import Role
 from raftq.server import Address, Node, NodeConfig
-from raftq.server.controller.feature_level import active_level
+from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.routing.request import Request
 from raftq.sim.deployment.monitor import Monitor
 from raftq.sim.deployment.replacement import Operator
@@ -249,9 +249,12 @@ class SimCluster:
 
     @property
     def is_upgraded(self) -> bool:
-        """Whether every running replica has applied the newest feature level."""
-        groups = [group for node in self.servers.values() for group in node.host.groups.values()]
-        return all(active_level(group) == FEATURE_LEVEL for group in groups)
+        """Whether every running replica is at the newest feature level."""
+        return all(
+            active_level(applied_level(group), node.host.identity.level) == FEATURE_LEVEL
+            for node in self.servers.values()
+            for group in node.host.groups.values()
+        )
 
     def stop(self, node: str) -> None:
         """Shut the node down gracefully, then end its process."""

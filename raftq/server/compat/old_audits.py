@@ -1,0 +1,19 @@
+"""Serves `raftq audit --url` of a release that can replay the logs, but not run at the cluster's level.
+
+It refuses a node whose identity file names a higher level than its own. This module can be deleted
+once `LOG_LEVEL` has reached `FEATURE_LEVEL`.
+"""
+
+from raftq.errors import Corrupted
+from raftq.host import identity as identities
+from raftq.limits import LOG_LEVEL
+from raftq.storage import small_file
+
+
+def identity_file(stored: bytes) -> bytes:
+    """The file with the level that reading the logs needs. A damaged one stays so, to be reported."""
+    try:
+        payload = small_file.decode(stored, identities.PATH)
+    except Corrupted:
+        return stored
+    return small_file.encode(identities.limit_level(payload, LOG_LEVEL))
