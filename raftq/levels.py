@@ -144,3 +144,5 @@ CHUNKED_SNAPSHOTS: Final = Rule(3, "chunked snapshots", is_plural=True)
 
 QUIET_GROUPS: Final = Rule(4, "quiet groups", is_plural=True)
 """One beat on a link replaces the heartbeats of all idle groups behind it."""
+STOP_NOTICES: Final = Rule(4, "announcing a stop")
+"""A node that is about to be stopped says so, and others that are to be stopped wait for it."""

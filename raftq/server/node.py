@@ -58,6 +58,7 @@ from raftq.server.admin.queue_stats import QueueStatsOperation
 from raftq.server.admin.queues import QueueOperations
 from raftq.server.admin.scaling import ScalingOperations
 from raftq.server.admin.status import StatusOperations
+from raftq.server.admin.stop_notices import StopNotices
 from raftq.server.admin.why import WhyOperation
 from raftq.server.backup.catalog import BackupCatalog
 from raftq.server.backup.cuts import BackupCuts
@@ -246,6 +247,7 @@ class Node:
         old = add(OldClients(lambda: (each.age for each in self.listener.connections.values())))
         add(QueueOperations(health, old))
         add(ScalingOperations(controller, health, moves))
+        add(StopNotices(calls))
         add(AbandonOperation(controller, survey))
         self.join = add(JoinOperation(context, router, members))
         add(DescribeOperation(stats))

@@ -111,9 +111,10 @@ class Engine:
                 start_new_session=True,
             )
 
-    def withdraw(self):
-        """Delete all DNS records."""
-        self._records.clear()
+    def withdraw(self, *names):
+        """Delete these DNS records."""
+        for name in names:
+            self._records.pop(self.specs[name]["host"], None)
         self.publish()
 
     def publish(self, *names):

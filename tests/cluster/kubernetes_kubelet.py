@@ -40,8 +40,8 @@ class Kubelet:
                 pods = self._namespace.all("pods")
                 for name, pod in pods.items():
                     self._sync(name, pod, pods)
-                if not self._namespace.all("services"):
-                    self._engine.withdraw()
+                named = pods if self._namespace.all("services") else ()
+                self._engine.withdraw(*self._engine.specs.keys() - named)
 
         done = threading.Event()
         with ThreadPoolExecutor() as pool:

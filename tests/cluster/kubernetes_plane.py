@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 PROGRAMS = ("helm", "kubectl", "etcd", "kube-apiserver", "kube-controller-manager")
 CHART = Path(__file__).resolve().parents[2] / "deploy/helm/raftq"
-CONTROLLERS = "statefulset,deployment,replicaset,garbagecollector,pvc-protection"
+CONTROLLERS = "statefulset,deployment,replicaset,garbagecollector,pvc-protection,namespace"
 WAIT_SECONDS = 120
 TOKEN = "a-token-for-the-tests"
 

@@ -88,6 +88,19 @@ def upgrade_from_the_old_chart_and_roll_back(scene):
         scene.rolled_out(1)
 
 
+def a_new_pod_waits_among_those_of_the_old_chart(scene):
+    scene.deploy("install", 0, SECURED, chart=scene.release / "deploy/helm/raftq")
+    with scene.load():
+        scene.shop.apply(f"image.tag=v1,updateStrategy=OnDelete,{SECURED}")
+        scene.shop.run("kubectl", "delete", "pod", "mq-2")
+        until(lambda: (new := scene.kubelet.running.get("mq-2")) and new.is_ready)
+        scene.crash("mq-0")
+        scene.shop.run("kubectl", "delete", "pod", "mq-2", "--wait=false")
+        scene.held_back("mq-2")
+        scene.kubelet.down.clear()
+        until(lambda: len(scene.kubelet.stops) == 2)
+
+
 def upgrade_with_each_pod_down(scene):
     scene.deploy("install", 1, SECURED)
     with scene.load():
@@ -162,6 +175,30 @@ def correct_an_install_and_uninstall_with_a_pod_down(scene):
     scene.crash("mq-0")
     scene.shop.run("helm", "uninstall", "mq")
     until(lambda: not scene.shop.all("pods"))
+
+
+def delete_the_namespace_with_a_pod_down(scene):
+    scene.deploy("install", 1)
+    scene.crash("mq-0")
+    scene.shop.run("kubectl", "delete", "namespace", "shop", "--wait=false")
+    until(lambda: scene.kubelet.stops)
+    until(lambda: not scene.shop.all("pods"))
+
+
+def scale_to_zero_with_a_pod_down(scene):
+    scene.deploy("install", 1, "replicas=5", 5)
+    scene.crash("mq-3")
+    scene.shop.run("kubectl", "scale", "statefulset", "mq", "--replicas=0")
+    until(lambda: len(scene.kubelet.stops) > 1)
+    until(lambda: not scene.shop.all("pods"))
+
+
+def two_pods_are_deleted_together(scene):
+    scene.deploy("install", 1)
+    with scene.load():
+        scene.shop.run("kubectl", "delete", "pod", "mq-1", "mq-2", "--wait=false")
+        until(lambda: len(scene.kubelet.stops) == 2)
+        scene.rolled_out(1)
 
 
 def ipv6_only(scene):

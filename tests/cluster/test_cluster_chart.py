@@ -230,11 +230,15 @@ def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_pa
     [
         "a_pod_is_down_without_lookup",
         "upgrade_from_the_old_chart_and_roll_back",
+        "a_new_pod_waits_among_those_of_the_old_chart",
         "upgrade_with_each_pod_down",
         "a_pod_goes_down_in_a_rollout_that_is_then_rolled_back",
         "scale_up_and_down",
         "fewer_replicas_and_a_lost_volume",
         "correct_an_install_and_uninstall_with_a_pod_down",
+        "delete_the_namespace_with_a_pod_down",
+        "scale_to_zero_with_a_pod_down",
+        "two_pods_are_deleted_together",
         "ipv6_only",
     ],
 )

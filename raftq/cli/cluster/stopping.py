@@ -1,7 +1,7 @@
 """`raftq cluster wait-to-stop`, which holds back a planned stop that would take a quorum away."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Final
 
@@ -10,12 +10,14 @@ from raftq.cli.framework.connect import advised, open_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.client.client import AsyncClient
+from raftq.client.compat import older_nodes
 from raftq.env import loop
+from raftq.errors import RaftqError, UnsupportedVersion
 from raftq.wire import operations as ops
 
-POLL_SECONDS: Final = 5
-TURN_POLLS: Final = 6
-"""Long enough for another waiting node to notice its turn and exit, which takes up to 20 s."""
+POLL_SECONDS: Final = 2
+SHUTDOWN_SECONDS: Final = 60
+"""A pod that is being replaced has no DNS name for a while. After this long, none is expected."""
 
 
 def wait_to_stop(
@@ -23,16 +25,16 @@ def wait_to_stop(
 ) -> None:
     """Wait until a node can stop without taking a group's quorum away. It stops nothing.
 
-    It does not wait for a group that has no quorum anyway, or fewer than three voters.
-    Nodes that had to wait take turns, 30 s apart, from the last name to the first.
-    It fails if the cluster does not respond within --timeout.
+    Once it returns, the same command for other nodes counts this one as down, until it restarts or
+    for 60 s. It does not wait for a group that has no quorum anyway, or fewer than three voters,
+    or if all nodes are being stopped. It fails if the cluster does not respond within --timeout.
 
     ```
     raftq cluster wait-to-stop n2 && systemctl restart raftq
     ```
     """
     with advised():
-        loop.run(until_spared(name, lambda: open_client(servers), print_note))
+        loop.run(until_spared(name, lambda: open_client(servers), _resolves, print_note))
     if as_json:
         print_json({"node": name})
     else:
@@ -42,34 +44,67 @@ def wait_to_stop(
 async def until_spared(
     name: str,
     connect: Callable[[], AbstractAsyncContextManager[AsyncClient]],
+    resolves: Callable[[str], Awaitable[bool]],
     note: Callable[[str], None],
 ) -> None:
     """Return when no group needs the node. Raises: RaftqError if the cluster cannot say."""
-    polls_left, noted = 0, None
+    noted, deserted_seconds = None, 0
     while True:
         # A new connection each time, so that the wait ends when the nodes' DNS names are deleted.
         async with connect() as client:
-            if groups := _groups_that_need(name, await client.cluster.what_if(name)):
-                # The node that they wait for may release several at once, and only one may go.
-                nodes = (await client.status())["nodes"]
-                polls_left = TURN_POLLS * sum(node["name"] > name for node in nodes)
-                if groups != noted:
-                    note(f"waiting: group(s) {', '.join(map(str, groups))} need node {name}")
-                    noted = groups
-            elif polls_left:
-                polls_left -= 1
+            # The second round claims the turn, and checks that no other node has claimed it too.
+            for is_leaving in (False, True):
+                stops = await _announce(client, name, is_leaving=is_leaving)
+                impact = await client.cluster.what_if(name)
+                if groups := _groups_that_need(name, impact, stops["leaving"]):
+                    break
             else:
                 return
-        await asyncio.sleep(POLL_SECONDS)
+            if is_leaving:
+                await _announce(client, name, is_leaving=False)
+            nodes = (await client.status())["nodes"]
+        staying = [node for node in nodes if node["name"] not in stops["announced"]]
+        if not staying and not any(group.get("cannot_vote") for group in impact["groups"]):
+            return
+        # Different pauses, so that two nodes that claimed the turn together do not do so again.
+        pause = POLL_SECONDS + sum(node["name"] > name for node in nodes) % 3
+        is_deserted = not any(node["up"] for node in staying) and not any(
+            [await resolves(node["peer"].rpartition(":")[0]) for node in staying]
+        )
+        deserted_seconds = deserted_seconds + pause if is_deserted else 0
+        if deserted_seconds > SHUTDOWN_SECONDS:
+            return
+        if groups != noted:
+            note(f"waiting: group(s) {', '.join(map(str, groups))} need node {name}")
+            noted = groups
+        await asyncio.sleep(pause)
 
 
-def _groups_that_need(name: str, impact: ops.Impact) -> list[int]:
-    """The groups that have a quorum only with this node, and could have one without it."""
+async def _announce(client: AsyncClient, name: str, *, is_leaving: bool) -> ops.Stops:
+    """A cluster that is too old for this knows of no planned stops."""
+    try:
+        return await client._call(ops.ANNOUNCE_STOP(name=name, is_leaving=is_leaving))  # noqa: SLF001
+    except RaftqError as error:
+        if not (isinstance(error, UnsupportedVersion) or older_nodes.lacks_operation(error)):
+            raise
+        return {"announced": [], "leaving": []}
+
+
+async def _resolves(host: str) -> bool:
+    try:
+        await asyncio.get_running_loop().getaddrinfo(host, None)
+    except OSError:
+        return False
+    return True
+
+
+def _groups_that_need(name: str, impact: ops.Impact, leaving: list[str]) -> list[int]:
+    """The groups that have a quorum, could have one without this node, and would lose it now."""
     return [
         group["group"]
         for group in impact["groups"]
         if name in group["voters"]
         and name not in group.get("cannot_vote", {})
         and len(group["voters"]) >= 3
-        and len(group["left"]) == len(group["voters"]) // 2
+        and len({*group["left"]} - {*leaving}) <= len(group["voters"]) // 2 <= len(group["left"])
     ]

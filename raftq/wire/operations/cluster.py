@@ -374,6 +374,20 @@ WhatIf = TypedDict("WhatIf", {"names": Annotated[str, Field(low=1, high=65_535)]
 WHAT_IF = Operation("what_if", WhatIf, Impact, "admin", "metadata leader", needs=levels.SCALING)
 """The groups and queues that would lose quorum if the comma-separated nodes failed."""
 
+AnnounceStop = TypedDict("AnnounceStop", {"name": NodeName, "is_leaving": bool})
+Stops = TypedDict("Stops", {"announced": list[str], "leaving": list[str]})
+ANNOUNCE_STOP = Operation(
+    "announce_stop",
+    AnnounceStop,
+    Stops,
+    "admin",
+    "metadata leader",
+    needs=levels.STOP_NOTICES,
+    audit="denials",
+)
+"""Says that a node waits to be stopped, or with `is_leaving` that it may stop at any moment. That holds
+for 60 s or until it restarts. Returns the nodes of either kind, and those of the second."""
+
 
 class Abandon(DryRun):
     groups: Annotated[list[Annotated[list[int], "group, generation"]], Field(high=4_096)]

@@ -190,6 +190,10 @@ Room = TypedDict("Room", {"room": bool})
 HAS_ROOM = Operation("has_room", Empty, Room, "node")
 """Whether the node has the disk space to lead a group."""
 
+StopNotice = TypedDict("StopNotice", {"is_leaving": bool | None})
+STOP_NOTICE = Operation("stop_notice", StopNotice, StopNotice, "node")
+"""Stores the node's part of `announce_stop`, unless it is null, and returns it. Null means none."""
+
 Offer = TypedDict("Offer", {"leads": int, "reaches": list[str]})
 Acceptance = TypedDict("Acceptance", {"takes": bool})
 TAKES_GROUP = Operation("takes_group", Offer, Acceptance, "node")

@@ -54,11 +54,11 @@ containers:
       - {name: peer, containerPort: 7500}
       - {name: admin, containerPort: 7600}
     # The controller deletes a pod even while a lower one is down, so the node serves on until it can be spared.
-    # The pause lets pods that are deleted together all see a whole cluster, so that scaling to 0 does not wait.
+    # The pause lets the other pods see that all are being stopped, so that scaling to 0 does not wait.
     lifecycle:
       preStop:
         exec:
-          command: [sh, -c, 'raftq cluster wait-to-stop "$RAFTQ_NAME" && sleep 3']
+          command: [sh, -c, 'raftq cluster wait-to-stop "$RAFTQ_NAME" --timeout=30s && sleep 3']
     # Only readiness depends on the other nodes, so a node that waits for them is not restarted.
     startupProbe:
       {{- include "raftq.probe" (list . "admin" "/health/live") | nindent 6 }}
