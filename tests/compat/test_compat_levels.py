@@ -32,7 +32,8 @@ def test_every_rule_is_at_a_supported_level():
 
 def test_only_peer_messages_are_above_the_level_of_the_logs():
     """Any other rule is looked up in a state machine, and never applies unless `LOG_LEVEL` is raised."""
-    assert {name for name, rule in RULES.items() if rule.level > LOG_LEVEL} == {"QUIET_GROUPS"}
+    above = {name for name, rule in RULES.items() if rule.level > LOG_LEVEL}
+    assert above == {"QUIET_GROUPS", "STOP_NOTICES"}
 
 
 def test_a_rule_applies_from_its_level():

@@ -6,6 +6,7 @@ from typing import Any, Final
 from raftq import levels
 from raftq.errors import Busy, InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, Partition, QueueId
+from raftq.limits import LOG_LEVEL
 from raftq.metadata import Queue
 from raftq.queue.commands import Purge, PurgeDead, Redrive, Subscribe, Unsubscribe
 from raftq.queue.commands.holds import SetHold
@@ -33,7 +34,9 @@ def route(call: ServerCall, operation: ops.AnyOperation, fields: Mapping[str, An
         call.lead(call.router.queue_group(fields["group"]))
     elif executor == "partition leader":
         _lead_partition(call, fields)
-    if rule is not None:
+    if rule is not None and not rule.at(LOG_LEVEL):
+        require(call.context, rule, call.context.host.identity.level)
+    elif rule is not None:
         is_in_group = executor in {"group leader", "partition leader"}
         require(call.context, rule, (call.machine if is_in_group else call.metadata).level)
 
