@@ -194,12 +194,24 @@ def test_a_release_of_the_old_chart_keeps_its_objects_and_values(shop, old_chart
 def test_an_old_dependency_keeps_its_name_beside_a_new_one(shop, old_chart, tmp_path):
     shop.helm("install", "raftq.image.tag=v1", chart=application(tmp_path / "1", old_chart, {}))
     roll(shop, "raftq:v1")
+    services = uids(shop, "services")
     both = application(tmp_path / "2", CHART, {}, {"alias": "events"})
     assert "Two raftq dependencies" in shop.refusal("raftq.image.tag=v2", both)
     shop.helm("upgrade", "raftq.image.tag=v2", chart=application(tmp_path / "3", CHART, {}))
     roll(shop, "raftq:v2")
+    assert uids(shop, "services") == services
     shop.helm("upgrade", "raftq.image.tag=v2,events.image.tag=v2", chart=both)
     assert set(roll(shop, "raftq:v2", 6)) == {f"mq{a}-{n}" for a in ("", "-events") for n in "012"}
+
+
+def test_an_old_dependency_keeps_its_volumes_without_lookup(shop, old_chart, tmp_path):
+    def identity(chart, directory):
+        rendered = shop.run("helm", "template", "mq", application(directory, chart, {})).stdout
+        [found] = [each for each in yaml.safe_load_all(rendered) if each["kind"] == "StatefulSet"]
+        fixed = ("serviceName", "selector", "volumeClaimTemplates")
+        return found["metadata"]["name"], *(found["spec"][field] for field in fixed)
+
+    assert identity(CHART, tmp_path / "new") == identity(old_chart, tmp_path / "old")
 
 
 def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_path):
@@ -207,16 +219,16 @@ def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_pa
     chart = application(tmp_path, CHART, {"condition": "raftq.enabled"}, {"alias": "Big_Jobs"}, off)
     values = "global.team=shop,raftq.enabled=true,off.enabled=false,raftq.ipFamilies={IPv4}"
     shop.helm("install", values, chart=chart)
-    assert set(shop.all("services")) == {
-        f"mq-{name}{suffix}" for name in ("raftq", "big-jobs") for suffix in ("", "-nodes")
-    }
+    clusters = {"mq-raftq": "mq", "mq-nodes": "mq"}
+    clusters |= {"mq-big-jobs": "mq-big-jobs", "mq-big-jobs-nodes": "mq-big-jobs"}
+    assert set(shop.all("services")) == set(clusters)
     pods = roll(shop, f"raftq:{VERSION}", 6)
     for name, service in shop.all("services").items():
         selector = service["spec"]["selector"].items()
         selected = [
             key for key, pod in pods.items() if selector <= pod["metadata"]["labels"].items()
         ]
-        assert selected == [f"{name.removesuffix('-nodes')}-{n}" for n in range(3)]
+        assert selected == [f"{clusters[name]}-{n}" for n in range(3)]
     longest = shop.run("helm", "template", "r" * 53, chart).stdout
     names = {each["metadata"]["name"] for each in yaml.safe_load_all(longest)}
     assert (len(names), max(map(len, names))) == (6, 52 + len("-nodes"))

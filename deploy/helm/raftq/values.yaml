@@ -2,8 +2,8 @@
 
 # For the `condition` of a chart that depends on this one. This chart does not read it.
 enabled: true
-# The name of the StatefulSet and the Service: by default the release's name, and RELEASE-NAME as a
-# dependency, where NAME is nameOverride, the alias or "raftq". It cannot be changed later.
+# The name of the StatefulSet and the Service, by default the release's. It cannot be changed later.
+# A dependency's Service is RELEASE-raftq. With an alias or nameOverride, both are RELEASE-NAME.
 fullnameOverride: ""
 nameOverride: ""
 

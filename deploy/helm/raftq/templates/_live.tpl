@@ -1,7 +1,7 @@
 {{/* What the chart takes from the objects that exist. Under `helm template`, `lookup` finds none. */}}
 
 {{/*
-Sets .raftq, once, to the cluster's `name`, its StatefulSet as `set`, its `pods` and `claims` by
+Sets .raftq, once, to the cluster's `name`, the name of its `service`, its StatefulSet as `set`, its `pods` and `claims` by
 ordinal, and the ordinals of the `ready` pods.
 */}}
 {{- define "raftq.lookUp" -}}
@@ -9,17 +9,23 @@ ordinal, and the ordinals of the `ready` pods.
   {{- $namespace := .Release.Namespace }}
   {{- $claims := (lookup "v1" "PersistentVolumeClaim" $namespace "").items }}
   {{- $name := .Values.fullnameOverride | default .Release.Name }}
+  {{- $service := $name }}
   {{- if and (contains "/charts/" .Template.BasePath) (not .Values.fullnameOverride) }}
-    {{- /* A dependency leaves the release's name to its parent, unless it has volumes under that name. */}}
+    {{- /* A dependency leaves the Service of the release's name to its parent, unless it has that Service already. */}}
     {{- $own := printf "%s-%s" $name (.Values.nameOverride | default .Chart.Name) | lower | replace "_" "-" }}
     {{- if gt (len $own) 52 }}
       {{- $own = printf "%s-%s" (trunc 43 $own) (sha256sum $own | trunc 8) }}
     {{- end }}
+    {{- /* Only an alias renames the volumes, and not those that exist. Without `lookup`, they cannot be seen. */}}
+    {{- $renames := or .Values.nameOverride (ne .Chart.Name "raftq") (gt (len $name) 52) }}
     {{- $owner := lookup "apps/v1" "StatefulSet" $namespace $name | dig "metadata" "annotations" "raftq/chart" .Chart.Name }}
     {{- $old := include "raftq.byOrdinal" (list $claims $name) | fromJson }}
-    {{- if or (not $old) (ne $owner .Chart.Name) (include "raftq.byOrdinal" (list $claims $own) | fromJson) }}
+    {{- $taken := ne $owner .Chart.Name }}
+    {{- if or $taken (and $renames (not $old)) (include "raftq.byOrdinal" (list $claims $own) | fromJson) }}
       {{- $name = $own }}
     {{- end }}
+    {{- $selects := lookup "v1" "Service" $namespace $name | dig "spec" "selector" "app.kubernetes.io/name" "" }}
+    {{- $service = ternary $name $own (eq $selects "raftq") }}
   {{- end }}
   {{- $pods := include "raftq.byOrdinal" (list (lookup "v1" "Pod" $namespace "").items $name) | fromJson }}
   {{- $ready := list }}
@@ -32,7 +38,7 @@ ordinal, and the ordinals of the `ready` pods.
   {{- end }}
   {{- $claims = include "raftq.byOrdinal" (list $claims $name) | fromJson }}
   {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
-  {{- $_ := set . "raftq" (dict "name" $name "set" $set "pods" $pods "claims" $claims "ready" $ready) }}
+  {{- $_ := set . "raftq" (dict "name" $name "service" $service "set" $set "pods" $pods "claims" $claims "ready" $ready) }}
 {{- end }}
 {{- end }}
 
@@ -50,10 +56,16 @@ ordinal, and the ordinals of the `ready` pods.
 {{- toJson $found }}
 {{- end }}
 
-{{/* The name of the StatefulSet, with which all other names start. The nodes store it. */}}
+{{/* The name of the StatefulSet, with which those of its pods and claims start. The nodes store it. */}}
 {{- define "raftq.name" -}}
 {{- include "raftq.lookUp" . }}
 {{- .raftq.name }}
+{{- end }}
+
+{{/* The name of the clients' Service and of the disruption budget, with which the gateway's starts. */}}
+{{- define "raftq.service" -}}
+{{- include "raftq.lookUp" . }}
+{{- .raftq.service }}
 {{- end }}
 
 {{/*

@@ -4,7 +4,7 @@
 {{- if eq $values.tls.mode "allow" }}
 {{- $_ := set $values.tls "secretName" "" }}
 {{- end }}
-{{- $name := printf "%s-gateway" (include "raftq.name" .) }}
+{{- $name := printf "%s-gateway" (include "raftq.service" .) }}
 {{- with set (omit . "Values") "Values" $values }}
 {{- $gateway := list . "gateway" -}}
 apiVersion: apps/v1

@@ -53,7 +53,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ $name }}
+  name: {{ include "raftq.service" . }}
   labels:
     {{- include "raftq.labels" $node | nindent 4 }}
 spec:

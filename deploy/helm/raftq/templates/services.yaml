@@ -21,7 +21,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "raftq.name" . }}
+  name: {{ include "raftq.service" . }}
   labels:
     {{- include "raftq.labels" $node | nindent 4 }}
 spec:
