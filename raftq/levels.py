@@ -2,8 +2,9 @@
 
 A log starts at level 1 and an entry raises it, so each entry replays under the rules it was written
 with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)`, or in a queue
-group `state.has(levels.BACKUPS)`, and does not compare a level with a number. No log goes beyond `LOG_LEVEL`,
-so only a node's identity can answer for a rule above that.
+group `state.has(levels.BACKUPS)`, and does not compare a level with a number. No queue group's log goes
+beyond `LOG_LEVEL`, and the metadata log only when a command needs it. Outside the metadata state machine,
+only a node's identity can answer for a rule above that.
 """
 
 from dataclasses import dataclass

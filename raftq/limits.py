@@ -15,7 +15,7 @@ FORMAT_VERSION = 1
 FEATURE_LEVEL = 4
 """The highest feature level this version supports. Every log starts at level 1."""
 LOG_LEVEL = 3
-"""The highest level that is activated in logs. Those above it change only what nodes send each other.
+"""The highest level that is activated in every log. The metadata log goes higher once a command needs it.
 
 Released tools replay the logs of a running cluster, and cannot follow an activation that they do not know.
 """

@@ -24,6 +24,10 @@ class Draft:
         self._tables = tables
         self._execute = execute
 
+    @property
+    def level(self) -> int:
+        return self._tables.level
+
     def attempt(self, header: bytes) -> DraftResult:
         """Apply a command to the draft."""
         before, after = self._tables, _copied(self._tables)

@@ -1,6 +1,9 @@
 """Goal: a released rule keeps its feature level, because old entries replay under it."""
 
-from raftq import levels
+import re
+from pathlib import Path
+
+from raftq import levels, queue
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
 RELEASED = {
@@ -30,10 +33,11 @@ def test_every_rule_is_at_a_supported_level():
     assert {rule.level for rule in RULES.values()} == set(range(1, FEATURE_LEVEL + 1))
 
 
-def test_only_peer_messages_are_above_the_level_of_the_logs():
-    """Any other rule is looked up in a state machine, and never applies unless `LOG_LEVEL` is raised."""
-    above = {name for name, rule in RULES.items() if rule.level > LOG_LEVEL}
-    assert above == {"QUIET_GROUPS", "STOP_NOTICES"}
+def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
+    """It would never apply, unless `LOG_LEVEL` is raised."""
+    source = "".join(path.read_text() for path in Path(queue.__file__).parent.rglob("*.py"))
+    used = set(re.findall(r"\blevels\.([A-Z_]+)\b", source))
+    assert max(RULES[name].level for name in used) == LOG_LEVEL
 
 
 def test_a_rule_applies_from_its_level():

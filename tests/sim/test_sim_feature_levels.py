@@ -2,19 +2,24 @@
 
 import asyncio
 
+import cbor2
 import pytest
 
 from raftq.client.client import AsyncClient
-from raftq.errors import SessionExpired
+from raftq.errors import InvalidArgument, SessionExpired, UnsupportedVersion
 from raftq.host import identity as identities
-from raftq.limits import FEATURE_LEVEL, SECOND
+from raftq.levels import QUIET_GROUPS
+from raftq.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
+from raftq.metadata import DeleteQueue
 from raftq.queue.commands.layout import ACTIVATE_LEVEL
 from raftq.queue.machine import QueueMachine
+from raftq.server.compat import old_audits
 from raftq.server.controller.feature_level import active_level
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.run import simulate
 from raftq.sim.workloads import workload
+from raftq.storage import small_file
 
 pytestmark = pytest.mark.sampled
 
@@ -74,6 +79,50 @@ def test_activation_is_the_first_command_of_every_new_group(cluster, monkeypatch
     create(cluster, "later", dedicated=True)
     cluster.loop.run_for(SECOND)
     assert at_level_1 == [ACTIVATE_LEVEL] * 6
+
+
+def metadata_levels(cluster):
+    """Of the metadata logs, and of the identity files that audits are given."""
+    found = set()
+    for node in cluster.servers.values():
+        stored = small_file.encode(cbor2.dumps({"level": node.host.identity.level}))
+        served = old_audits.identity_file(stored, node.metadata.machine)
+        found |= {node.metadata.machine.level, cbor2.loads(small_file.decode(served, ""))["level"]}
+    return found
+
+
+def outcome(cluster, request):
+    """The result of `request(client)`, or its error."""
+
+    async def work(connect):
+        async with connect() as client:
+            return (await asyncio.gather(request(client), return_exceptions=True))[0]
+
+    result = run(cluster, work)
+    cluster.loop.run_for(SECOND)
+    return result
+
+
+def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(cluster, monkeypatch):
+    monkeypatch.setattr(DeleteQueue, "needs", QUIET_GROUPS)
+    cluster.start()
+    create(cluster)
+    refused = outcome(cluster, lambda client: client.create_queue("r", dead_letter_queue="none"))
+    assert isinstance(refused, InvalidArgument)
+    assert metadata_levels(cluster) == {LOG_LEVEL}
+    assert outcome(cluster, lambda client: client.delete_queue("q")) is None
+    assert metadata_levels(cluster) == {FEATURE_LEVEL}
+    assert {node.host.groups[1].machine.level for node in cluster.servers.values()} == {LOG_LEVEL}
+
+
+def test_no_command_raises_the_metadata_log_above_the_agreed_level(cluster, monkeypatch):
+    monkeypatch.setattr(DeleteQueue, "needs", QUIET_GROUPS)
+    cluster.held_back.add("n3")
+    cluster.held_level = LOG_LEVEL
+    cluster.start()
+    create(cluster)
+    assert isinstance(outcome(cluster, lambda client: client.delete_queue("q")), UnsupportedVersion)
+    assert metadata_levels(cluster) == {LOG_LEVEL}
 
 
 def test_a_member_that_is_old_or_down_holds_the_level(cluster):

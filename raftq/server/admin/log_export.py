@@ -79,7 +79,8 @@ class LogExport:
         try:
             with closing(self._context.environment.disk.open(path)) as file:
                 if path == IDENTITY_PATH:
-                    whole = old_audits.identity_file(bytes(file.read(0, file.size())))
+                    stored = bytes(file.read(0, file.size()))
+                    whole = old_audits.identity_file(stored, self._context.metadata.machine)
                     data, size = whole[fields["position"] :][: fields["length"]], len(whole)
                 else:
                     data, size = file.read(fields["position"], fields["length"]), file.size()

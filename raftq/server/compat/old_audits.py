@@ -7,13 +7,15 @@ once `LOG_LEVEL` has reached `FEATURE_LEVEL`.
 from raftq.errors import Corrupted
 from raftq.host import identity as identities
 from raftq.limits import LOG_LEVEL
+from raftq.metadata import MetadataMachine
 from raftq.storage import small_file
 
 
-def identity_file(stored: bytes) -> bytes:
+def identity_file(stored: bytes, metadata: MetadataMachine | None) -> bytes:
     """The file with the level that reading the logs needs. A damaged one stays so, to be reported."""
     try:
         payload = small_file.decode(stored, identities.PATH)
     except Corrupted:
         return stored
-    return small_file.encode(identities.limit_level(payload, LOG_LEVEL))
+    level = max(LOG_LEVEL, metadata.level) if metadata else LOG_LEVEL
+    return small_file.encode(identities.limit_level(payload, level))

@@ -14,7 +14,7 @@ def applied_level(group: Group) -> int:
 
 
 def active_level(applied: int, agreed: int) -> int:
-    """The level of a replica that has applied this one. Those above `LOG_LEVEL` need no entry."""
+    """The level of a replica that has applied this one. One above `LOG_LEVEL` may have no entry."""
     return max(applied, agreed) if applied >= LOG_LEVEL else applied
 
 

@@ -75,7 +75,8 @@ class OperationDispatcher:
 
     def __init__(self, context: NodeContext, router: Router, cluster: Calls) -> None:
         self.handlers: dict[str, tuple[ops.AnyOperation, Handler[Any, Any]]] = {}
-        self._shared = Shared(context, router, cluster, ChangeFilter(), MetadataWaiters(context))
+        changes = ChangeFilter(lambda: context.host.identity.level)
+        self._shared = Shared(context, router, cluster, changes, MetadataWaiters(context))
         self._tasks = EagerTasks(context.loop)
         router.serve(FrameKind.CONTROL, self.handle)
         context.events.closed.listen(self._tasks.cancel)

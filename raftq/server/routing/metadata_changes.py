@@ -3,6 +3,9 @@
 Only a command that changes something enters the log. A rejected or duplicate command gets its
 reply from the applied state, after a linearizable read.
 
+The metadata log stays at `LOG_LEVEL`, where released tools can replay it, until a command is refused
+there and would succeed at the level that the nodes have agreed on. The activation then precedes it.
+
 A command that affects other groups (create, delete) gets its response once they have applied it:
 the leader of group 0 waits until the queue's state in the metadata shows that.
 """
@@ -14,7 +17,8 @@ from typing import Final
 from raftq.errors import Busy, RaftqError
 from raftq.host import Done, Group, LogPosition
 from raftq.ids import METADATA_GROUP
-from raftq.metadata import MetadataMachine
+from raftq.limits import LOG_LEVEL
+from raftq.metadata import ActivateLevel, MetadataMachine, encode
 from raftq.metadata.draft import Draft
 from raftq.server.context import NodeContext
 from raftq.server.routing.eager import Signal
@@ -32,7 +36,8 @@ LEADERLESS: Final = (
 class ChangeFilter:
     """Keeps commands that change nothing out of the log."""
 
-    def __init__(self) -> None:
+    def __init__(self, agreed_level: Callable[[], int]) -> None:
+        self._agreed_level = agreed_level
         self._draft: Draft | None = None
         """The state after the proposals in flight, if any. Replies never come from it."""
         self._deferred: list[Callable[[], None]] = []
@@ -70,12 +75,25 @@ class ChangeFilter:
                 return
             draft = _draft_of(leader)
             outcome = draft.attempt(header)
-            if outcome.is_change:
+            is_refused = isinstance(outcome.reply, RaftqError)
+            if outcome.is_change or (is_refused and self._activate_for(leader, header, draft)):
                 self._append(leader, header, done, draft)
             else:
                 done(outcome.reply, position)
 
         leader.read(confirmed)
+
+    def _activate_for(self, leader: Group, header: bytes, draft: Draft) -> bool:
+        """Propose the agreed level if the refused command is a change at that level."""
+        agreed = self._agreed_level()
+        if not LOG_LEVEL <= draft.level < agreed:
+            return False
+        activation = encode(ActivateLevel(level=agreed))
+        if not (draft.attempt(activation).is_change and draft.attempt(header).is_change):
+            return False
+        # If this proposal fails, so does the command behind it, which reports the error.
+        leader.propose(activation, b"", lambda _reply, _position: None, reserve=True)
+        return True
 
 
 def _draft_of(leader: Group) -> Draft:

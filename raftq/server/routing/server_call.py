@@ -134,7 +134,10 @@ class ServerCall:
         _checked(await self.submit(header, body, reserve=False, rest=rest), object)
 
     async def change(self, command: Command | bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
-        """Like `propose`, for the metadata. Only a command that changes it enters the log."""
+        """Like `propose`, for the metadata. Only a command that changes it enters the log.
+
+        If the command needs a level above `LOG_LEVEL` that the nodes have agreed on, this activates it.
+        """
         header = command if isinstance(command, bytes) else encode(command)
         leader, outcome = self.lead(METADATA_GROUP), Signal[object](loop=self.context.loop)
         self._shared.changes.submit(leader, header, lambda reply, _: outcome.set(reply))

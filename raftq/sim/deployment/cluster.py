@@ -100,8 +100,9 @@ class SimCluster:
         self.corrupter = Corrupter()
         self.servers: dict[str, Node] = {}
         """The running nodes by name, including paused ones."""
+        self.held_level = 1
         self.held_back: set[str] = set()
-        """Nodes that start with support for feature level 1 only."""
+        """Nodes that start with support for `held_level` only."""
         self.joining: set[str] = set()
         self.removing: set[str] = set()
         self.removed: set[str] = set()
@@ -181,7 +182,7 @@ class SimCluster:
             hooks=self.monitor,
         )
         while True:
-            level = 1 if name in self.held_back else FEATURE_LEVEL
+            level = self.held_level if name in self.held_back else FEATURE_LEVEL
             config = replace(config, max_feature_level=level)
             node = Node(environment, config, on_failure=lambda error: self._failed(name, error))
             self.servers[name] = node
