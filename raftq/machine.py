@@ -25,6 +25,7 @@ from raftq.limits import LOG_TIME_SLEW
 
 Buffer = bytes | bytearray | memoryview
 
+_Value = TypeVar("_Value")
 Reply_co = TypeVar("Reply_co", covariant=True)
 Effect_co = TypeVar("Effect_co", covariant=True)
 
@@ -149,6 +150,15 @@ class Machine(Protocol[Effect_co]):
     def digest(self) -> bytes:
         """A 16-byte hash of the whole replicated state."""
         ...
+
+
+def finish(steps: Generator[None, None, _Value]) -> _Value:
+    """Run all steps at once, and return their result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
 
 
 class Loaded(NamedTuple):

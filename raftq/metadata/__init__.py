@@ -7,6 +7,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     machine, draft                 the state machine and its queries; dry runs of commands
     commands, replies, plain       the log's commands, their replies, and their CBOR subset
     tables, records                the state, its rows and its snapshot format
+    watched, queue_index           following changes without copying; indexes for local reads
     nodes, membership              registering, replacing, joining, draining and removing nodes
     groups, moves, recoveries      creating groups; replacing, moving and recovering replicas
     queues, forwarding, history    queue life cycle; dead-letter sources; rows of past queues

@@ -1,4 +1,4 @@
-"""Tries commands on a private copy of the tables, to find those that would change nothing."""
+"""Tries commands on a copy-on-write copy of the tables, to find those that would change nothing."""
 
 from collections.abc import Callable
 from copy import copy
@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from raftq.errors import RaftqError
 from raftq.metadata.tables import Tables
+from raftq.metadata.watched import Overlay, WatchedDict
 
 
 class DraftResult(NamedTuple):
@@ -21,8 +22,9 @@ class Draft:
     """The tables as they would be after the attempted commands. The original is never changed."""
 
     def __init__(self, tables: Tables, execute: Callable[[Tables, bytes], object]) -> None:
-        self._tables = tables
+        self._tables = _copied(tables)
         self._execute = execute
+        self._overlays = [each for each in vars(self._tables).values() if type(each) is Overlay]
 
     @property
     def level(self) -> int:
@@ -30,28 +32,42 @@ class Draft:
 
     def attempt(self, header: bytes) -> DraftResult:
         """Apply a command to the draft."""
-        before, after = self._tables, _copied(self._tables)
+        before, after = _contents(self._tables), _copied(self._tables)
         try:
             reply = self._execute(after, header)
         except RaftqError as error:
-            return DraftResult(error.with_traceback(None), is_change=False)
+            reply = error.with_traceback(None)
+        written = [each for each in self._overlays if each.former]
+        security: object = after.security_state
         # Some commands raise the version even when they store what is already there.
-        if after.version == before.version or _contents(after) == _contents(before):
-            return DraftResult(reply, is_change=False)
-        self._tables = after
-        return DraftResult(reply, is_change=True)
+        is_change = after.version != self._tables.version and (
+            _contents(after) != before
+            or any(each.has_changed() for each in written if each is not security)
+        )
+        for overlay in written:
+            if is_change:
+                overlay.former.clear()
+            else:
+                overlay.undo()
+        if is_change:
+            after.queue_changes.clear()
+            after.decided_moves.clear()
+            self._tables = after
+        return DraftResult(reply, is_change)
 
 
 def _copied(tables: Tables) -> Tables:
-    """Rows are immutable, so it is enough to copy their containers."""
+    """Rows are immutable, so it is enough to copy their containers. Overlays are shared."""
     copied = copy(tables)
     for name, value in vars(tables).items():
-        if isinstance(value, dict | list | set):
+        if type(value) is WatchedDict:
+            setattr(copied, name, Overlay(value))
+        elif isinstance(value, (dict, list, set)):
             setattr(copied, name, value.copy())
     return copied
 
 
 def _contents(tables: Tables) -> dict[str, object]:
-    """Everything except caches and the counters of changes."""
-    stored = {name: value for name, value in vars(tables).items() if not name.startswith("_")}
+    """Everything except caches and the counters of changes. An overlay is compared by identity first."""
+    stored = {name: value for name, value in vars(tables).items() if name[0] != "_"}
     return stored | {"version": 0, "security_state": replace(tables.security, revision=0)}

@@ -1,6 +1,5 @@
 """On whose behalf dead letters are forwarded, and which queues have forwarded to a queue."""
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -49,18 +48,17 @@ def _user_of(source: Source) -> int:
 
 
 def sources_of(
-    target: Queue, queues: Iterable[Queue], is_allowed: Callable[[Source], bool]
+    target: Queue,
+    forwarding_to: Callable[[str], Iterable[Queue]],
+    is_allowed: Callable[[Source], bool],
 ) -> set[str]:
     """The queues whose dead letters reach or have reached `target`, directly or through others."""
-    by_target: defaultdict[str, list[Queue]] = defaultdict(list)
-    for queue in queues:
-        by_target[target_of(queue)].append(queue)
     found: set[str] = set()
     pending = [target]
     while pending:  # The state machine refuses cycles.
         queue = pending.pop()
         found.update(each.name for each in queue.former_sources if is_allowed(each))
-        for each in by_target.pop(queue.name, ()):
+        for each in forwarding_to(queue.name):
             if is_allowed(Source(each.name, each.forwarder)):
                 found.add(each.name)
                 pending.append(each)

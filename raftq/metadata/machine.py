@@ -3,8 +3,8 @@
 Reads see the local replica and may be stale, so safety must not depend on their being current.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Any, Final, cast
 
 from xxhash import xxh3_128
 
@@ -20,7 +20,18 @@ from raftq.ids import (
     QueueId,
     ReplicaId,
 )
-from raftq.machine import Admitted, Applied, Buffer, Commands, Later, Meta, Verdict, one_by_one
+from raftq.machine import (
+    Admitted,
+    Applied,
+    Buffer,
+    Commands,
+    Later,
+    Loaded,
+    Meta,
+    Verdict,
+    finish,
+    one_by_one,
+)
 from raftq.metadata import (
     backups,
     commands,
@@ -43,6 +54,7 @@ from raftq.metadata import (
     work,
 )
 from raftq.metadata.draft import Draft
+from raftq.metadata.queue_index import QueueIndex
 from raftq.metadata.records import (
     Backup,
     Group,
@@ -58,7 +70,8 @@ from raftq.metadata.records import (
     TransactionUse,
 )
 from raftq.metadata.replies import Changed
-from raftq.metadata.tables import Tables
+from raftq.metadata.tables import Tables, in_steps
+from raftq.metadata.watched import Former, WatchedDict
 from raftq.placement.federation import ClusterRecord, QueueRecord
 from raftq.security.records import Directory
 
@@ -131,6 +144,14 @@ def _execute(tables: Tables, header: bytes, body: Buffer = b"") -> object:
     return _HANDLERS[type(command)](tables, command)
 
 
+def _hashed(parts: Iterator[bytes]) -> Generator[None, None, bytes]:
+    hasher = xxh3_128()
+    for part in parts:
+        hasher.update(part)
+        yield
+    return hasher.digest()
+
+
 class MetadataAdmission:
     """Admits what can be decoded at the active feature level. Apply may still refuse it."""
 
@@ -171,8 +192,11 @@ class MetadataMachine:
         self, cluster: ClusterId, initial_members: Sequence[tuple[str, NodeIncarnation]]
     ) -> None:
         self._tables = Tables(cluster, initial_members)
+        self._index = QueueIndex()
         self._digest: bytes | None = None
         self._collected: history.Rows | None = None
+        self.restores = 0
+        """How often a snapshot has replaced the tables."""
 
     # --- The state machine interface ------------------------------------------------------------
 
@@ -191,12 +215,13 @@ class MetadataMachine:
         if tables.version == before:
             return Applied(reply)
         self._digest = None
-        self._note_history(meta.log_time)
+        self._note_changes(meta.log_time)
         return Applied(reply, (Changed(tables.version),))
 
-    def _note_history(self, log_time: Micros) -> None:
+    def _note_changes(self, log_time: Micros) -> None:
         tables = self._tables
         for change in tables.queue_changes:
+            self._index.note(change)
             if levels.QUEUE_HISTORY.at(tables.level):
                 history.note(tables.queue_history, change, log_time)
             if self._collected is not None:
@@ -230,22 +255,40 @@ class MetadataMachine:
 
     def restore(self, slices: Iterator[bytes]) -> None:
         """Raises: Corrupted, ClusterMismatch, UnsupportedVersion; each before any change."""
-        self._tables.restore(slices)
-        self._digest = None
+        finish(self.load(slices)).install()
+
+    def load(self, slices: Iterator[bytes]) -> Generator[None, None, Loaded]:
+        tables, index = (yield from self._tables.load_snapshot(slices)), QueueIndex()
+        for rows in in_steps(tables.queues.values()):
+            for row in rows:
+                index.note((None, row))
+            yield
+
+        def install() -> Iterator[None]:
+            vars(self._tables).update(vars(tables))  # The admission keeps its reference.
+            self._index, self._digest = index, None
+            self.restores += 1
+            return iter(())
+
+        return Loaded(install, lambda: iter(()))
 
     def digest(self) -> bytes:
         if self._digest is None:
-            hasher = xxh3_128()
-            for section in self._tables.digested():
-                hasher.update(section)
-            self._digest = hasher.digest()
+            self._digest = finish(self.digest_steps())
         return self._digest
+
+    def digest_steps(self) -> Generator[None, None, bytes]:
+        return _hashed(self._tables.digested())
 
     # --- Queries --------------------------------------------------------------------------------
 
     def draft(self) -> Draft:
         """For finding out what commands would do, without applying them."""
         return Draft(self._tables, _execute)
+
+    def watch(self, table: str) -> Former[Any, Any]:
+        """Collects the changes of the attribute `table` of `Tables`, until the next of the `restores`."""
+        return cast("WatchedDict[Any, Any]", getattr(self._tables, table)).watch()
 
     @property
     def version(self) -> int:
@@ -261,6 +304,11 @@ class MetadataMachine:
     def is_self_contained(self) -> bool:
         """Whether a snapshot holds all that readers need, so that the log may be truncated."""
         return levels.QUEUE_HISTORY.at(self._tables.level) and not self._tables.history_backfill
+
+    @property
+    def queue_rows(self) -> dict[QueueId, Queue]:
+        """By id; read only, and current until the next of the `restores`."""
+        return self._tables.queues
 
     @property
     def queue_history(self) -> history.Rows:
@@ -357,7 +405,17 @@ class MetadataMachine:
 
     def queues(self) -> tuple[Queue, ...]:
         """All queues by id, including those being created or deleted."""
-        return tuple(self._tables.queues[queue] for queue in sorted(self._tables.queues))
+        return tuple(self._tables.queues.values())
+
+    def queues_after(self, after: int) -> Iterator[Queue]:
+        """The queues with a higher id, in order. The caller may pause while entries are applied."""
+        while (queue := self._index.next_after(after)) is not None:
+            yield self._tables.queues[queue]
+            after = queue
+
+    def forwarding_to(self, name: str) -> list[Queue]:
+        """The queues whose `dead_letter_queue` is this name."""
+        return [self._tables.queues[queue] for queue in self._index.forwarding_to(name)]
 
     def partition_moves(self) -> list[PartitionMove]:
         """Those in progress and the latest that have finished, by id."""

@@ -72,6 +72,8 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
 
 def colocated(tables: Tables, queue: Queue, number: Partition) -> list[Queue]:
     """The queue and those that `colocate_with` ties to it in this partition, by id."""
+    if not tables.may_be_colocated(queue):
+        return [queue]
     neighbours = [
         each
         for _, each in sorted(tables.queues.items())

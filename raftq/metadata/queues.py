@@ -198,7 +198,7 @@ def _check_not_growing(queue: Queue) -> None:
 
 def _check_can_grow(tables: Tables, queue: Queue, more: int, ignored: frozenset[QueueId]) -> None:
     """Raises: InvalidArgument, Busy."""
-    for other in tables.queues.values():
+    for other in tables.queues.values() if tables.may_be_colocated(queue) else ():
         if other.groups != queue.groups or other is queue or other.queue in ignored:
             continue
         base, other_base = _placement(queue.config)[0], _placement(other.config)[0]

@@ -14,7 +14,7 @@ from raftq.security.shares import exceeds_share, share_used_up
 def check_queue(tables: Tables, creator: str, *, free: int) -> None:
     """Whether the user may create another queue. Raises: AccessDenied, Throttled."""
     if creator:
-        held = sum(queue.creator == creator for queue in tables.queues.values())
+        held = tables.queues_by_creator.get(creator, 0)
         row = tables.quotas.get(f"user:{creator}")
         advice = "delete some, or ask an administrator for `raftq quota set --queues`"
         _check(
@@ -28,13 +28,14 @@ def check_partitions(
     """Whether the user's queues may have more partitions. Raises: AccessDenied, Throttled."""
     if not creator:
         return
-    own = [queue for queue in tables.queues.values() if queue.creator == creator]
-    held = sum(len(queue.groups) + len(queue.adding) for queue in own)
+    held = tables.partitions_by_creator.get(creator, 0)
     advice = "delete queues, or use fewer partitions"
     _check(tables, creator, "partitions", advice, held=held, free=free, adding=adding)
     if is_dedicated:
-        groups = dict.fromkeys(group for queue in own for group in queue.groups + queue.adding)
-        held = sum(tables.groups[group].is_dedicated for group in groups)
+        held = sum(
+            group.is_dedicated and (creator, group.group) in tables.load_by_creator
+            for group in tables.groups.values()
+        )
         free = MAX_GROUPS - sum(
             not group.is_dedicated or bool(tables.load.get(group.group))
             for group in tables.groups.values()
@@ -50,10 +51,11 @@ def check_federated_queue(tables: Tables, creator: str, *, free: int) -> None:
 
 def forget_creator(tables: Tables, user: str) -> None:
     """A deleted user's queues stay, and do not count against a new user of that name."""
-    for queue in [each for each in tables.queues.values() if each.creator == user]:
-        tables.put_queue(replace(queue, creator=""))
-    rows = tables.federation_creators
-    tables.federation_creators = {name: row for name, row in rows.items() if row.user != user}
+    if user in tables.queues_by_creator:
+        for queue in [each for each in tables.queues.values() if each.creator == user]:
+            tables.put_queue(replace(queue, creator=""))
+    for name in [name for name, row in tables.federation_creators.items() if row.user == user]:
+        del tables.federation_creators[name]
 
 
 def _check(

@@ -10,7 +10,8 @@ Every change to a row must raise `version`, as the `put_*` methods do. Derived i
 snapshot, and must never affect a decision in a way that the rows do not determine.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from copy import copy
 from itertools import chain, islice
 from struct import Struct as Layout
 from typing import Any, Final, TypeVar
@@ -46,6 +47,7 @@ from raftq.metadata.records import (
     Standby,
     TransactionUse,
 )
+from raftq.metadata.watched import WatchedDict
 from raftq.placement import Ring
 from raftq.placement.federation import ClusterRecord, QueueRecord
 from raftq.security.records import (
@@ -64,6 +66,7 @@ _SECTION_ROWS: Final = 32
 _HEAD_FIELDS: Final = 9
 _FIELDS_MIN: Final[dict[type, int]] = {Node: 6, Group: 3, Queue: 9, QuotaRow: 4}
 """Fields that are always stored. Later ones must have an empty default."""
+_Key = TypeVar("_Key")
 _Row = TypeVar("_Row", bound=msgspec.Struct)
 
 _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
@@ -144,22 +147,42 @@ class Tables:
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []
         """Likewise, the moves that it decided, without the partitions of deleted queues."""
-        self._derive()
+        self._clear_indexes()
+        self._watch()
 
-    def _derive(self) -> None:
-        self.names = {queue.name: queue.queue for queue in self.queues.values()}
+    def _clear_indexes(self) -> None:
+        self.names: dict[str, QueueId] = {}
         self.unfinished: dict[QueueId, None] = {}
         self.load: dict[GroupId, int] = {}
         """The number of partitions assigned to each group, including those being added."""
-        for queue in self.queues.values():
-            self._count(queue, 1)
-            if queue.state != "active":
-                self.unfinished[queue.queue] = None
+        self.queues_by_creator: dict[str, int] = {}
+        self.partitions_by_creator: dict[str, int] = {}
+        self.load_by_creator: dict[tuple[str, GroupId], int] = {}
+        self.colocated_with: dict[str, int] = {}
+        """The number of queues whose `colocate_with` is this name."""
         self._ring: Ring | None = None
 
+    def _watch(self) -> None:
+        """Drafts and the node's view follow the changes of the tables, instead of copying them."""
+        for name, value in vars(self).items():
+            if type(value) is dict:
+                setattr(self, name, WatchedDict(value))
+
     def _count(self, queue: Queue, step: int) -> None:
-        for group in queue.groups + queue.adding:
-            self.load[group] = self.load.get(group, 0) + step
+        groups, creator = queue.groups + queue.adding, queue.creator
+        for group in groups:
+            _add(self.load, group, step)
+        if creator:
+            _add(self.queues_by_creator, creator, step)
+            _add(self.partitions_by_creator, creator, step * len(groups))
+            for group in groups:
+                _add(self.load_by_creator, (creator, group), step)
+        if base := queue.config.get("colocate_with"):
+            _add(self.colocated_with, base, step)
+
+    def may_be_colocated(self, queue: Queue) -> bool:
+        """False if it names no queue in `colocate_with`, and none names it."""
+        return bool(queue.config.get("colocate_with")) or queue.name in self.colocated_with
 
     # --- Changes ------------------------------------------------------------------------------
 
@@ -212,7 +235,7 @@ class Tables:
             assert before.name == queue.name
             has_moved = queue.placement != before.placement
             assert has_moved or before.groups == queue.groups[: len(before.groups)]
-            if has_moved or queue.adding != before.adding:
+            if has_moved or queue.adding != before.adding or queue.creator != before.creator:
                 self._count(before, -1)
                 self._count(queue, 1)
         self.queues[queue.queue] = queue
@@ -281,19 +304,14 @@ class Tables:
     # --- Snapshots ----------------------------------------------------------------------------
 
     def digested(self) -> Iterator[bytes]:
-        """The bytes that a digest covers: the sections, with a faster encoding of the history.
-
-        A digest is taken without yielding, and the number of deleted queues has no fixed limit.
-        """
-        yield from self.sections(without="queue_history")
-        if rows := self.queue_history:
-            yield msgspec.json.encode([rows[queue] for queue in sorted(rows)])
+        """The bytes that a digest covers: the sections, with the history as one JSON array."""
+        return chain(self.sections(without="queue_history"), _json(self.queue_history.copy()))
 
     def sections(self, *, without: str = "") -> Iterator[bytes]:
         """A snapshot of the state at this call, unaffected by changes while it is iterated."""
         nodes = [self.nodes[name] for name in sorted(self.nodes)]
         groups = [self.groups[group] for group in sorted(self.groups)]
-        queues = [self.queues[queue] for queue in sorted(self.queues)]
+        queues = self.queues.values()  # In the order of their creation, which is by id.
         head = [
             self.level,
             self.cluster.to_bytes(16, "little"),
@@ -308,20 +326,22 @@ class Tables:
         parts = [_sections(head, [*nodes, *groups, *queues])]
         for name in sorted(_ADDED_TABLES):
             if name != without and (table := getattr(self, name)):
-                parts.append(_sections([name, len(table)], [table[key] for key in sorted(table)]))
+                parts.append(_sections([name, len(table)], _by_key(table.copy())))
         return chain.from_iterable(parts)
 
-    def restore(self, slices: Iterable[bytes]) -> None:
-        """Load the bytes of `sections`, which may be sliced at any positions.
+    def load_snapshot(self, slices: Iterable[bytes]) -> Generator[None, None, "Tables"]:
+        """Decode the bytes of `sections`, which may be sliced at any positions, into other tables.
 
         Raises: Corrupted, ClusterMismatch, UnsupportedVersion.
         """
+        loaded = copy(self)
         try:
-            self._restore(_items(b"".join(slices)))
+            yield from Tables._load(loaded, _items(slices))
         except (InvalidArgument, msgspec.ValidationError) as error:
             raise Corrupted(f"a snapshot of the metadata cannot be read: {error}") from error
+        return loaded
 
-    def _restore(self, items: Iterator[Any]) -> None:
+    def _load(self, items: Iterator[Any]) -> Iterator[None]:
         head: list[Any] = [next(items, None) for _ in range(_HEAD_FIELDS)]
         level, cluster, version, group, replica, queue, *counts = head
         if type(level) is not int or level < levels.BASE.level:
@@ -330,35 +350,61 @@ class Tables:
             raise UnsupportedVersion(f"a snapshot needs feature level {level}; upgrade raftq")
         if cluster != self.cluster.to_bytes(16, "little"):
             raise ClusterMismatch("the metadata snapshot belongs to another cluster")
-        nodes = _rows(items, counts[0], Node)
-        groups = _rows(items, counts[1], Group)
-        queues = _rows(items, counts[2], Queue)
-        for name, table in _added_tables(items).items():
-            setattr(self, name, table)
         self.level = level
         self.version = version
         self.next_group, self.next_replica = GroupId(group), ReplicaId(replica)
         self.next_queue = QueueId(queue)
-        self.nodes = {row.name: row for row in nodes}
-        self.groups = {row.group: row for row in groups}
-        self.queues = {row.queue: row for row in queues}
-        self._derive()
+        self.queue_changes, self.decided_moves = [], []
+        self.nodes = yield from _table(items, counts[0], Node)
+        self.groups = yield from _table(items, counts[1], Group)
+        self.queues = yield from _table(items, counts[2], Queue)
+        for name in _ADDED_TABLES:
+            setattr(self, name, {})
+        for name in items:
+            if type(name) is not str or name not in _ADDED_TABLES:
+                raise Corrupted("a metadata snapshot has rows after its end")
+            setattr(self, name, (yield from _table(items, next(items, None), _ADDED_TABLES[name])))
+        self._clear_indexes()
+        for rows in in_steps(self.queues.values()):
+            for row in rows:
+                self.names[row.name] = row.queue
+                self._count(row, 1)
+                if row.state != "active":
+                    self.unfinished[row.queue] = None
+            yield
+        self._watch()
 
 
-def _added_tables(items: Iterator[Any]) -> dict[str, dict[Any, msgspec.Struct]]:
-    tables: dict[str, dict[Any, msgspec.Struct]] = {name: {} for name in _ADDED_TABLES}
-    for name in items:
-        if type(name) is not str or name not in tables:
-            raise Corrupted("a metadata snapshot has rows after its end")
-        rows = _rows(items, next(items, None), _ADDED_TABLES[name])
-        tables[name] = {msgspec.structs.astuple(row)[0]: row for row in rows}
-    return tables
+def _add(counts: dict[_Key, int], key: _Key, step: int) -> None:
+    if count := counts.get(key, 0) + step:
+        counts[key] = count
+    else:
+        del counts[key]
 
 
-def _sections(head: list[Any], rows: list[msgspec.Struct]) -> Iterator[bytes]:
+def in_steps(rows: Iterable[_Row]) -> Iterator[list[_Row]]:
+    """The rows, as many at a time as a section holds."""
+    remaining = iter(rows)
+    while some := list(islice(remaining, _SECTION_ROWS)):
+        yield some
+
+
+def _by_key(table: dict[Any, _Row]) -> Iterator[_Row]:
+    for key in sorted(table):
+        yield table[key]
+
+
+def _json(table: dict[Any, _Row]) -> Iterator[bytes]:
+    """The rows as a JSON array in parts; nothing if there are none."""
+    for number, rows in enumerate(in_steps(_by_key(table))):
+        yield (b"," if number else b"[") + msgspec.json.encode(rows)[1:-1]
+    if table:
+        yield b"]"
+
+
+def _sections(head: list[Any], rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:
     yield _section(head)
-    for start in range(0, len(rows), _SECTION_ROWS):
-        some = rows[start : start + _SECTION_ROWS]
+    for some in in_steps(rows):
         yield _section([_values(row) for row in some])
 
 
@@ -376,25 +422,35 @@ def _section(values: list[Any]) -> bytes:
     return _LENGTH.pack(len(encoded)) + encoded
 
 
-def _items(data: bytes) -> Iterator[Any]:
+def _items(slices: Iterable[bytes]) -> Iterator[Any]:
     """The values of all sections, one after the other. Raises: InvalidArgument, Corrupted."""
-    position = 0
-    while position < len(data):
-        if len(data) - position < _LENGTH.size:
-            raise Corrupted("a metadata snapshot is cut short")
-        (length,) = _LENGTH.unpack_from(data, position)
-        position += _LENGTH.size
-        values = plain.decode(data[position : position + length], MAX_CBOR_DEPTH)
-        if type(values) is not list:
-            raise Corrupted("a section of a metadata snapshot is not a list")
-        yield from values
-        position += length
+    data = bytearray()
+    for part in slices:
+        data += part
+        while len(data) >= _LENGTH.size:
+            end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
+            if len(data) < end:
+                break
+            values = plain.decode(bytes(data[_LENGTH.size : end]), MAX_CBOR_DEPTH)
+            if type(values) is not list:
+                raise Corrupted("a section of a metadata snapshot is not a list")
+            del data[:end]
+            yield from values
+    if data:
+        raise Corrupted("a metadata snapshot is cut short")
 
 
-def _rows(items: Iterator[Any], count: object, kind: type[_Row]) -> list[_Row]:
-    if type(count) is not int:
+def _table(
+    items: Iterator[Any], count: object, kind: type[_Row]
+) -> Generator[None, None, dict[Any, _Row]]:
+    """The next `count` rows, by their first field."""
+    if type(count) is not int or count < 0:
         raise Corrupted("a metadata snapshot has an invalid row count")
-    rows = [msgspec.convert(values, kind) for values in islice(items, count)]
-    if len(rows) != count:
+    table: dict[Any, _Row] = {}
+    key = kind.__struct_fields__[0]
+    for rows in in_steps(msgspec.convert(values, kind) for values in islice(items, count)):
+        table.update((getattr(row, key), row) for row in rows)
+        yield
+    if len(table) != count:
         raise Corrupted("a metadata snapshot lacks rows")
-    return rows
+    return table

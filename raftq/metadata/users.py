@@ -53,8 +53,9 @@ def delete(tables: Tables, command: commands.DeleteUser) -> None:
 
 
 def _drop_credentials(tables: Tables, user: str) -> None:
-    tables.tokens = {key: row for key, row in tables.tokens.items() if row.user != user}
-    tables.access_keys = {key: row for key, row in tables.access_keys.items() if row.user != user}
+    for rows in (tables.tokens, tables.access_keys):
+        for key in [key for key, row in rows.items() if row.user == user]:
+            del rows[key]
 
 
 def set_password(tables: Tables, command: commands.SetPassword) -> None:
@@ -95,8 +96,11 @@ def create_token(tables: Tables, command: commands.CreateToken) -> None:
         return
     valid = {key: row for key, row in tables.tokens.items() if not row.is_expired(command.now)}
     _check_credential_limits([row.user for row in valid.values()], command.user, "tokens")
-    valid[command.id] = TokenRow(command.id, command.user, command.verifier, command.expires_at)
-    tables.tokens = valid
+    for key in [key for key in tables.tokens if key not in valid]:
+        del tables.tokens[key]
+    tables.tokens[command.id] = TokenRow(
+        command.id, command.user, command.verifier, command.expires_at
+    )
     tables.security_changed()
 
 

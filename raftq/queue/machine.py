@@ -11,7 +11,7 @@ from raftq import levels
 from raftq.batch import IMPORTED, PUBLISH, Buffer
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
-from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta, Moved
+from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta, Moved, finish
 from raftq.queue import commands, feature_level, prediction
 from raftq.queue.administration import (
     compat,
@@ -51,7 +51,7 @@ from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.revisions import Revisions
 from raftq.queue.state.sessions import Session
 from raftq.queue.state.transit import Transit
-from raftq.queue.structures.chunks import Steps, finish, run
+from raftq.queue.structures.chunks import Steps, run
 
 
 def _tick(state: State, meta: Meta, _: Tick) -> Result[Ticked]:

@@ -1,12 +1,13 @@
 """This node's copy of the metadata, indexed for fast look-ups on the data path.
 
-The view is rebuilt whenever the applied state of group 0 changes, which is rare. It may lag behind
-other nodes, so decisions that affect safety are checked again by the group concerned.
+The view reads the queues' rows in place, and indexes only the queues that are special in some way. It
+follows each change of group 0, and is rebuilt only from a snapshot. It may lag behind other nodes, so
+decisions that affect safety are checked again by the group concerned.
 """
 
 import re
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from raftq.errors import Busy, QueueNotFound
 from raftq.ids import GroupId, Partition, QueueId
@@ -14,14 +15,18 @@ from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.metadata import MetadataMachine, Queue
 from raftq.metadata.departures import moved_error
 from raftq.metadata.records import OUTSIDE, QueueDeparture
+from raftq.metadata.watched import ABSENT, Former
 from raftq.placement.federation import MOVE_LABEL
 from raftq.wire import operations as ops
 
 DELETED_NAMES_MAX: Final = 1_000
 """The number of deleted queues whose names are kept for error messages."""
 
+_WATCHED: Final = ("queues", "departures", "standbys", "partition_moves")
 _ARRIVING: Final = f"label:{MOVE_LABEL}"
 _RESTORING: Final = f"label:{ops.RESTORE_LABEL}"
+_SIZED: Final = "partition_size"
+_INDEXED_OPTIONS: Final = frozenset([_ARRIVING, _RESTORING, _SIZED])
 _NUMBERED: Final = re.compile(r"\bqueue (\d+)\b")
 _OTHER: Final = re.compile(r"<queue (\d+)>")
 """A queue that the request did not name."""
@@ -38,21 +43,21 @@ class MetadataView:
     def __init__(self) -> None:
         self._machine: MetadataMachine | None = None
         self._version = -1
-        self._names: dict[QueueId, str] = {}
-        self._groups: dict[tuple[QueueId, Partition], GroupId] = {}
-        self._message_bytes: dict[QueueId, int] = {}
-        self._acks: dict[QueueId, str] = {}
-        self._elastic: frozenset[QueueId] = frozenset()
-        self._limited: frozenset[QueueId] = frozenset()
+        self._restores = -1
+        self._changes: dict[str, Former[Any, Any]] = {}
+        self._queues: Mapping[QueueId, Queue] = {}
+        self._deleted_names: dict[QueueId, str] = {}
+        self._clear()
+
+    def _clear(self) -> None:
         self._departed: dict[QueueId, QueueDeparture] = {}
-        self.closed: frozenset[QueueId] = frozenset()
+        self._sized: dict[QueueId, Queue] = {}
+        self.closed: set[QueueId] = set()
         """Queues that have left for another cluster, or are arriving from one or from a backup. They refuse publishes."""
         self.restoring: dict[QueueId, str] = {}
         """The queues that are being restored, and the ids of their backups."""
-        self.standbys: frozenset[QueueId] = frozenset()
+        self.standbys: set[QueueId] = set()
         """The standby queues that are not promoted."""
-        self.sized_queues: list[Queue] = []
-        """Elastic queues with a `partition_size`."""
         self.homes: dict[QueueId, tuple[GroupId, ...]] = {}
         """`Queue.homes` of the queues whose partitions have moved."""
         self.placements: dict[QueueId, int] = {}
@@ -60,7 +65,7 @@ class MetadataView:
 
     def attach(self, machine: MetadataMachine) -> None:
         self._machine = machine
-        self._version = -1
+        self._version = self._restores = -1
         self.refresh()
 
     @property
@@ -68,53 +73,89 @@ class MetadataView:
         """The metadata state machine; None until the cluster has bootstrapped."""
         return self._machine
 
+    @property
+    def sized_queues(self) -> list[Queue]:
+        """Elastic queues with a `partition_size`, by id."""
+        return [self._sized[queue] for queue in sorted(self._sized)]
+
     def refresh(self) -> bool:
-        """Rebuild the tables if the metadata changed since the last call; returns whether it did."""
+        """Follow the changes of the metadata since the last call; returns whether there were any."""
         machine = self._machine
-        if machine is None or machine.version == self._version:
+        if machine is None:
             return False
-        self._version = machine.version
-        names = {queue.queue: queue.name for queue in machine.queues()}
-        deleted = [queue for queue in self._names if queue not in names][-DELETED_NAMES_MAX:]
-        self._names = {queue: self._names[queue] for queue in deleted} | names
-        self._departed = {queue: row for queue, row in machine.departures.items() if row.has_left}
-        arriving = (each.queue for each in machine.queues() if is_arriving(each))
-        labelled = (each.queue for each in machine.queues() if _RESTORING in each.config)
-        self.closed = frozenset([*self._departed, *arriving, *labelled])
-        self.standbys = frozenset(row.queue for row in machine.standbys.values() if not row.move)
+        if machine.restores != self._restores:
+            self._rebuild(machine)
+        elif machine.version != self._version:
+            self._update(machine)
+        else:
+            return False
+        self._version, self._restores = machine.version, machine.restores
+        return True
+
+    def _rebuild(self, machine: MetadataMachine) -> None:
+        former, self._queues = self._queues, machine.queue_rows
+        for queue in sorted(former.keys() - self._queues.keys())[-DELETED_NAMES_MAX:]:
+            self._keep_name(former[queue])
+        self._changes = {table: machine.watch(table) for table in _WATCHED}
+        self._clear()
+        for row in self._queues.values():
+            if row.placement or not _INDEXED_OPTIONS.isdisjoint(row.config):
+                self._index(machine, row.queue)
+        for queue in (*machine.departures, *machine.standbys):
+            self._index(machine, queue)
+        self._index_restores(machine)
+
+    def _update(self, machine: MetadataMachine) -> None:
+        queues, departures, standbys, moves = self._changes.values()
+        for queue, former in queues.items():
+            if former is not ABSENT and queue not in self._queues:
+                self._keep_name(former)
+        for queue in (*queues, *departures, *standbys):
+            self._index(machine, queue)
+        if moves:
+            self._index_restores(machine)
+        for changes in self._changes.values():
+            changes.clear()
+
+    def _keep_name(self, deleted: Queue) -> None:
+        self._deleted_names[deleted.queue] = deleted.name
+        if len(self._deleted_names) > DELETED_NAMES_MAX:
+            del self._deleted_names[next(iter(self._deleted_names))]
+
+    def _index(self, machine: MetadataMachine, queue: QueueId) -> None:
+        for index in (self._departed, self._sized, self.homes, self.placements):
+            index.pop(queue, None)
+        self.closed -= {queue}
+        self.standbys -= {queue}
+        if (departure := machine.departures.get(queue)) and departure.has_left:
+            self._departed[queue] = departure
+            self.closed |= {queue}
+        if (standby := machine.standbys.get(queue)) and not standby.move:
+            self.standbys |= {queue}
+        if (row := self._queues.get(queue)) is None:
+            return
+        if is_arriving(row) or _RESTORING in row.config:
+            self.closed |= {queue}
+        if _SIZED in row.config:
+            self._sized[queue] = row
+        if row.placement:
+            self.homes[queue], self.placements[queue] = row.homes, row.placement
+
+    def _index_restores(self, machine: MetadataMachine) -> None:
         self.restoring = {
             row.parts[0].queue: backup
             for row in machine.partition_moves()
             if row.phase == "copying" and row.parts[0].source == OUTSIDE
             if (backup := ops.restored_backup(row.note))
         }
-        self._groups = {
-            (queue.queue, Partition(number)): group
-            for queue in machine.queues()
-            for number, group in enumerate(queue.groups)
-        }
-        self._message_bytes = {
-            queue.queue: queue.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES)
-            for queue in machine.queues()
-        }
-        self._acks = {
-            queue.queue: queue.config["acks"]
-            for queue in machine.queues()
-            if "acks" in queue.config
-        }
-        self._elastic = frozenset(
-            queue.queue for queue in machine.queues() if queue.config.get("min_partitions")
-        )
-        self.sized_queues = [each for each in machine.queues() if "partition_size" in each.config]
-        moved = [each for each in machine.queues() if each.placement]
-        self.homes = {each.queue: each.homes for each in moved}
-        self.placements = {each.queue: each.placement for each in moved}
-        self._limited = frozenset(
-            queue.queue
-            for queue in machine.queues()
-            if queue.config.get("max_messages") or queue.config.get("max_bytes")
-        )
-        return True
+
+    def _name(self, queue: QueueId) -> str | None:
+        row = self._queues.get(queue)
+        return self._deleted_names.get(queue) if row is None else row.name
+
+    def _config(self, queue: QueueId) -> dict[str, Any]:
+        row = self._queues.get(queue)
+        return {} if row is None else row.config
 
     def restoring_from(self, queue: Queue) -> str | None:
         """The id of the backup that it is being restored from, also before the import has begun."""
@@ -136,7 +177,8 @@ class MetadataView:
         return {"standby_lag_us": max(now - row.cut_at, 0) if row.generation else None}
 
     def group_of(self, queue: QueueId, partition: Partition) -> GroupId | None:
-        return self._groups.get((queue, partition))
+        row = self._queues.get(queue)
+        return row.groups[partition] if row and 0 <= partition < len(row.groups) else None
 
     def closed_error(self, queue: QueueId) -> QueueNotFound | Busy:
         if queue in self._departed:
@@ -147,19 +189,22 @@ class MetadataView:
         return Busy(f"queue {queue} is arriving from another cluster; retry", retry_after=0.02)
 
     def max_message_bytes(self, queue: QueueId) -> int:
-        return self._message_bytes.get(queue, DEFAULT_MESSAGE_BYTES)
+        size: int = self._config(queue).get("max_message_bytes", DEFAULT_MESSAGE_BYTES)
+        return size
 
     def acks(self, queue: QueueId) -> str:
         """The queue's default `acks`, for publishes that do not specify their own."""
-        return self._acks.get(queue, "quorum")
+        acks: str = self._config(queue).get("acks", "quorum")
+        return acks
 
     def is_limited(self, queue: QueueId) -> bool:
         """Whether the queue has a limit on messages or bytes."""
-        return queue in self._limited
+        config = self._config(queue)
+        return bool(config.get("max_messages") or config.get("max_bytes"))
 
     def is_elastic(self, queue: QueueId) -> bool:
         """Whether the queue spreads keyless messages over more partitions under load."""
-        return queue in self._elastic
+        return bool(self._config(queue).get("min_partitions"))
 
     def nodes_of(self, group: GroupId) -> list[str]:
         """The nodes with a replica of the group."""
@@ -178,7 +223,7 @@ class MetadataView:
         number = _NUMBERED.search(text) if departures or self.restoring else None
         if number and isinstance(error, Busy) and " is moving" in text:
             queue = QueueId(int(number[1]))
-            if queue in self.restoring and (name := self._names.get(queue)) and sees(name):
+            if queue in self.restoring and (name := self._name(queue)) and sees(name):
                 return ops.unfinished_restore(name, self.restoring[queue])
         row = departures.get(QueueId(int(number[1]))) if number else None
         if row is not None and sees(row.name):
@@ -191,11 +236,11 @@ class MetadataView:
                 )
 
         def named(found: re.Match[str]) -> str:
-            name = self._names.get(QueueId(int(found[1])))
+            name = self._name(QueueId(int(found[1])))
             return found[0] if name is None or not sees(name) else f"queue {name!r}"
 
         def other(found: re.Match[str]) -> str:
-            name = self._names.get(QueueId(int(found[1])))
+            name = self._name(QueueId(int(found[1])))
             return "another queue" if name is None or not sees(name) else repr(name)
 
         return _NUMBERED.sub(named, _OTHER.sub(other, text))

@@ -4,9 +4,10 @@ import cbor2
 import pytest
 
 from raftq.errors import Corrupted
+from raftq.machine import finish
 from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
-from raftq.queue.structures.chunks import Chunks, as_array, encode_rows, finish
+from raftq.queue.structures.chunks import Chunks, as_array, encode_rows
 
 ROWS = [[number, "é" * (number % 3)] for number in range(100)]
 LOOKS_LIKE_A_PLACEHOLDER = b"\xff<chunks>"

@@ -10,13 +10,13 @@ from queue_random import KINDS, RandomRun
 from queue_world import NOON, QUEUE, SECOND, Client, World, all_bytes, copy_of, replay
 
 from raftq.errors import Corrupted
-from raftq.machine import Meta
+from raftq.machine import Meta, finish
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state import dedup, incremental_snapshot
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.structures import chunks, ranges
-from raftq.queue.structures.chunks import Chunks, finish, run
+from raftq.queue.structures.chunks import Chunks, run
 from raftq.queue.structures.ranges import RangeSet
 
 

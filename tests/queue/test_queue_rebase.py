@@ -11,12 +11,12 @@ from queue_world import NOON, QUEUE, SECOND, Client, World, copy_of
 
 import raftq.queue
 from raftq.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
+from raftq.machine import finish
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.moving.rebase import rebase
 from raftq.queue.snapshots import encoding
 from raftq.queue.state import deliveries
 from raftq.queue.state.producers import Evicted
-from raftq.queue.structures.chunks import finish
 
 GUEST = (1 << 63) - 1
 

@@ -26,6 +26,7 @@ from raftq import batch
 from raftq.cli.main import app
 from raftq.client.ledger import LedgerWriter
 from raftq.errors import ClusterMismatch, MomentOutOfRange, OffsetOutOfRange
+from raftq.machine import finish
 from raftq.metadata import history as queue_history
 from raftq.metadata.records import MovedPart, PartitionMove, PastMove
 from raftq.partition_copy import PartitionCopy, copy_partitions
@@ -38,7 +39,6 @@ from raftq.past.states import queue_at
 from raftq.queue.commands import move as commands
 from raftq.queue.moving import loading, pieces, state_stream
 from raftq.queue.state.dead_letters import DeadLetters
-from raftq.queue.structures.chunks import finish
 from raftq.spark.audits import lifecycle
 from raftq.spark.audits import moves as moves_audit
 from raftq.spark.audits.history import read_history

@@ -423,7 +423,7 @@ def test_a_node_that_does_not_know_a_queue_says_so_only_if_it_is_certain(world, 
     victim = next(name for name in NAMES if name != world.leader(0))
     node = world.nodes[victim]
     if lagging:
-        node.metadata._groups.clear()
+        node.metadata.group_of = lambda queue, partition: None
 
         def nothing(name):
             raise QueueNotFound("not here yet")

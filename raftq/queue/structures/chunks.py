@@ -3,7 +3,7 @@
 `raftq.queue.snapshots.chunks` shows how, and defines the format.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -78,15 +78,6 @@ def batches(rows: Iterable[Value]) -> Iterator[list[Value]]:
     remaining = iter(rows)
     while batch := list(islice(remaining, BATCH_ROWS)):
         yield batch
-
-
-def finish(steps: Generator[None, None, Value]) -> Value:
-    """Run all steps at once, and return their result."""
-    try:
-        while True:
-            next(steps)
-    except StopIteration as end:
-        return end.value  # type: ignore[no-any-return]
 
 
 def run(steps: Steps | None) -> None:

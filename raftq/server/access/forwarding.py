@@ -85,7 +85,7 @@ class ForwardingAccess:
             return forwarding.missing_on_source(user, source.name, source.forwarder) is None
 
         target = call.queue(fields["name"])
-        sources = forwarding.sources_of(target, machine.queues(), is_allowed)
+        sources = forwarding.sources_of(target, machine.forwarding_to, is_allowed)
         # A source that was deleted below feature level 3 has left no record.
         allowed = [
             name

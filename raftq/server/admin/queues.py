@@ -50,7 +50,7 @@ class QueueOperations:
         row, after = partial(shown_queue, call.context), fields.get("after")
         if after is None:
             return {"queues": list(map(row, visible_queues(call.metadata, call.request)))}
-        later = (each for each in call.metadata.queues() if each.queue > after)
+        later = call.metadata.queues_after(after)
         rows = (row(each) for each in later if _is_listed(each, call.request))
         page = take_page(rows, lambda each: len(cbor.encode(each)), PAGE_BYTES)
         return {"queues": page, "next": page[-1]["id"] if next(rows, None) else None}

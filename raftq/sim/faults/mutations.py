@@ -244,7 +244,7 @@ def _needs_all(*, of_standby: bool) -> Function:
 
 def _open_unfinished(original: Function, view: MetadataView) -> bool:
     has_changed: bool = original(view)
-    view.closed = frozenset()
+    view.closed.clear()
     return has_changed
 
 

@@ -9,9 +9,9 @@ from raftq.batch import Header
 from raftq.errors import Corrupted, QueueNotFound
 from raftq.ids import Partition
 from raftq.limits import MIB
+from raftq.machine import finish
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.state.partition import Partition as PartitionState
-from raftq.queue.structures.chunks import finish
 
 TASK_BYTES: Final = 64 * MIB
 _FILE_BYTES: Final = MIB // 8
