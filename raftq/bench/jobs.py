@@ -97,7 +97,8 @@ async def _send(
     return watch.measured(jobs, jobs * JOB_BYTES)
 
 
-async def _idle_share(broker: Driver, seconds: float) -> float:
+async def idle_share(broker: Driver, seconds: float) -> float:
+    """The cores that the nodes use during the next `seconds`."""
     before, watch = broker.costs(), Stopwatch()
     await asyncio.sleep(seconds)
     return round(broker.costs().since(before).cpu_seconds / watch.seconds, 4)
@@ -126,7 +127,7 @@ async def jobs(broker: Driver, work: Work, seconds: float, *, idle: bool = False
         entries = (await broker.counters()).entries - before.entries
         fields = {"workers": work.connections, "entries_per_message": round(entries / total, 2)}
         if idle:
-            fields["idle_cpu_share"] = await _idle_share(broker, _LENGTH * seconds)
+            fields["idle_cpu_share"] = await idle_share(broker, _LENGTH * seconds)
         results = [await each.result() for each in processes]
     check, latencies = DeliveryCheck(len(sent)), []
     for handled in results:

@@ -12,7 +12,7 @@ from raftq.bench.brokers.job_queue import (
     JOB_BYTES,
     Features,
     JobQueue,
-    JobSender,
+    SingleSender,
     job_body,
 )
 from raftq.bench.child import Parent, child
@@ -28,7 +28,7 @@ _RAMP_SECONDS: Final = 1.0
 """The start of a flood is not measured: a quota allows a burst of one second."""
 
 
-async def quiet_sends(sender: JobSender, is_over: Callable[[], bool]) -> Measured:
+async def quiet_sends(sender: SingleSender, is_over: Callable[[], bool]) -> Measured:
     """Send one message at a time, with a short pause after each."""
     latencies, body, watch = [], job_body(0), Stopwatch()
     while True:
@@ -41,7 +41,7 @@ async def quiet_sends(sender: JobSender, is_over: Callable[[], bool]) -> Measure
     return watch.measured(len(latencies), len(latencies) * JOB_BYTES, latencies)
 
 
-async def _sends_for(sender: JobSender, seconds: float) -> Measured:
+async def sends_for(sender: SingleSender, seconds: float) -> Measured:
     end = time.perf_counter() + seconds
     return await quiet_sends(sender, lambda: time.perf_counter() >= end)
 
@@ -66,12 +66,12 @@ async def flood(features: Features, broker: Driver, work: Work, seconds: float) 
     quiet = await broker.fresh_job_queue(QUIET, Features())
     flooded = await broker.job_queue("flood", features)
     async with quiet.sender() as sender:
-        await _sends_for(sender, min(seconds, _RAMP_SECONDS) / 2)
-        alone = percentile((await _sends_for(sender, seconds)).latencies, 0.99)
+        await sends_for(sender, min(seconds, _RAMP_SECONDS) / 2)
+        alone = percentile((await sends_for(sender, seconds)).latencies, 0.99)
         async with child(partial(_flood, flooded, work.message_bytes)) as flooder:
             watch = Stopwatch()
-            await _sends_for(sender, min(seconds, _RAMP_SECONDS))
-            found = await metered(broker, _sends_for(sender, _LENGTH * seconds))
+            await sends_for(sender, min(seconds, _RAMP_SECONDS))
+            found = await metered(broker, sends_for(sender, _LENGTH * seconds))
             rate = flooder.progress.value / watch.seconds
             await flooder.result()
     fields = {

@@ -10,6 +10,7 @@ import os
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import ClassVar, Final, NamedTuple, Protocol
 
@@ -80,6 +81,19 @@ class ConsumerLink(Protocol):
         """Return when the broker has seen every acknowledgement."""
 
     async def close(self) -> None: ...
+
+
+class Catalog(Protocol):
+    """One connection that creates and finds queues, by the numbers of `queue_name`."""
+
+    async def create(self, queue: int) -> None:
+        """Create a queue with three replicas."""
+
+    async def look_up(self, queue: int) -> None:
+        """Ask the broker about a queue that exists."""
+
+    async def first_page(self) -> int | None:
+        """Fetch the first page of the list of queues; returns its length, or None without a list."""
 
 
 class Driver(ABC):
@@ -179,6 +193,14 @@ class Driver(ABC):
         self.require(features)
         await self.prepare(0)
         return await self.job_queue(name, features)
+
+    def catalog(self, _number: int) -> AbstractAsyncContextManager[Catalog]:
+        """Open connection `number`, once. On secured nodes, each has a user of its own."""
+        raise NotMeasured("this workload has drivers only for raftq, RabbitMQ and NATS")
+
+    async def count_elections(self) -> int | None:
+        """In all Raft groups so far, including that of the metadata. None if that is not known."""
+        return None
 
     async def counters(self) -> Counters:
         raise NotMeasured(_NO_JOB_QUEUES)

@@ -63,10 +63,14 @@ class DeliveryCheck:
         return f"{self.jobs - self.missing} of {self.jobs} messages were delivered"
 
 
-class JobSender(Protocol):
-    """Both methods return when the broker has acknowledged."""
+class SingleSender(Protocol):
+    """A send returns when the broker has acknowledged."""
 
     async def send(self, body: bytes) -> object: ...
+
+
+class JobSender(SingleSender, Protocol):
+    """It also sends batches."""
 
     async def send_many(self, bodies: Sequence[bytes], **options: Any) -> object:
         """`options` are those of raftq's `send_many`, with one value per message."""

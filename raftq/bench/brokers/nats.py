@@ -5,11 +5,12 @@ slower, and does not allow cumulative acks.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, ClassVar, Final, TypeVar
 
-from raftq.bench.brokers.driver import SHAPES, ProcessDriver, program, queue_name
+from raftq.bench.brokers.driver import SHAPES, Catalog, ProcessDriver, program, queue_name
 from raftq.bench.brokers.links import HOST
 from raftq.bench.brokers.nats_client import CONSUMER, NatsConsumer, NatsLink, NatsPublisher
 from raftq.bench.brokers.processes import Children, free_ports
@@ -21,6 +22,24 @@ _IN_FLIGHT_BYTES: Final = 32_000_000
 _BATCHES_SINCE: Final = (2, 14)
 
 AnyLink = TypeVar("AnyLink", bound=NatsLink)
+
+
+def _stream(queue: int) -> dict[str, Any]:
+    name = queue_name(queue)
+    return {"name": name, "subjects": [name], "storage": "file", "num_replicas": len(_NAMES)}
+
+
+class NatsCatalog(NatsLink):
+    """Creates and finds streams."""
+
+    async def create(self, queue: int) -> None:
+        _accepted(await self.request(f"STREAM.CREATE.{queue_name(queue)}", _stream(queue)))
+
+    async def look_up(self, queue: int) -> None:
+        _accepted(await self.request(f"STREAM.INFO.{queue_name(queue)}", {}))
+
+    async def first_page(self) -> int:
+        return len(_accepted(await self.request("STREAM.LIST", {}))["streams"] or ())
 
 
 class Nats(ProcessDriver):
@@ -81,13 +100,7 @@ class Nats(ProcessDriver):
             return "error" not in await self._create(0)
 
     async def _create(self, queue: int) -> dict[str, Any]:
-        stream = {
-            "name": queue_name(queue),
-            "subjects": [queue_name(queue)],
-            "storage": "file",
-            "num_replicas": len(_NAMES),
-            **({"allow_batched": True} if self._has_batches else {}),
-        }
+        stream = _stream(queue) | ({"allow_batched": True} if self._has_batches else {})
         return await self._call(f"STREAM.CREATE.{queue_name(queue)}", stream)
 
     async def prepare(self, queues: int = 1) -> None:
@@ -122,14 +135,24 @@ class Nats(ProcessDriver):
         subject = f"CONSUMER.DURABLE.CREATE.{queue_name(0)}.{CONSUMER}"
         return _leader(await self._call(subject, {"stream_name": queue_name(0), "config": config}))
 
+    @asynccontextmanager
+    async def catalog(self, number: int) -> AsyncIterator[Catalog]:
+        async with await self._connect(_NAMES[number % len(_NAMES)], NatsCatalog()) as link:
+            yield link
+
     async def kill_leader(self) -> None:
         await asyncio.to_thread(self.children.kill, self._leaders[0])
 
 
+def _accepted(reply: dict[str, Any]) -> dict[str, Any]:
+    """Raises: ConnectionFailed if JetStream's reply is an error."""
+    if "error" in reply:
+        raise ConnectionFailed(f"JetStream refused: {reply['error'].get('description')}")
+    return reply
+
+
 def _leader(created: dict[str, Any]) -> str:
     """The leader in JetStream's description of a stream or consumer. Raises: ConnectionFailed."""
-    if "error" in created:
-        raise ConnectionFailed(f"JetStream refused: {created['error'].get('description')}")
-    if "leader" not in created["cluster"]:
+    if "leader" not in _accepted(created)["cluster"]:
         raise ConnectionFailed("the stream has no leader")
     return str(created["cluster"]["leader"])

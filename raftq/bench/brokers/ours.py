@@ -5,14 +5,15 @@ import math
 import secrets
 import time
 from collections import deque
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from raftq.bench.brokers.driver import (
     BlockingConsumer,
+    Catalog,
     Driver,
     NotMeasured,
     PublisherLink,
@@ -26,7 +27,7 @@ from raftq.bench.brokers.job_queue import (
     JobQueue,
     job_body,
 )
-from raftq.bench.brokers.links import ClientLink
+from raftq.bench.brokers.links import TIMEOUT_SECONDS, ClientLink
 from raftq.bench.brokers.ours_jobs import BATCH_MESSAGES, RaftqQueue
 from raftq.bench.results import Measured, Stopwatch
 from raftq.client.blocking import Client
@@ -48,6 +49,8 @@ _POLL_ENTRIES: Final = 50
 _SNAPSHOT_INTERVALS: Final = 16
 """A group with a large state takes a snapshot only after up to this many."""
 _BALANCE_SECONDS: Final = 30.0
+_QUOTA_QUEUES: Final = 1_000_000
+"""Without a quota, a user may take only half of the room that the others leave."""
 BALANCING_LOG: Final = "transferring leadership to balance leaders"
 
 
@@ -147,6 +150,19 @@ class RaftqConsumer(RaftqLink):
         await asyncio.gather(*(task for task in self._tasks if task is not self._receiving))
 
 
+class RaftqCatalog(AsyncClient):
+    """A subclass, because the public client only lists all pages at once."""
+
+    async def create(self, queue: int) -> None:
+        await self.create_queue(queue_name(queue), partitions=1)
+
+    async def look_up(self, queue: int) -> None:
+        await self.get_queue(queue_name(queue))
+
+    async def first_page(self) -> int:
+        return len((await self._call(ops.LIST_QUEUES(after=-1)))["queues"])
+
+
 def _consume_blocking(url: str, prefetch: int, messages: int, seconds: float) -> Measured:
     """Acknowledge messages one by one through the blocking client, until either limit is reached."""
     with Client(url) as client, client.consumer(queue_name(0), prefetch=prefetch) as consumer:
@@ -237,6 +253,22 @@ class Raftq(Driver):
         queue = RaftqQueue(self.url, name)
         await queue.create(features)
         return queue
+
+    @asynccontextmanager
+    async def catalog(self, number: int) -> AsyncIterator[Catalog]:
+        url = self.url
+        if "@" in url:
+            user, password = f"user{number}", secrets.token_hex()
+            async with self.setup_client() as admin:
+                await admin.create_user(user, password)
+                await admin.grant(user, ["manage"], "bench*")
+                await admin.set_quota(user, queues=_QUOTA_QUEUES)
+            url = f"{url.partition('//')[0]}//{user}:{password}@{url.rpartition('@')[2]}"
+        async with RaftqCatalog(url, tls_ca=self.nodes.tls_ca, timeout=TIMEOUT_SECONDS) as client:
+            yield client
+
+    async def count_elections(self) -> int:
+        return (await self.counters()).elections
 
     async def counters(self) -> Counters:
         """Elections leave out the leadership transfers that balance the nodes."""

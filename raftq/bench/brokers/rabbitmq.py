@@ -8,12 +8,15 @@ is the node that declared it, so clients connect to that node while it runs.
 import asyncio
 import os
 import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, Final
 
 from raftq.bench.brokers.driver import (
     BlockingConsumer,
+    Catalog,
     NotMeasured,
     ProcessDriver,
     program,
@@ -23,7 +26,7 @@ from raftq.bench.brokers.driver import (
 from raftq.bench.brokers.job_queue import Counters, Features, JobQueue
 from raftq.bench.brokers.links import HOST
 from raftq.bench.brokers.processes import READY_SECONDS, Children, free_ports, run_tool
-from raftq.bench.brokers.rabbitmq_client import QUORUM, RabbitLink, consume_blocking
+from raftq.bench.brokers.rabbitmq_client import QUORUM, RabbitCatalog, RabbitLink, consume_blocking
 from raftq.bench.brokers.rabbitmq_counters import ErlangNode
 from raftq.bench.brokers.rabbitmq_jobs import RabbitQueue
 from raftq.errors import ConnectionFailed
@@ -138,6 +141,11 @@ class RabbitMQ(ProcessDriver):
                 self._job_queues.append(declared)
                 await link.declare(arguments)
         return queue
+
+    @asynccontextmanager
+    async def catalog(self, number: int) -> AsyncIterator[Catalog]:
+        async with await RabbitCatalog("").connect(self._ports[number % len(_NAMES)]) as link:
+            yield link
 
     async def counters(self) -> Counters:
         assert self._first is not None, "start() comes first"

@@ -3,8 +3,10 @@
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
+from raftq.bench.brokers.driver import queue_name
 from raftq.bench.brokers.links import HOST, TIMEOUT_SECONDS, NodeLink
 from raftq.bench.extra import library
 from raftq.bench.results import Measured, Stopwatch
@@ -127,7 +129,22 @@ class RabbitLink(NodeLink):
         await super().close()
         if not (self._connection.is_closed or self._connection.is_closing):
             self._connection.close()
-            await self._closed.wait()
+            with suppress(TimeoutError):  # An overloaded node may never confirm it.
+                await asyncio.wait_for(self._closed.wait(), TIMEOUT_SECONDS)
+
+
+class RabbitCatalog(RabbitLink):
+    """Declares quorum queues, which the node of this connection then leads."""
+
+    async def create(self, queue: int) -> None:
+        self._queue = queue_name(queue)
+        await self.declare(QUORUM)
+
+    async def look_up(self, queue: int) -> None:
+        await self._call(self._channel.queue_declare, queue_name(queue), passive=True)
+
+    async def first_page(self) -> None:
+        """AMQP cannot list queues."""
 
 
 def consume_blocking(

@@ -1,12 +1,16 @@
-"""`raftq bench compare`: raftq and other brokers, with the same workloads on this machine."""
+"""`raftq bench compare` and `queues`: raftq and other brokers, with the same workloads on this machine."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
+from raftq.bench import many_queues
 from raftq.bench.brokers.driver import Driver
+from raftq.bench.brokers.nats import Nats
 from raftq.bench.brokers.ours import Raftq
+from raftq.bench.brokers.rabbitmq import RabbitMQ
 from raftq.bench.brokers.registry import PEERS, provide
 from raftq.bench.cases import CASES
 from raftq.bench.extra import library
@@ -14,11 +18,12 @@ from raftq.bench.plots import draw
 from raftq.bench.rounds import Rounds
 from raftq.cli.bench.commands import Messages, check_length, choose
 from raftq.cli.bench.reporter import reporting
-from raftq.cli.framework.options import DIRECTORY, DURATION, FILE
+from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, JsonOption
 from raftq.cli.framework.output import note_json, print_note
 from raftq.env import loop
 
 _OUTPUT: Final = Path("-")
+_QUEUE_PEERS: Final = [name for name, peer in PEERS.items() if issubclass(peer, RabbitMQ | Nats)]
 
 
 def _note_output(context: typer.Context, rows_path: Path | None) -> Path | None:
@@ -39,6 +44,7 @@ RowsPath = Annotated[
 PeerMessages = Annotated[
     int, typer.Option(min=1, help="Limit those backlogs to this size for the other brokers.")
 ]
+Install = Annotated[bool, typer.Option(help="Install missing brokers. Debian packages need root.")]
 
 
 def compare(
@@ -61,9 +67,7 @@ def compare(
     audit: Annotated[
         bool, typer.Option(help="After each round, verify the logs of raftq's nodes.")
     ] = True,
-    install: Annotated[
-        bool, typer.Option(help="Install missing brokers. Debian packages need root.")
-    ] = False,
+    install: Install = False,
 ) -> None:
     """Benchmark raftq against other brokers, with the same workloads on this machine.
 
@@ -100,6 +104,66 @@ def compare(
     if plots is not None:
         for path in draw(reporter.rows, plots):
             print_note(f"wrote {path}")
+
+
+def queues(
+    counts: Annotated[
+        str, typer.Option(help="Numbers of queues, comma-separated.")
+    ] = "1000,10000,100000",
+    peers: Annotated[
+        str | None, typer.Option(help=f"Other brokers, comma-separated: {', '.join(_QUEUE_PEERS)}.")
+    ] = None,
+    users: Annotated[
+        bool, typer.Option(help="Also measure raftq with users, who create the queues.")
+    ] = True,
+    time_limit: Annotated[
+        float, typer.Option(**DURATION, help="How long a broker may take to create one count.")
+    ] = 600.0,
+    seconds: Annotated[
+        float, typer.Option(**DURATION, help="How long each timed measurement runs.")
+    ] = 5.0,
+    install: Install = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Measure what many queues cost: creates, memory, idle CPU, look-ups, listing and a restart.
+
+    Each count gets three fresh local nodes. One queue is kept busy, and its p99 is measured alone
+    and while the others are created. If a broker refuses a count or runs out of time, the result
+    says how many queues it reached. Use an idle machine.
+
+    ```
+    raftq bench queues
+    raftq bench queues --counts 100,1000 --no-users --json
+    raftq bench queues --peers rabbitmq-new,nats-new --time-limit 2m
+    ```
+    """
+    plan = many_queues.Plan(_counts(counts), time_limit, seconds)
+    check_length(seconds)
+    if time_limit < seconds:
+        raise typer.BadParameter("--time-limit is at least --seconds")
+    names = choose(peers.split(",") if peers else (), _QUEUE_PEERS, "--peers: unknown value")
+    chosen = [PEERS[name] for name in dict.fromkeys(names)]
+    provide(chosen, install=install, announce=print_note)
+    for module in (name for broker in chosen for name in broker.libraries):
+        library(module)
+    runs: list[tuple[type[Driver], bool]] = [(Raftq, False)]
+    if users:
+        runs.append((Raftq, True))
+    runs += [(broker, False) for broker in chosen]
+    with reporting(len(runs) * len(plan.counts), as_json=as_json) as reporter:
+        for broker, has_users in runs:
+            for row in many_queues.rows(broker, plan, reporter.begin, users=has_users):
+                reporter.add(row)
+
+
+def _counts(text: str) -> list[int]:
+    """Ascending. Raises: typer.BadParameter."""
+    low, high = many_queues.COUNT_MIN, many_queues.COUNT_MAX
+    with suppress(ValueError):
+        counts = sorted({int(word) for word in text.split(",")})
+        if low <= counts[0] and counts[-1] <= high:
+            return counts
+    raise typer.BadParameter(f"--counts takes numbers from {low} to {high}, like 1000,10000")
 
 
 def _check_output(chosen: list[type[Driver]], plots: Path | None) -> None:

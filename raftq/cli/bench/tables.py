@@ -1,9 +1,11 @@
 """The tables of `raftq bench`: one for each kind of case, with medians over the rounds."""
 
 from collections.abc import Sequence
+from itertools import groupby, product
 from statistics import median
 from typing import Final
 
+from raftq.bench import many_queues
 from raftq.bench.cases import BACKLOGS, CASES, FAILED_JOBS, FLOODS, JOBS, Case
 from raftq.bench.features import BASELINE
 from raftq.bench.results import Row
@@ -100,13 +102,27 @@ _NOTES: Final = {
 
 def print_results(rows: Sequence[Row]) -> None:
     """Print the rows of one command."""
-    if "broker" in rows[0]:
+    if rows[0].get("case") == many_queues.CASE:
+        _print_counts(rows)
+    elif "broker" in rows[0]:
         _print_comparison(rows)
     elif "round" in rows[0]:
         _print_cases(rows)
     else:  # A case that runs once has one row.
         lines = [(name, _number(value)) for name, value in rows[0].items()]
         print_table(["measure", "result"], lines)
+
+
+def _print_counts(rows: Sequence[Row]) -> None:
+    """A table for each broker with a column for each count, and below it why figures are missing."""
+    for title, group in groupby(rows, many_queues.title):
+        columns = list(group)
+        lines = [[name, *(_number(row[name]) for row in columns)] for name in many_queues.FIGURES]
+        print_table([title, *(_number(row["count"]) for row in columns)], lines)
+        for row, name in product(columns, many_queues.REASONS):
+            if row[name]:
+                print_text(f"{row['count']:,} {name.replace('_', ' ')}: {row[name]}")
+        print_text("")
 
 
 def _print_cases(rows: Sequence[Row]) -> None:
