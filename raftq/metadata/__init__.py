@@ -16,6 +16,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     rebalance, transactions        a requested rebalance; the queues that it must keep together
     users, shares                  accounts, credentials and quotas; per-user resource limits
     federation, feature_level      the federation registry; the cluster's feature level
+    registry_index                 the registry's queues by revision, and its recent changes
     work                           what each node and each group's leader has to do
 
 *Nodes.* The constructor takes the initial members that bootstrap agreed on; sorted by name, they

@@ -52,6 +52,7 @@ class Draft:
         if is_change:
             after.queue_changes.clear()
             after.decided_moves.clear()
+            after.registry_changes.clear()
             self._tables = after
         return DraftResult(reply, is_change)
 

@@ -5,6 +5,7 @@ Invariant: every part of a queue is on a registered cluster. Each command is saf
 
 from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotEmpty
 from raftq.metadata import commands, shares
+from raftq.metadata.registry_index import RegistryChange
 from raftq.metadata.tables import Tables
 from raftq.placement.federation import (
     MAX_CLUSTERS,
@@ -13,7 +14,6 @@ from raftq.placement.federation import (
     QueueRecord,
     unknown_cluster,
 )
-from raftq.security.records import CreatorRow
 
 
 def put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None:
@@ -28,15 +28,20 @@ def put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None:
             raise InvalidArgument(f"this cluster is already registered as {known.name!r}")
     if command.name not in clusters and len(clusters) >= MAX_CLUSTERS:
         raise InvalidArgument(f"a federation has at most {MAX_CLUSTERS} clusters")
-    clusters[command.name] = ClusterRecord(command.name, command.id, command.url, command.draining)
+    record = ClusterRecord(command.name, command.id, command.url, command.draining)
+    if record != clusters.get(command.name):
+        clusters[command.name] = record
+        tables.registry_changes.append(RegistryChange(command.name, is_cluster=True))
     tables.version += 1
 
 
 def remove_cluster(tables: Tables, command: commands.RemoveFederationCluster) -> None:
-    queues = tables.federation_queues.values()
-    if held := [queue.name for queue in queues if command.name in queue.layout.involved]:
-        raise QueueNotEmpty(f"cluster {command.name!r} holds queue {min(held)!r}; drain it first")
+    if held := tables.federated_on.get(command.name):
+        raise QueueNotEmpty(
+            f"cluster {command.name!r} holds {held} of the federation's queues; drain it first"
+        )
     if tables.federation_clusters.pop(command.name, None) is not None:
+        tables.registry_changes.append(RegistryChange(command.name, is_cluster=True))
         tables.version += 1
 
 
@@ -50,18 +55,15 @@ def put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | Non
     if command.revision != revision:
         return None
     if layout is None:
-        del queues[command.name]
-        tables.federation_creators.pop(command.name, None)
-        tables.version += 1
+        tables.remove_federated_queue(command.name)
         return 0
     for name in layout.involved:
         if name not in tables.federation_clusters:
             raise unknown_cluster(name, tables.federation_clusters)
     if known is None and len(queues) >= MAX_QUEUES:
         raise InvalidArgument(f"a federation has at most {MAX_QUEUES} queues")
-    if known is None and isinstance(command.creator, str):
-        shares.check_federated_queue(tables, command.creator, free=MAX_QUEUES - len(queues))
-        tables.federation_creators[command.name] = CreatorRow(command.name, command.creator)
-    tables.version += 1
-    queues[command.name] = QueueRecord(command.name, tables.version, layout)
+    creator = command.creator if isinstance(command.creator, str) else None
+    if known is None and creator is not None:
+        shares.check_federated_queue(tables, creator, free=MAX_QUEUES - len(queues))
+    tables.put_federated_queue(QueueRecord(command.name, tables.version + 1, layout), creator)
     return tables.version

@@ -69,6 +69,7 @@ from raftq.metadata.records import (
     Standby,
     TransactionUse,
 )
+from raftq.metadata.registry_index import RegistryIndex
 from raftq.metadata.replies import Changed
 from raftq.metadata.tables import Tables, in_steps
 from raftq.metadata.watched import Former, WatchedDict
@@ -193,6 +194,7 @@ class MetadataMachine:
     ) -> None:
         self._tables = Tables(cluster, initial_members)
         self._index = QueueIndex()
+        self.registry_index = RegistryIndex((), 0)
         self._digest: bytes | None = None
         self._collected: history.Rows | None = None
         self.restores = 0
@@ -232,6 +234,9 @@ class MetadataMachine:
             if self._collected is not None:
                 history.note_move(self._collected, move, log_time)
         tables.decided_moves.clear()
+        for changed in tables.registry_changes:
+            self.registry_index.note(changed, tables.version)
+        tables.registry_changes.clear()
 
     def collect_history(self) -> history.Rows:
         """For replays: a copy of the history that is updated at any feature level and never pruned."""
@@ -263,10 +268,12 @@ class MetadataMachine:
             for row in rows:
                 index.note((None, row))
             yield
+        registry_index = RegistryIndex(tables.federation_queues.values(), tables.version)
 
         def install() -> Iterator[None]:
             vars(self._tables).update(vars(tables))  # The admission keeps its reference.
             self._index, self._digest = index, None
+            self.registry_index = registry_index
             self.restores += 1
             return iter(())
 

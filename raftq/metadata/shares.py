@@ -45,7 +45,7 @@ def check_partitions(
 
 def check_federated_queue(tables: Tables, creator: str, *, free: int) -> None:
     """Whether the user may register another. Raises: AccessDenied, Throttled."""
-    held = sum(row.user == creator for row in tables.federation_creators.values())
+    held = tables.federated_by.get(creator, 0)
     _check(tables, creator, "federated queues", "delete some", held=held, free=free)
 
 
@@ -54,8 +54,9 @@ def forget_creator(tables: Tables, user: str) -> None:
     if user in tables.queues_by_creator:
         for queue in [each for each in tables.queues.values() if each.creator == user]:
             tables.put_queue(replace(queue, creator=""))
-    for name in [name for name, row in tables.federation_creators.items() if row.user == user]:
-        del tables.federation_creators[name]
+    if tables.federated_by.pop(user, 0):
+        for name in [row.queue for row in tables.federation_creators.values() if row.user == user]:
+            del tables.federation_creators[name]
 
 
 def _check(

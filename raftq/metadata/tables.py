@@ -47,6 +47,7 @@ from raftq.metadata.records import (
     Standby,
     TransactionUse,
 )
+from raftq.metadata.registry_index import RegistryChange
 from raftq.metadata.watched import WatchedDict
 from raftq.placement import Ring
 from raftq.placement.federation import ClusterRecord, QueueRecord
@@ -147,6 +148,8 @@ class Tables:
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []
         """Likewise, the moves that it decided, without the partitions of deleted queues."""
+        self.registry_changes: list[RegistryChange] = []
+        """Likewise, its changes to the federation registry."""
         self._clear_indexes()
         self._watch()
 
@@ -160,6 +163,10 @@ class Tables:
         self.load_by_creator: dict[tuple[str, GroupId], int] = {}
         self.colocated_with: dict[str, int] = {}
         """The number of queues whose `colocate_with` is this name."""
+        self.federated_on: dict[str, int] = {}
+        """By cluster, the number of federated queues that involve it."""
+        self.federated_by: dict[str, int] = {}
+        """Their number by creator."""
         self._ring: Ring | None = None
 
     def _watch(self) -> None:
@@ -179,6 +186,10 @@ class Tables:
                 _add(self.load_by_creator, (creator, group), step)
         if base := queue.config.get("colocate_with"):
             _add(self.colocated_with, base, step)
+
+    def _count_federated(self, record: QueueRecord, step: int) -> None:
+        for cluster in record.layout.involved:
+            _add(self.federated_on, cluster, step)
 
     def may_be_colocated(self, queue: Queue) -> bool:
         """False if it names no queue in `colocate_with`, and none names it."""
@@ -244,6 +255,26 @@ class Tables:
             self.unfinished.pop(queue.queue, None)
         else:
             self.unfinished[queue.queue] = None
+        self.version += 1
+
+    def put_federated_queue(self, record: QueueRecord, creator: str | None = None) -> None:
+        """Only a new record takes a `creator`."""
+        if before := self.federation_queues.get(record.name):
+            self._count_federated(before, -1)
+        elif creator is not None:
+            self.federation_creators[record.name] = CreatorRow(record.name, creator)
+            _add(self.federated_by, creator, 1)
+        self.federation_queues[record.name] = record
+        self._count_federated(record, 1)
+        self.registry_changes.append(RegistryChange(record.name, before, record))
+        self.version += 1
+
+    def remove_federated_queue(self, name: str) -> None:
+        record = self.federation_queues.pop(name)
+        self._count_federated(record, -1)
+        if creator := self.federation_creators.pop(name, None):
+            _add(self.federated_by, creator.user, -1)
+        self.registry_changes.append(RegistryChange(name, record))
         self.version += 1
 
     def put_partition_move(self, move: PartitionMove) -> None:
@@ -354,7 +385,7 @@ class Tables:
         self.version = version
         self.next_group, self.next_replica = GroupId(group), ReplicaId(replica)
         self.next_queue = QueueId(queue)
-        self.queue_changes, self.decided_moves = [], []
+        self.queue_changes, self.decided_moves, self.registry_changes = [], [], []
         self.nodes = yield from _table(items, counts[0], Node)
         self.groups = yield from _table(items, counts[1], Group)
         self.queues = yield from _table(items, counts[2], Queue)
@@ -371,6 +402,12 @@ class Tables:
                 self._count(row, 1)
                 if row.state != "active":
                     self.unfinished[row.queue] = None
+            yield
+        for records in in_steps(self.federation_queues.values()):
+            for record in records:
+                self._count_federated(record, 1)
+                if creator := self.federation_creators.get(record.name):
+                    _add(self.federated_by, creator.user, 1)
             yield
         self._watch()
 

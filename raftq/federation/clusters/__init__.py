@@ -1,6 +1,7 @@
 """The set of member clusters.
 
 - `registry`: the home cluster's tables, cached, and a connection to each member.
+- `changes`: the position from which a client polls the registry for changes.
 - `health`: each member's health and utilization.
 - `tenancy`: gives a part the creator and the quota of its queue.
 - `requeueing`: requeues a closing client's messages in the clusters that they have moved to.

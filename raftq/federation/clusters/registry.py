@@ -1,5 +1,8 @@
 """A client's cached copy of the registry, and its connections to the clusters in it.
 
+One poll for the registry's changes refreshes every record that the cursor follows. The others are read one
+by one, and followed from then on. A home cluster of release 0.3.0 lists no changes, so none is followed.
+
 A stale layout loses nothing: a part is deleted only when it is empty, and producers check its id.
 """
 
@@ -10,11 +13,13 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.ports import SECOND_US, Outside, real_outside
 from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
+from raftq.federation.clusters.changes import ChangeCursor
 from raftq.federation.clusters.requeueing import requeue_moved
 from raftq.federation.member import ClusterClient, MemberClient
 from raftq.federation.message import FederatedMessage
@@ -30,6 +35,8 @@ from raftq.wire import operations as ops
 REFRESH_SECONDS: Final = 0.5
 STALE_SECONDS: Final = 1.5
 """An older layout is used only if the home cluster does not respond."""
+_CHANGES: Final = ""
+"""No queue has this name."""
 
 ClusterOptions = Mapping[str, Mapping[str, Any]]
 _LOGIN: Final = ("user", "password", "token", "credentials", "token_file")
@@ -80,7 +87,9 @@ class Registry:
         self._replaced: dict[MemberClient, asyncio.Task[None]] = {}
         """Members that are shutting down."""
         self._queues: dict[str, tuple[QueueRecord, float]] = {}
+        self._cursor: ChangeCursor | None = None
         self._refreshing: dict[str, tuple[asyncio.Task[None], float]] = {}
+        """The requests in flight and when they began, by queue or under `_CHANGES`."""
         self.watch_move: Callable[[Registry, QueueRecord], Coroutine[Any, Any, None]] | None = None
         """Runs in the background while a queue that is in use has a move."""
         self._watches: dict[str, asyncio.Task[None]] = {}
@@ -93,7 +102,8 @@ class Registry:
             self._url, self._home_options, self._overrides, self._kind, self._wrap_settler
         )
         new.resources.router.cluster = self.resources.router.cluster
-        new.clusters, new._queues = dict(self.clusters), dict(self._queues)  # noqa: SLF001
+        queues = {name: (row, self._checked_at(name)) for name, (row, _) in self._queues.items()}
+        new.clusters, new._queues = dict(self.clusters), queues  # noqa: SLF001
         return new
 
     def check_open(self) -> None:
@@ -149,7 +159,9 @@ class Registry:
     def suspect_move(self, name: str) -> None:
         """A part was not found, so the next `lookup` waits briefly for the home cluster."""
         if name in self._queues:
-            self._queues[name] = self._queues[name][0], self.now() - 2 * STALE_SECONDS
+            record = self._queues[name][0]
+            self._forget(name)
+            self._queues[name] = record, self.now() - 2 * STALE_SECONDS
 
     def learn_cluster(self, record: ClusterRecord) -> None:
         """Cache `record`, and stop using the cluster's previous URL."""
@@ -166,14 +178,34 @@ class Registry:
         return [name for name in names if self.member(name).problem is None]
 
     def _learn(self, reply: ops.Registry) -> list[QueueRecord]:
+        """Cache a response, and follow the changes after it if the home cluster lists them."""
+        queues = self._learn_clusters(reply)
+        cached = [queue.name for queue in queues if self._cache(queue)]
+        if "scope" not in reply:
+            self._cursor = None
+            return queues
+        if self._cursor is None or self._cursor.scope != reply["scope"]:
+            self._cursor = ChangeCursor(reply["scope"], reply["revision"])
+        self._cursor.follow(cached, reply["revision"])
+        return queues
+
+    def _learn_clusters(self, reply: ops.Registry) -> list[QueueRecord]:
+        """Returns the response's queues."""
         for cluster in msgspec.convert(reply["clusters"], list[ClusterRecord]):
             self.learn_cluster(cluster)
-        queues = msgspec.convert(reply["queues"], list[QueueRecord])
-        for queue in queues:
-            known = self._queues.get(queue.name)
-            if known is None or known[0].revision <= queue.revision:
-                self._queues[queue.name] = queue, self.now()
-        return queues
+        return msgspec.convert(reply["queues"], list[QueueRecord])
+
+    def _cache(self, queue: QueueRecord) -> bool:
+        """Returns False if a newer record is cached."""
+        known = self._queues.get(queue.name)
+        if is_newest := known is None or known[0].revision <= queue.revision:
+            self._queues[queue.name] = queue, self.now()
+        return is_newest
+
+    def _forget(self, name: str) -> None:
+        self._queues.pop(name, None)
+        if self._cursor:
+            self._cursor.forget(name)
 
     async def list_clusters(self) -> dict[str, ClusterRecord]:
         """The registered clusters. `clusters` also keeps removed ones, for stale layouts."""
@@ -200,7 +232,7 @@ class Registry:
         """The current record. Raises: QueueNotFound."""
         found = self._learn(await self.home.call(ops.FEDERATION(name=name)))
         if not found:
-            self._queues.pop(name, None)
+            self._forget(name)
             raise QueueNotFound(
                 f"the federation has no queue {name!r}; create it with "
                 f"`raftq federation create {name}`, or see `raftq federation status`"
@@ -210,15 +242,33 @@ class Registry:
     async def lookup(self, name: str) -> QueueRecord:
         """The cached record, refreshed in the background. Raises: QueueNotFound."""
         self.check_open()
-        if name in self._queues and (age := self.now() - self._queues[name][1]) > REFRESH_SECONDS:
-            if name not in self._refreshing or self._refreshing[name][0].cancelled():
-                self._refreshing[name] = asyncio.create_task(self._refresh(name)), self.now()
-            task, begun = self._refreshing[name]
+        if name in self._queues:
+            self._watch(self._queues[name][0])
+        if self._follows(name):
+            await self._keep_fresh(name, _CHANGES, self._poll)
+        if not self._follows(name):  # Also if that poll has found the changes incomplete.
+            await self._keep_fresh(name, name, self._refresh)
+        return self._queues[name][0] if name in self._queues else await self.fetch(name)
+
+    def _follows(self, name: str) -> bool:
+        return self._cursor is not None and self._cursor.follows(name)
+
+    def _checked_at(self, name: str) -> float:
+        read = self._queues[name][1]
+        return max(read, self._cursor.checked_at(name)) if self._cursor else read
+
+    async def _keep_fresh(
+        self, name: str, key: str, refresh: Callable[[str], Coroutine[Any, Any, None]]
+    ) -> None:
+        """Start the task `key` if the record is due, and wait briefly for it if the record is stale."""
+        if name in self._queues and (age := self.now() - self._checked_at(name)) > REFRESH_SECONDS:
+            if key not in self._refreshing or self._refreshing[key][0].cancelled():
+                self._refreshing[key] = asyncio.create_task(refresh(name)), self.now()
+            task, begun = self._refreshing[key]
             if age > STALE_SECONDS and (left := begun + REFRESH_SECONDS - self.now()) > 0:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(left):
                         await asyncio.shield(task)
-        return self._queues[name][0] if name in self._queues else await self.fetch(name)
 
     async def _refresh(self, name: str) -> None:
         try:
@@ -228,6 +278,34 @@ class Registry:
                 self._queues[name] = self._queues[name][0], self.now()
         finally:
             del self._refreshing[name]
+
+    async def _poll(self, name: str) -> None:
+        """Bring all followed records up to date. `name` is the one that was due."""
+        try:
+            if (cursor := self._cursor) and not await self._read_changes(cursor):
+                self._cursor = None if self._cursor is cursor else self._cursor
+            elif name in self._queues:
+                self._watch(self._queues[name][0])
+        finally:
+            del self._refreshing[_CHANGES]
+
+    async def _read_changes(self, cursor: ChangeCursor) -> bool:
+        """Returns whether `cursor` is still valid."""
+        try:
+            reply = await self.home.call(ops.FEDERATION(since=cursor.begin_poll()))
+        except RaftqError as error:
+            cursor.end_poll(self.now(), None)
+            return not lacks_field(error)
+        if cursor is not self._cursor or "deleted" not in reply or reply["scope"] != cursor.scope:
+            return False
+        for queue in self._learn_clusters(reply):
+            if queue.name in self._queues:
+                self._cache(queue)
+        for name in reply["deleted"]:
+            if name in self._queues and self._queues[name][0].revision <= reply["revision"]:
+                self._forget(name)
+        cursor.end_poll(self.now(), reply["revision"])
+        return True
 
     def _watch(self, queue: QueueRecord) -> None:
         if queue.layout.move and self.watch_move and queue.name not in self._watches:
@@ -254,9 +332,9 @@ class Registry:
         new = (await self.home.call(request))["revision"]
         if new is None:
             raise Busy(f"another client changed queue {name!r} meanwhile; check it and retry")
-        if layout is None:
-            self._queues.pop(name, None)
-        else:
+        # A poll may have passed a later change already, so the next refresh reads the record itself.
+        self._forget(name)
+        if layout is not None:
             self._queues[name] = QueueRecord(name, new, layout), self.now()
         return new
 

@@ -1,13 +1,15 @@
 """Operations for federations: the home cluster's registry, and what moves and mirrors need."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, cast
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from raftq.errors import Busy, InvalidArgument
-from raftq.ids import Partition, QueueId
-from raftq.metadata import commands
+from raftq.ids import METADATA_GROUP, Partition, QueueId
+from raftq.metadata import MetadataMachine, commands
+from raftq.placement.federation import QueueRecord
 from raftq.queue.commands import SESSIONLESS, encode_subscribe
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.server.admin.tenants import creator_of
@@ -49,33 +51,86 @@ async def _change(
     return {"revision": cast("int | None", await call.change(command))}
 
 
-@serves(ops.FEDERATION)
+def _check_selection(fields: ops.GetRegistry) -> None:
+    if fields.get("since") is not None and (fields.get("name"), fields.get("after")) != (
+        None,
+        None,
+    ):
+        raise InvalidArgument("federation takes `since` only without `name` and `after`")
+
+
+@serves(ops.FEDERATION, check=_check_selection)
 async def _registry(call: ServerCall, fields: ops.GetRegistry) -> ops.Registry:
     """The accepting node knows the caller, so it filters the leader's response."""
     [page] = await call.cluster.gather([ops.FEDERATION_PAGE(**fields)])
-    return page | {"queues": [q for q in page["queues"] if call.request.principal.sees(q[0])]}
+    user = call.request.principal
+    reply: ops.Registry = {
+        "clusters": page["clusters"],
+        "queues": [queue for queue in page["queues"] if user.sees(queue[0])],
+        "next": page["next"],
+    }
+    if "history" in page:
+        # A change that was hidden from the user is not repeated once they may see the queue.
+        scope = xxh3_64_intdigest(msgspec.json.encode([page["history"], sorted(user.grants)]))
+        reply["revision"], reply["scope"] = page["version"], scope >> 1
+    if "gone" in page:
+        reply["deleted"] = list(filter(user.sees, page["gone"]))
+    return reply
 
 
 @serves(ops.FEDERATION_PAGE)
-async def _page(call: ServerCall, fields: ops.GetRegistry) -> ops.Registry:
-    clusters, queues = call.metadata.federation
-    name, after = fields.get("name"), fields.get("after")
-    rows, names, following, parts = [], sorted(clusters), None, 0
-    if name is not None:
+async def _page(call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
+    metadata = call.metadata
+    clusters, queues = metadata.federation
+    if (name := fields.get("name")) is not None:
         rows = [queues[name]] if name in queues else []
-        names = rows[0].layout.involved if rows else []
-    elif after is not None:
-        newer = (queue for queue in queues.values() if queue.revision > after)
-        for queue in sorted(newer, key=lambda queue: queue.revision):
-            rows.append(queue)
-            parts += len(queue.layout.parts) + len(queue.layout.slots)
-            if parts >= _PAGE_PARTS:
-                following = queue.revision
-                break
+        return _reply(metadata, rows[0].layout.involved if rows else [], rows)
+    if (since := fields.get("since")) is not None:
+        return _changes(metadata, since)
+    after = fields.get("after")
+    rows, is_full = _fill(() if after is None else metadata.registry_index.queues_after(after))
+    return _reply(metadata, clusters, rows, rows[-1].revision if is_full else None)
+
+
+def _changes(metadata: MetadataMachine, since: int) -> ops.RegistryPage:
+    clusters, queues = metadata.federation
+    changed = metadata.registry_index.changed_since(since) if since <= metadata.version else None
+    if changed is not None:
+        names = sorted(changed[1])
+        rows, is_full = _fill(queues[name] for name in names if name in queues)
+        if not is_full:
+            wanted = changed[0].union(*(row.layout.involved for row in rows))
+            page = _reply(metadata, filter(clusters.__contains__, wanted), rows)
+            page["gone"] = [name for name in names if name not in queues]
+            return page
+    return _reply(metadata, [], [])
+
+
+def _fill(queues: Iterable[QueueRecord]) -> tuple[list[QueueRecord], bool]:
+    """The first queues that fit on a page, and whether they fill it."""
+    rows, parts = [], 0
+    for queue in queues:
+        rows.append(queue)
+        parts += len(queue.layout.parts) + len(queue.layout.slots)
+        if parts >= _PAGE_PARTS:
+            return rows, True
+    return rows, False
+
+
+def _reply(
+    metadata: MetadataMachine,
+    clusters: Iterable[str],
+    queues: list[QueueRecord],
+    following: int | None = None,
+) -> ops.RegistryPage:
+    known, group = metadata.federation[0], metadata.group(METADATA_GROUP)
+    assert group is not None
     return {
-        "clusters": msgspec.to_builtins([clusters[each] for each in names]),
-        "queues": msgspec.to_builtins(rows),
+        "clusters": msgspec.to_builtins([known[name] for name in sorted(clusters)]),
+        "queues": msgspec.to_builtins(queues),
         "next": following,
+        "version": metadata.version,
+        "history": max(group.nodes),
     }
 
 

@@ -32,16 +32,33 @@ class QueueLayout(TypedDict):
     move: PartMove | None
 
 
-class Registry(TypedDict):
+class RegistryRows(TypedDict):
     clusters: list[Annotated[tuple[str, str, str, bool], "name, id, url, draining"]]
     queues: list[Annotated[tuple[str, int, QueueLayout], "name, revision, layout"]]
     next: int | None
 
 
-GetRegistry = TypedDict("GetRegistry", {"name": QueueName | None, "after": int | None}, total=False)
+class Registry(RegistryRows, total=False):
+    revision: int
+    scope: int
+    deleted: list[str]
+
+
+class GetRegistry(TypedDict, total=False):
+    name: QueueName | None
+    after: int | None
+    since: int | None
+
+
 FEDERATION = Operation("federation", GetRegistry, Registry, "authenticated", "any node")
 """One queue and its clusters, or all clusters. With `after` (0, then `next` until it is null), a page
-of the queues."""
+of the queues. With `since`, the `revision` of an earlier response, the clusters and queues that were
+added or changed after it, and the queues that were `deleted`.
+
+Those changes are complete only if `deleted` is present and `scope` is that of the earlier response.
+Otherwise read each queue again: there were too many changes, the node no longer knows them, the user's
+permissions have changed, or the metadata group has other replicas. Release 0.3.0 has no `since`, and
+none of the three optional fields."""
 
 ClusterRequest = TypedDict("ClusterRequest", {"name": Word})
 

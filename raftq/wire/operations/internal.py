@@ -7,7 +7,7 @@ from raftq import levels
 from raftq.ids import GroupId, NodeIncarnation, QueueId, ReplicaId, Term
 from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
-from raftq.wire.operations.federation import GetRegistry, Registry
+from raftq.wire.operations.federation import GetRegistry, RegistryRows
 from raftq.wire.operations.queues import (
     KeyCounts,
     Letter,
@@ -168,10 +168,20 @@ METADATA_VERSION = Operation(
     "metadata_version", Empty, Version, "node", "metadata leader", linearizable=True
 )
 """A linearizable read of the metadata's version."""
+
+
+class RegistryPage(RegistryRows, total=False):
+    version: int
+    history: int
+    gone: list[str]
+
+
 FEDERATION_PAGE = Operation(
-    "federation_page", GetRegistry, Registry, "node", "metadata leader", linearizable=True
+    "federation_page", GetRegistry, RegistryPage, "node", "metadata leader", linearizable=True
 )
-"""`federation`, before it is filtered by the caller's permissions."""
+"""`federation`, before it is filtered by the caller's permissions. `version` becomes `revision`, and
+`gone` becomes `deleted`. `history` is the metadata group's highest replica id. It changes with a forced
+recovery, after which versions may be used again. Release 0.3.0 ignores `since`, and has none of the three."""
 
 LedGroup = Annotated[tuple[GroupId, Term, tuple[str, ...]], "group, term, voters"]
 Announcement = TypedDict("Announcement", {"node": str, "groups": list[LedGroup]})

@@ -1,0 +1,50 @@
+"""A client's position in the changes of one registry, and the cached records that those confirm.
+
+Every response says at which revision it was read. A poll asks for the changes since the lowest revision
+that was not covered yet, so responses may arrive in any order. Seeing a change twice is harmless.
+"""
+
+from collections.abc import Iterable
+from math import inf
+
+
+class ChangeCursor:
+    """Valid for the responses of one `scope`. Only one poll runs at a time."""
+
+    def __init__(self, scope: int, revision: int) -> None:
+        self.scope = scope
+        self._since = revision
+        self._lowest_during_poll: float = inf
+        self._followed: dict[str, int] = {}
+        """By queue: how many polls had begun when it was read. Only later ones confirm it."""
+        self._begun = self._ended = 0
+        self._ended_at = -inf
+
+    def follows(self, name: str) -> bool:
+        return name in self._followed
+
+    def follow(self, names: Iterable[str], revision: int) -> None:
+        """Note a response that was read at `revision`, and the queues that were cached from it."""
+        self._since = min(self._since, revision)
+        self._lowest_during_poll = min(self._lowest_during_poll, revision)
+        for name in names:
+            self._followed.setdefault(name, self._begun)
+
+    def forget(self, name: str) -> None:
+        self._followed.pop(name, None)
+
+    def checked_at(self, name: str) -> float:
+        """When the last poll that covered the queue ended."""
+        return self._ended_at if self._followed.get(name, inf) < self._ended else -inf
+
+    def begin_poll(self) -> int:
+        """Returns the revision to ask from."""
+        self._begun += 1
+        self._lowest_during_poll = inf
+        return self._since
+
+    def end_poll(self, now: float, revision: int | None) -> None:
+        """Without a `revision` the poll failed: the records count as checked, and the next one catches up."""
+        self._ended, self._ended_at = self._begun, now
+        if revision is not None:
+            self._since = int(min(revision, self._lowest_during_poll))
