@@ -145,5 +145,7 @@ CHUNKED_SNAPSHOTS: Final = Rule(3, "chunked snapshots", is_plural=True)
 
 QUIET_GROUPS: Final = Rule(4, "quiet groups", is_plural=True)
 """One beat on a link replaces the heartbeats of all idle groups behind it."""
+MANY_QUEUES: Final = Rule(4, "more than 10,000 queues", is_plural=True)
+"""A cluster has up to 100,000 queues and 1,000,000 partitions, and users' shares are parts of those."""
 STOP_NOTICES: Final = Rule(4, "announcing a stop")
 """A node that is about to be stopped says so, and others that are to be stopped wait for it."""

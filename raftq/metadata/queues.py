@@ -7,6 +7,7 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
+from raftq import levels
 from raftq.errors import (
     Busy,
     InvalidArgument,
@@ -39,15 +40,19 @@ from raftq.metadata.tables import Tables
 from raftq.placement import Ring
 from raftq.security.permissions import SYSTEM_QUEUES
 
-MAX_QUEUES: Final = 10_000
-"""Each takes about a kilobyte in every node's copy."""
-MAX_ALL_PARTITIONS: Final = 100_000
-"""Across all queues. Bounds the tables' memory and the time to take a snapshot."""
+MAX_QUEUES: Final = 100_000
+MAX_ALL_PARTITIONS: Final = 1_000_000
+"""Across all queues. Both bound each node's memory and the time to take a snapshot."""
+FORMER_MAX_QUEUES: Final = 10_000
+FORMER_MAX_ALL_PARTITIONS: Final = 100_000
+"""The limits below `levels.MANY_QUEUES`."""
 MAX_CONFIG_BYTES: Final = 64 * KIB
 """Encoded size. Fits all options, and 64 labels with names and values of 256 ASCII characters."""
 MAX_DEDICATED_PARTITIONS: Final = 64
 """Per queue. Even an idle group costs each of its nodes a heartbeat a second and a directory."""
 RETRY_AFTER_SECONDS: Final = 1
+_FULL_RETRY_SECONDS: Final = 3_600
+"""Longer than a client's timeout, so that a call at a limit fails at once."""
 
 _NAME: Final = re.compile(rf"(?!\.|__)[A-Za-z0-9._-]{{1,{MAX_QUEUE_NAME}}}")
 _DLQ: Final = "dead_letter_queue"
@@ -74,9 +79,10 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
         )
     partitions = _checked_partitions(command.config)
     _check_dead_letter_queue(tables, command.name, command.config)
-    if len(tables.queues) >= MAX_QUEUES or tables.next_queue > MAX_ID:
-        raise Busy(f"a cluster has at most {MAX_QUEUES} queues; delete some")
-    shares.check_queue(tables, command.creator, free=MAX_QUEUES - len(tables.queues))
+    limit = _limit(tables, MAX_QUEUES, FORMER_MAX_QUEUES)
+    if len(tables.queues) >= limit or tables.next_queue > MAX_ID:
+        raise _full("queues", limit, MAX_QUEUES)
+    shares.check_queue(tables, command.creator, free=limit - len(tables.queues))
     _check_capacity(tables, command.creator, command.config, partitions)
     queue = Queue(
         queue=tables.next_queue,
@@ -213,12 +219,26 @@ def _check_can_grow(tables: Tables, queue: Queue, more: int, ignored: frozenset[
 
 def _check_capacity(tables: Tables, creator: str, config: dict[str, Any], more: int) -> None:
     """Raises: Busy, Throttled."""
-    free = MAX_ALL_PARTITIONS - sum(tables.load.values())
+    limit = _limit(tables, MAX_ALL_PARTITIONS, FORMER_MAX_ALL_PARTITIONS)
+    free = limit - sum(tables.load.values())
     if more > free:
-        raise Busy(f"a cluster has at most {MAX_ALL_PARTITIONS} partitions; delete queues")
+        raise _full("partitions", limit, MAX_ALL_PARTITIONS)
     shares.check_partitions(
         tables, creator, more, free=free, is_dedicated=bool(_placement(config)[1])
     )
+
+
+def _limit(tables: Tables, highest: int, former: int) -> int:
+    return highest if levels.MANY_QUEUES.at(tables.level) else min(highest, former)
+
+
+def _full(what: str, limit: int, highest: int) -> Busy:
+    text = f"a cluster has at most {limit} {what}; delete queues"
+    if limit < highest:
+        text += (
+            f", or upgrade every node: feature level {levels.MANY_QUEUES.level} allows {highest}"
+        )
+    return Busy(text, retry_after=_FULL_RETRY_SECONDS)
 
 
 def _more_groups(

@@ -74,15 +74,30 @@ def test_the_released_history_replays_the_logs_of_current_nodes(tree_of, tmp_pat
 
 IDENTIFY_NODES = """
 import sys
+from raftq import UnsupportedVersion
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.remote import remote_nodes
-print([(node.problem, node.identity.level) for node in remote_nodes(Connection(sys.argv[1]))])
+try:
+    print([(node.problem, node.identity.level) for node in remote_nodes(Connection(sys.argv[1]))])
+except UnsupportedVersion as error:
+    print(error)
 """
 
 
 def test_the_released_audit_accepts_current_nodes(tree_of, tmp_path):
     with with_a_fair_queue(tmp_path) as url:
         assert run_python(tree_of(THIRD), "-c", IDENTIFY_NODES, url) == "[('', 3)]\n"
+
+
+def test_the_released_audit_refuses_nodes_with_more_queues(tree_of, tmp_path, monkeypatch):
+    """The history of a message needs only the log of its group, which stays at level 3."""
+    monkeypatch.setattr("raftq.metadata.queues.FORMER_MAX_QUEUES", 1)
+    with with_a_fair_queue(tmp_path) as url, raftq.Client(url) as client:
+        client.create_queue("second")
+        output = run_python(tree_of(THIRD), "-c", IDENTIFY_NODES, url)
+        assert "needs feature level 4" in output, output
+        history = ("queue", "history", "fair", "--offset", 0, "--url", url)
+        assert "acknowledged" in run_python(tree_of(THIRD), "-m", "raftq", *history)
 
 
 @pytest.mark.parametrize("commit", [SECOND, THIRD])

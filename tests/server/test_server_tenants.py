@@ -87,6 +87,13 @@ def test_no_user_fills_a_table_of_the_metadata(world, monkeypatch, table, size, 
         assert accepted(lambda n, w=wire, u=user: create(w, f"{u}-{n}", **config), 5) == share
 
 
+def test_a_share_of_the_former_limit_grows_with_the_feature_level(world, monkeypatch):
+    monkeypatch.setattr("raftq.metadata.queues.FORMER_MAX_QUEUES", 4)
+    monkeypatch.setattr("raftq.metadata.queues.MAX_QUEUES", 10)
+    bob = world.login("bob")
+    assert accepted(lambda number: create(bob, f"bob-{number}"), 5) == 4
+
+
 def test_growth_counts_against_the_share_of_partitions(world, monkeypatch):
     monkeypatch.setattr("raftq.metadata.queues.MAX_ALL_PARTITIONS", 10)
     create(world.login("bob"), "bob-jobs")

@@ -6,11 +6,10 @@ import cbor2
 import pytest
 
 from raftq.client.client import AsyncClient
-from raftq.errors import InvalidArgument, SessionExpired, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, SessionExpired
 from raftq.host import identity as identities
-from raftq.levels import QUIET_GROUPS
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
-from raftq.metadata import DeleteQueue
+from raftq.metadata import queues
 from raftq.queue.commands.layout import ACTIVATE_LEVEL
 from raftq.queue.machine import QueueMachine
 from raftq.server.compat import old_audits
@@ -103,26 +102,59 @@ def outcome(cluster, request):
     return result
 
 
-def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(cluster, monkeypatch):
-    monkeypatch.setattr(DeleteQueue, "needs", QUIET_GROUPS)
+@pytest.fixture(params=[("QUEUES", "queues"), ("ALL_PARTITIONS", "partitions")])
+def limited(request, monkeypatch):
+    """What a cluster has one of at level 3, and three of at level 4."""
+    constant, what = request.param
+    monkeypatch.setattr(queues, f"FORMER_MAX_{constant}", 1)
+    monkeypatch.setattr(queues, f"MAX_{constant}", 3)
+    return what
+
+
+def refusal(cluster, name):
+    """The message of a create's error, which must come without a retry."""
+
+    async def request(client):
+        async with asyncio.timeout(0.5):
+            await client.create_queue(name)
+
+    error = outcome(cluster, request)
+    assert isinstance(error, Busy)
+    return str(error)
+
+
+def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(cluster, limited):
     cluster.start()
     create(cluster)
     refused = outcome(cluster, lambda client: client.create_queue("r", dead_letter_queue="none"))
     assert isinstance(refused, InvalidArgument)
     assert metadata_levels(cluster) == {LOG_LEVEL}
-    assert outcome(cluster, lambda client: client.delete_queue("q")) is None
+    created = outcome(cluster, lambda client: asyncio.gather(*map(client.create_queue, "rs")))
+    assert [each.name for each in created] == ["r", "s"]
     assert metadata_levels(cluster) == {FEATURE_LEVEL}
     assert {node.host.groups[1].machine.level for node in cluster.servers.values()} == {LOG_LEVEL}
+    assert refusal(cluster, "t") == f"a cluster has at most 3 {limited}; delete queues"
 
 
-def test_no_command_raises_the_metadata_log_above_the_agreed_level(cluster, monkeypatch):
-    monkeypatch.setattr(DeleteQueue, "needs", QUIET_GROUPS)
+def test_the_metadata_log_is_not_raised_before_the_last_node_is_upgraded(cluster, limited):
     cluster.held_back.add("n3")
     cluster.held_level = LOG_LEVEL
     cluster.start()
     create(cluster)
-    assert isinstance(outcome(cluster, lambda client: client.delete_queue("q")), UnsupportedVersion)
+    outcome(cluster, lambda client: client.send("q", b"backlog"))
+    assert refusal(cluster, "r") == (
+        f"a cluster has at most 1 {limited}; delete queues, or upgrade every node: "
+        "feature level 4 allows 3"
+    )
     assert metadata_levels(cluster) == {LOG_LEVEL}
+    restart_upgraded(cluster, "n3")
+    cluster.loop.run_for(4 * SECOND)
+    create(cluster, "r")
+    for node in cluster.nodes:
+        restart_upgraded(cluster, node)
+    cluster.loop.run_for(4 * SECOND)
+    assert metadata_levels(cluster) == {FEATURE_LEVEL}
+    assert outcome(cluster, lambda client: client.send("q", b"next")).offset == 1
 
 
 def test_a_member_that_is_old_or_down_holds_the_level(cluster):

@@ -22,6 +22,7 @@ from raftq.client.ports import SECOND_US, Outside
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
+    Busy,
     CertificateExpired,
     ClusterMismatch,
     ConnectionFailed,
@@ -187,7 +188,7 @@ def final_error(
         advice = _SLOW_ADVICE if slow else "check `raftq cluster status`"
         found = Timeout(f"no response within {seconds:g} s{cause}; {advice}", outcome=outcome)
     else:
-        exceeds_timeout = isinstance(error, Throttled) and error.retry_after > seconds
+        exceeds_timeout = isinstance(error, Busy | Throttled) and error.retry_after > seconds
         if isinstance(error, QueueFull | Throttled):
             cause = ""
         found = type(error)(
