@@ -4,7 +4,8 @@
     dispatch   on the client's thread: starts handlers, acks, nacks and shuts down
                (`raftq.client.consuming.scheduler` decides what starts)
     handlers   on the application's threads or event loop: calls the function
-    loading    imports a handler by name
+    hooks      middleware, `on_start` and `on_stop`
+    loading    imports a handler or a hook by name
     logs       escapes the text of exceptions
 
 With `processes`, the worker keeps the connections and the messages, and only handlers run elsewhere:

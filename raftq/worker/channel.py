@@ -22,10 +22,12 @@ class Setup(NamedTuple):
     main: dict[str, Any]
     is_tracing: bool
     has_create_spans: bool
+    hooks: bytes = b""
+    """Unpickled after the handler, whose module may set up what theirs need."""
 
 
 class HandlerLoaded(NamedTuple):
-    """The process has imported the handler, or says why it could not."""
+    """The process has imported the handler and run `on_start`, or says why it could not."""
 
     error: str | None = None
 

@@ -35,6 +35,7 @@ from raftq.worker import channel
 from raftq.worker.dispatch import Job, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, clean_up_loop, run_loop
+from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async
 from raftq.worker.logs import escape, log_to_stderr
 from raftq.worker.watchdog import STOP_SIGNALS, kill_session
@@ -191,7 +192,7 @@ def _is_unsettled(message: BaseMessage) -> bool:
     return isinstance(message.source, _CopiedSource) and not message.source.is_settled
 
 
-def _load(setup: channel.Setup) -> Handler:
+def _load(setup: channel.Setup) -> tuple[Handler, Hooks]:
     if setup.is_tracing:
         tracing.enable_tracing(create_spans=setup.has_create_spans)
     with refusing_workers():
@@ -200,13 +201,21 @@ def _load(setup: channel.Setup) -> Handler:
         if isinstance(handler, NamedHandler):
             handler = handler.load()
             log_to_stderr()
+        hooks: Hooks = pickle.loads(setup.hooks).loaded()  # noqa: S301
     check_handler(handler)
-    return handler
+    hooks.check(handler)
+    return handler, hooks
 
 
-async def _serve(connection: socket.socket, handler: Handler, concurrency: int) -> None:
+async def _serve(
+    connection: socket.socket, handler: Handler, hooks: Hooks, concurrency: int
+) -> None:
     loop, exiting, bridge = asyncio.get_running_loop(), asyncio.Event(), Bridge()
-    runner = HandlerRunner(handler, concurrency)
+    runner = HandlerRunner(handler, concurrency, hooks)
+    try:
+        await runner.run_on_start()
+    except RaftqError as error:
+        _fail_to_start(connection, str(error))
     io_loop = bridge.call(asyncio.get_running_loop)
     worker = bridge.run(channel.ProcessChannel.open(connection))
     server = bridge.call(lambda: _Server(worker, runner, bridge, is_async(handler)))
@@ -222,8 +231,14 @@ async def _serve(connection: socket.socket, handler: Handler, concurrency: int) 
     # The I/O thread runs until the process ends, so that it notices if the worker dies meanwhile.
     never_finalize((bridge, bridge.call(lambda: asyncio.create_task(server.serve(on_exit)))))
     await exiting.wait()
-    await runner.close(0)
+    await runner.close(_CLEAN_UP_SECONDS)
     await clean_up_loop(_CLEAN_UP_SECONDS)
+
+
+def _fail_to_start(connection: socket.socket, reason: str) -> None:
+    with suppress(OSError):
+        connection.sendall(channel.encode(channel.HandlerLoaded(reason)))
+    kill_session(os.getpid())  # Threads that the application has started must not keep it alive.
 
 
 def main() -> None:
@@ -237,14 +252,12 @@ def main() -> None:
     with default_signals_in_forks():
         try:
             setup = channel.receive_blocking(connection)
-            handler = _load(setup)
+            handler, hooks = _load(setup)
         except Exception as error:
             reason = str(error)
             if not isinstance(error, RaftqError | EOFError):
                 sys.stderr.write(escape(traceback.format_exc(), keep="\n"))
                 reason = f"{type(error).__name__}: {error}"
-            with suppress(OSError):
-                connection.sendall(channel.encode(channel.HandlerLoaded(reason)))
-            kill_session(os.getpid())  # Threads that the import has started must not keep it alive.
+            _fail_to_start(connection, reason)
         else:
-            run_loop(_serve(connection, handler, setup.concurrency))
+            run_loop(_serve(connection, handler, hooks, setup.concurrency))

@@ -5,7 +5,7 @@ import inspect
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar, Unpack
@@ -17,8 +17,9 @@ from raftq.env.process import never_finalize
 from raftq.env.threads import is_patched
 from raftq.parsing import Duration
 from raftq.worker.dispatch import Job, Outcome
+from raftq.worker.hooks import Hooks, Lifespan
 from raftq.worker.loading import Handler, is_async
-from raftq.worker.logs import log
+from raftq.worker.logs import describe, log
 from raftq.worker.shutdown import flush_output
 
 UserHandler = Callable[[Message], object] | Callable[[BlockingMessage], object]
@@ -41,10 +42,12 @@ class HandlerRunner:
 
     is_isolated = False
 
-    def __init__(self, handler: Handler, concurrency: int) -> None:
+    def __init__(self, handler: Handler, concurrency: int, hooks: Hooks | None = None) -> None:
         self.free = concurrency
         """Constant, because the dispatcher counts the running handlers."""
         self._handler = handler
+        self._hooks = hooks or Hooks()
+        self._lifespan: Lifespan | None = None
         self._process = os.getpid()
         self._loop = asyncio.get_running_loop()
         self._timeouts: dict[BaseMessage, asyncio.Timeout] = {}
@@ -58,7 +61,14 @@ class HandlerRunner:
             threading.Thread(target=self._serve, name=f"raftq-worker-{number}", daemon=True).start()
 
     async def open(self, wake: Callable[[], None], fail: Callable[[Exception], None]) -> None:
-        """Threads are always ready, and do not fail."""
+        del wake, fail  # Threads are always ready, and do not fail.
+        await self.run_on_start()
+
+    async def run_on_start(self) -> None:
+        """Raises: InvalidArgument if the hook fails."""
+        if self._hooks.on_start is not None or self._hooks.on_stop is not None:
+            self._lifespan = Lifespan(self._hooks)
+            await run_on(self._loop, self._lifespan.start())
 
     def start(self, job: Job) -> asyncio.Future[Outcome]:
         """Called on the client's thread."""
@@ -104,11 +114,27 @@ class HandlerRunner:
         """Nothing is restarted here."""
 
     async def close(self, seconds: float) -> None:
-        del seconds  # A thread cannot be stopped, so there is nothing to wait for.
+        """Only `on_stop` gets the `seconds`, because a handler's thread cannot be stopped."""
         for _ in range(self._threads):
             self._jobs.put(None)
         for message in list(self._thread_spans):
             self._end_span(message, asyncio.CancelledError("abandoned at shutdown"))
+        lifespan, self._lifespan = self._lifespan, None
+        if lifespan is not None:
+            try:
+                async with asyncio.timeout(seconds):
+                    await run_on(self._loop, self._run_on_stop(lifespan))
+            except TimeoutError:
+                log.error("stopping without waiting for on_start or on_stop to return")
+
+    async def _run_on_stop(self, lifespan: Lifespan) -> None:
+        """Abandoned handlers leave their middleware first, which may return what `on_stop` closes."""
+        if tasks := list(self._tasks.values()):
+            for task in tasks:
+                if not task.cancelling():
+                    task.cancel()
+            await asyncio.wait(tasks, timeout=CANCEL_SECONDS / 2)
+        await lifespan.stop()
 
     def _serve(self) -> None:
         while item := self._jobs.get():
@@ -149,9 +175,10 @@ class HandlerRunner:
 
     def _call_sync(self, job: Job) -> Outcome:
         try:
-            with _span(job.message) as span:
+            with _span(job.message) as span, ExitStack() as stack:
                 if span is not None:
                     self._thread_spans[job.message] = span
+                self._hooks.enter(stack, job.message)
                 self._call_plain(job)
         except BaseException as error:
             return self._outcome(job, error)
@@ -170,16 +197,23 @@ class HandlerRunner:
     async def _call_async(self, job: Job) -> Outcome:
         try:
             with _span(job.message):
-                result = self._handler(job.message)
-                assert inspect.isawaitable(result), "the handler is async"
-                if failure := await self._finish(result, job):
-                    raise failure
+                # Middleware is entered within the time limit and left outside it, so that it sees
+                # the `TimeoutError` and not a cancellation.
+                async with AsyncExitStack() as stack:
+                    if failure := await self._finish(self._enter_and_call(stack, job), job):
+                        raise failure
         except BaseException as error:
             task = asyncio.current_task(self._loop)
             if isinstance(error, asyncio.CancelledError) and task and task.cancelling():
-                return _reason(error)  # It was abandoned, which the dispatcher has logged.
+                return describe(error)  # It was abandoned, which the dispatcher has logged.
             return self._outcome(job, error)
         return self._outcome(job, None)
+
+    async def _enter_and_call(self, stack: AsyncExitStack, job: Job) -> None:
+        await self._hooks.enter_async(stack, job.message)
+        result = self._handler(job.message)
+        assert inspect.isawaitable(result), "the handler is async"
+        await result
 
     async def _finish(self, result: Awaitable[object], job: Job) -> BaseException | None:
         try:
@@ -201,7 +235,7 @@ class HandlerRunner:
         if error is None:
             return None
         log.error("the handler failed on %r", job.message, exc_info=error)
-        return _reason(error)
+        return describe(error)
 
 
 def _resolve(outcome: asyncio.Future[Outcome], reason: Outcome) -> None:
@@ -216,14 +250,6 @@ def _exit_fork(error: BaseException | None) -> None:
         log.error("a forked child of the handler failed", exc_info=code)
     flush_output()
     os._exit(code if isinstance(code, int) else int(code is not None))
-
-
-def _reason(error: BaseException) -> str:
-    try:
-        text = str(error)
-    except Exception:
-        text = ""
-    return f"{type(error).__name__}: {text}".removesuffix(": ")
 
 
 def _span(message: BaseMessage) -> AbstractContextManager[object]:

@@ -1,4 +1,4 @@
-"""Imports a handler by name, and checks it."""
+"""Imports a handler or a hook by name, and checks it."""
 
 import inspect
 import sys
@@ -17,34 +17,39 @@ Handler = Callable[[Any], object]
 
 
 def check_handler(handler: Handler) -> None:
-    """Refuse a handler that would fail, or do nothing, for every message."""
-    if not callable(handler):
-        raise InvalidArgument(f"a handler is a function, not {type(handler).__name__}")
-    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
-        raise InvalidArgument("a handler cannot be a generator: remove its `yield`")
+    check_call(handler, "a handler", takes_message=True)
+
+
+def check_call(function: Callable[..., object], role: str, *, takes_message: bool) -> None:
+    """Refuse a function that would fail, or do nothing, each time it is called."""
+    if not callable(function):
+        raise InvalidArgument(f"{role} is a function, not {type(function).__name__}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidArgument(f"{role} cannot be a generator: remove its `yield`")
     try:
-        inspect.signature(handler, follow_wrapped=False).bind(None)
+        inspect.signature(function, follow_wrapped=False).bind(*[None] * takes_message)
     except TypeError as error:
-        raise InvalidArgument(f"a handler takes one argument, the message: {error}") from None
+        wanted = "one argument, the message" if takes_message else "no arguments"
+        raise InvalidArgument(f"{role} takes {wanted}: {error}") from None
     except ValueError:
         pass  # Some built-in functions have no signature.
 
 
-def is_async(handler: Handler) -> bool:
+def is_async(handler: Callable[..., object]) -> bool:
     return any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
 
 
 @dataclass(frozen=True, slots=True)
 class NamedHandler:
-    """Stands for a handler that is not imported yet. `module` is `package.module` or a .py file."""
+    """Stands for a function that is not imported yet. `module` is `package.module` or a .py file."""
 
     module: str
     function: str
 
-    def __call__(self, message: Any) -> object:
-        return self.load()(message)
+    def __call__(self, *arguments: Any) -> Any:
+        return self.load()(*arguments)
 
-    def load(self) -> Handler:
+    def load(self) -> Callable[..., Any]:
         """Import the handler, searching the current directory first. Raises: InvalidArgument."""
         name = self.module
         sys.path.insert(0, str(Path.cwd()))
@@ -62,7 +67,12 @@ class NamedHandler:
                 sys.stderr.write(escape(traceback.format_exc(), keep="\n"))
             raise InvalidArgument(f"cannot import {name!r} from {sys.path[0]}: {error}") from error
         try:
-            handler: Handler = attrgetter(self.function)(module)
+            handler: Callable[..., Any] = attrgetter(self.function)(module)
         except AttributeError:
             raise InvalidArgument(f"{module!r} has no function {self.function!r}") from None
         return handler
+
+
+def loaded(function: Any) -> Any:
+    """Import a `NamedHandler`, and return anything else as it is."""
+    return function.load() if isinstance(function, NamedHandler) else function

@@ -18,6 +18,14 @@ def escape(text: str, *, keep: str = "") -> str:
     )
 
 
+def describe(error: BaseException) -> str:
+    try:
+        text = str(error)
+    except Exception:
+        text = ""
+    return f"{type(error).__name__}: {text}".removesuffix(": ")
+
+
 def format_exception(error: BaseException) -> str:
     """A traceback in which each exception's text and notes take one line and forge no other."""
     root = traceback.TracebackException.from_exception(error, compact=True)

@@ -127,7 +127,7 @@ class ProcessPool:
             try:
                 await asyncio.wait_for(self._all_ready.wait(), _SLOW_START_SECONDS)
             except TimeoutError:
-                log.warning("the handler processes are still importing the handler")
+                log.warning("the handler processes are still importing the handler or in on_start")
 
     def stop(self) -> None:
         self._is_stopping = True
@@ -314,7 +314,14 @@ class ProcessPool:
         child.is_retiring = True
         child.process.note_subprocesses()
         child.process.send(channel.Exit())
-        self._loop.call_later(0 if child.ready_at is None else seconds, child.process.kill)
+        self._loop.call_later(0 if child.ready_at is None else seconds, self._kill_late, child)
+
+    def _kill_late(self, child: _Child) -> None:
+        if child in self._children and child.ready_at is not None:
+            log.warning(
+                "killing handler process %d, which has not exited in time", child.process.pid
+            )
+        child.process.kill()
 
     async def _watch(self, child: _Child) -> None:
         status = await child.process.run(self._setup, partial(self._receive, child))

@@ -21,6 +21,7 @@ from raftq.client import tracing
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
 from raftq.worker.channel import ProcessChannel, Setup
+from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, NamedHandler
 from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
 
@@ -33,17 +34,18 @@ _DRAIN_SECONDS: Final = 0.5
 _EXIT_SECONDS: Final = 10.0
 
 
-def pickled(handler: Handler) -> bytes:
-    """Raises: InvalidArgument if another process could not import the handler."""
+def pickled(code: Handler | Hooks) -> bytes:
+    """Raises: InvalidArgument if another process could not import it."""
     try:
-        return pickle.dumps(handler)
+        return pickle.dumps(code)
     except Exception as error:
+        role = "a hook" if isinstance(code, Hooks) else "a handler"
         raise InvalidArgument(
-            f"with processes, a handler must be defined at the top level of a module: {error}"
+            f"with processes, {role} must be defined at the top level of a module: {error}"
         ) from None
 
 
-def setup_for(handler: Handler, concurrency: int) -> Setup:
+def setup_for(handler: Handler, concurrency: int, hooks: Hooks) -> Setup:
     """As with multiprocessing's "spawn", the process imports the program's main module first."""
     if is_patched():
         raise InvalidArgument(
@@ -52,12 +54,19 @@ def setup_for(handler: Handler, concurrency: int) -> Setup:
         )
     main: dict[str, Any] = {"sys_argv": sys.argv}
     module = sys.modules["__main__"]
-    if not isinstance(handler, NamedHandler):
+    if not all(isinstance(each, NamedHandler) for each in (handler, *hooks.functions())):
         if name := getattr(module.__spec__, "name", None):
             main["init_main_from_name"] = name
         elif Path(path := getattr(module, "__file__", "")).is_file():
             main["init_main_from_path"] = str(Path(path).absolute())
-    return Setup(pickled(handler), concurrency, main, tracing.is_enabled, tracing.has_create_spans)
+    return Setup(
+        pickled(handler),
+        concurrency,
+        main,
+        tracing.is_enabled,
+        tracing.has_create_spans,
+        pickled(hooks),
+    )
 
 
 def describe_exit(status: int) -> str:

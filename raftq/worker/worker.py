@@ -38,6 +38,7 @@ from raftq.worker.handlers import (
     clean_up_loop,
     run_loop,
 )
+from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.loading import check_handler, is_async
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
@@ -78,6 +79,15 @@ class Worker:
         federation: `url` is the home cluster of a federation. The worker consumes every part of each
             queue and follows moves. Messages have the attribute `cluster`, and `prefetch` is per part.
         cluster_options: With `federation`: options for single clusters, as for `AsyncFederatedClient`.
+        middleware: Functions that take the message and return a context manager. Each is entered
+            around the handler, in its thread or task, the first one outermost. An async handler may
+            also have async ones. They see its exception and cannot suppress it; if one raises, the
+            message fails.
+        on_start: Called without arguments in each process that runs handlers, before the first one.
+            An `async def` runs on their event loop, any other function on a thread. If it raises,
+            the process handles nothing.
+        on_stop: Called likewise after the last handler, unless `on_start` has failed or the process
+            is killed. It gets at most 10 seconds, and its exception is logged.
         **client_options: Options of `AsyncClient`, such as `timeout` and `encryption_keys`.
 
     Attributes:
@@ -104,9 +114,14 @@ class Worker:
         max_handling_time: Duration | None = None,
         federation: bool = False,
         cluster_options: ClusterOptions | None = None,
+        middleware: Sequence[Middleware] = (),
+        on_start: Hook | None = None,
+        on_stop: Hook | None = None,
         **client_options: Unpack[ClientOptions],
     ) -> None:
         check_handler(handler)
+        self._hooks = Hooks(_listed(middleware, "middleware"), on_start, on_stop)
+        self._hooks.check(handler)
         slots = _slots(concurrency, processes)
         if isinstance(prefetch, int) and prefetch < slots:
             raise InvalidArgument(
@@ -117,6 +132,7 @@ class Worker:
             raise InvalidArgument("cluster_options needs federation=True")
         if processes is not None:
             pickled(handler)
+            pickled(self._hooks)
         self.stats = WorkerStats()
         self._handler = handler
         self._queues = _queue_names(queue)
@@ -180,8 +196,8 @@ class Worker:
 
         Raises:
             QueueNotFound: The queue does not exist or was deleted.
-            InvalidArgument: An option is not valid, a handler process cannot start, or this worker
-                has already run.
+            InvalidArgument: An option is not valid, a handler process cannot start, `on_start`
+                has failed, or this worker has already run.
             RaftqError: Another error that retrying cannot cure.
         """
         if self._has_run:
@@ -197,9 +213,9 @@ class Worker:
     async def _serve(self) -> None:
         runner: Runner
         if self._processes is None:
-            runner = HandlerRunner(self._handler, self._concurrency)
+            runner = HandlerRunner(self._handler, self._concurrency, self._hooks)
         else:
-            setup = setup_for(self._handler, self._concurrency)
+            setup = setup_for(self._handler, self._concurrency, self._hooks)
             runner = ProcessPool(setup, self._processes, self._deadline.grace_seconds)
         bridge = Bridge()
         loop = bridge.call(asyncio.get_running_loop)
@@ -296,6 +312,12 @@ def _slots(concurrency: int, processes: int | None) -> int:
             f"processes times concurrency is at most {CONCURRENCY_MAX}, not {processes * concurrency}"
         )
     return processes * concurrency
+
+
+def _listed(items: Iterable[Any], name: str) -> list[Any]:
+    if not isinstance(items, Iterable) or isinstance(items, str):
+        raise InvalidArgument(f"{name} is a list, not {type(items).__name__}")
+    return list(items)
 
 
 def _queue_names(queue: str | Sequence[str]) -> list[str]:

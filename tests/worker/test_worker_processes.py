@@ -98,6 +98,25 @@ def test_processes_share_the_messages_and_settle_them(client, command):
     assert "asyncio" not in command.text("log")
 
 
+HOOKS = "--middleware tasks:report --on-start tasks:start --on-stop tasks:stop"
+
+
+def test_hooks_run_in_each_process_and_in_its_replacements(client, command):
+    client.create_queue("jobs", delivery_limit=1)
+    command.start("job", f"--processes 1 {HOOKS}")
+    until(lambda: "consuming" in command.text("log"))
+    (command.directory / "unready").touch()
+    client.send_many("jobs", [b"exit", b"raise"])
+    assert dead_letters(client) == ["the handler's process exited with status 3", "ValueError: bad"]
+    assert "could not start: on_start failed: OSError: no database" in command.text("log")
+    _crashed, retired = command.pids("start")
+    os.kill(retired, signal.SIGTERM)
+    until(lambda: command.text("log").count("is ready") == 3)
+    assert command.stop() == 0
+    assert command.pids("ValueError") == [retired]
+    assert sorted(command.pids("stop")) == sorted(command.pids("start")[1:])
+
+
 def test_only_the_message_that_crashes_its_process_fails(client, command):
     client.create_queue("jobs", delivery_limit=1)
     client.send_many("jobs", [b"innocent", b"crash", b"fine", b"fine"])

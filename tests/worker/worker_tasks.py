@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 if Path("broken").exists():
@@ -50,6 +50,25 @@ def count(event):
 def wait_for(condition):
     while not condition():
         time.sleep(0.02)
+
+
+def start():
+    if Path("unready").exists():
+        Path("unready").unlink()
+        raise OSError("no database")
+    note("start")
+
+
+async def stop():
+    note("stop")
+
+
+@contextmanager
+def report(_message):
+    try:
+        yield
+    except Exception as error:
+        note(type(error).__name__)
 
 
 def start_subprocesses():

@@ -1,8 +1,9 @@
 """`raftq worker`: call a Python function for each message."""
 
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -80,6 +81,21 @@ FederationOption = Annotated[
     bool,
     typer.Option("--federation", help="Consume from the federation whose home cluster is --url."),
 ]
+MiddlewareOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="MODULE:NAME",
+        help="Takes a message and returns a context manager to enter around its handler. Repeat it for several, outermost first.",
+    ),
+]
+OnStartOption = Annotated[
+    str | None,
+    typer.Option(metavar="MODULE:NAME", help="Call this in each process before its first handler."),
+]
+OnStopOption = Annotated[
+    str | None,
+    typer.Option(metavar="MODULE:NAME", help="Call this in each process after its last handler."),
+]
 
 
 def worker(
@@ -96,6 +112,9 @@ def worker(
     visibility_timeout: VisibilityOption = None,
     prefetch: PrefetchOption = None,
     federation: FederationOption = False,
+    middleware: MiddlewareOption = None,
+    on_start: OnStartOption = None,
+    on_stop: OnStopOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
@@ -114,9 +133,9 @@ def worker(
     ```
     """
     survive_hangup()
-    named = _named(handler)
+    function = partial(_function, is_needed_here=processes is None)
     running = Worker(
-        named.load() if processes is None else named,
+        function(handler),
         [name.strip() for names in queue for name in names.split(",")],
         processes=processes,
         concurrency=concurrency,
@@ -129,6 +148,9 @@ def worker(
         prefetch=prefetch,
         federation=federation,
         cluster_options=cluster_logins() if federation else None,
+        middleware=[function(name) for name in middleware or ()],
+        on_start=None if on_start is None else function(on_start),
+        on_stop=None if on_stop is None else function(on_stop),
         **client_options(servers),
     )
     log_to_stderr()
@@ -138,11 +160,12 @@ def worker(
         raise typer.Exit(1)
 
 
-def _named(text: str) -> NamedHandler:
+def _function(text: str, *, is_needed_here: bool) -> Callable[..., Any]:
     module, _, function = (part.strip() for part in text.rpartition(":"))
     if not module or not function:
         raise typer.BadParameter(f"expected MODULE:FUNCTION, such as tasks:resize, not {text!r}")
-    return NamedHandler(module, function)
+    named = NamedHandler(module, function)
+    return named.load() if is_needed_here else named
 
 
 def _print_stats(stats: WorkerStats, *, as_json: bool) -> None:

@@ -1,0 +1,176 @@
+"""Middleware around each handler, and the functions that run when a process starts and stops."""
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+)
+from dataclasses import dataclass
+from queue import SimpleQueue
+from typing import Any, Final
+
+from raftq.errors import InvalidArgument
+from raftq.worker.loading import Handler, NamedHandler, check_call, is_async, loaded
+from raftq.worker.logs import describe, escape, log
+
+Middleware = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
+Hook = Callable[[], object]
+
+_NEEDS_ASYNC: Final = "an async context manager needs a handler that is an `async def`"
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """The hooks of a `Worker`, which documents them."""
+
+    middleware: Sequence[Middleware] = ()
+    on_start: Hook | None = None
+    on_stop: Hook | None = None
+
+    def functions(self) -> list[Callable[..., object]]:
+        return [
+            each for each in (*self.middleware, self.on_start, self.on_stop) if each is not None
+        ]
+
+    def loaded(self) -> "Hooks":
+        """Import those that are given by name. Raises: InvalidArgument."""
+        return Hooks([*map(loaded, self.middleware)], loaded(self.on_start), loaded(self.on_stop))
+
+    def check(self, handler: Handler) -> None:
+        """Refuse a hook that would fail, or do nothing, each time."""
+        for name, hook in ("on_start", self.on_start), ("on_stop", self.on_stop):
+            if hook is not None:
+                check_call(hook, name, takes_message=False)
+        is_plain = not isinstance(handler, NamedHandler) and not is_async(handler)
+        for each in self.middleware:
+            if (
+                inspect.isgeneratorfunction(each)
+                or inspect.isasyncgenfunction(each)
+                or is_async(each)
+            ):
+                raise InvalidArgument(
+                    f"the middleware {each!r} must return a context manager: use `yield`, and "
+                    "`@contextlib.contextmanager` or `@contextlib.asynccontextmanager`"
+                )
+            check_call(each, "a middleware", takes_message=True)
+            if is_plain and _is_only_async(each):
+                raise InvalidArgument(f"{_NEEDS_ASYNC}: {each!r}")
+
+    def enter(self, stack: ExitStack, message: object) -> None:
+        for each in self.middleware:
+            _enter(stack, each, each(message))
+
+    async def enter_async(self, stack: AsyncExitStack, message: object) -> None:
+        for each in self.middleware:
+            context = each(message)
+            if isinstance(context, AbstractAsyncContextManager):
+                await _enter_async(stack, context)
+            else:
+                _enter(stack, each, context)
+
+
+def _is_only_async(middleware: Middleware) -> bool:
+    if isinstance(middleware, type):
+        return hasattr(middleware, "__aenter__") and not hasattr(middleware, "__enter__")
+    return inspect.isasyncgenfunction(inspect.unwrap(middleware))
+
+
+def _enter(stack: ExitStack | AsyncExitStack, middleware: Middleware, context: object) -> None:
+    """The result of `__exit__` is ignored, so that a missing `raise` cannot acknowledge a failure."""
+    if not isinstance(context, AbstractContextManager):
+        if isinstance(context, AbstractAsyncContextManager):
+            raise TypeError(f"{_NEEDS_ASYNC}: {middleware!r}")
+        raise TypeError(f"{middleware!r} returned {type(context).__name__}, not a context manager")
+
+    def leave(*error: Any) -> None:
+        context.__exit__(*error)
+
+    context.__enter__()
+    stack.push(leave)
+
+
+async def _enter_async(stack: AsyncExitStack, context: AbstractAsyncContextManager[object]) -> None:
+    async def leave(*error: Any) -> None:
+        await context.__aexit__(*error)
+
+    await context.__aenter__()
+    stack.push_async_exit(leave)
+
+
+class Lifespan:
+    """Calls `on_start`, and later `on_stop` if that has succeeded. It runs on the handlers' loop.
+
+    Async hooks share one task and plain ones share one thread, because some resources must be closed
+    where they were opened.
+    """
+
+    def __init__(self, hooks: Hooks) -> None:
+        self._hooks = hooks
+        self._stopping = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._calls: SimpleQueue[tuple[Hook, Future[object]] | None] = SimpleQueue()
+
+    async def start(self) -> None:
+        """Raises: InvalidArgument if `on_start` fails."""
+        started = asyncio.get_running_loop().create_future()
+        self._task = asyncio.create_task(self._run(started))
+        if error := await asyncio.shield(started):
+            raise InvalidArgument(f"on_start failed: {escape(describe(error))}") from error
+
+    async def stop(self) -> None:
+        """Cancelling this cancels the hook that is running, if it is async."""
+        self._stopping.set()
+        if self._task is not None:
+            await self._task
+
+    async def _run(self, started: asyncio.Future[BaseException | None]) -> None:
+        threading.Thread(target=self._serve, name="raftq-hooks", daemon=True).start()
+        try:
+            started.set_result(await self._call("on_start", self._hooks.on_start))
+            if started.result() is None:
+                await self._stopping.wait()
+                await self._call("on_stop", self._hooks.on_stop)
+        finally:
+            self._calls.put(None)
+
+    async def _call(self, name: str, hook: Hook | None) -> BaseException | None:
+        if hook is None:
+            return None
+        try:
+            if is_async(hook):
+                result = hook()
+            else:
+                self._calls.put((hook, done := Future[object]()))
+                result = await asyncio.wrap_future(done)
+            if isinstance(result, _Raised):
+                raise result.error
+            if inspect.isawaitable(result):
+                await result
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and self._task and self._task.cancelling():
+                raise
+            log.error("%s failed", name, exc_info=error)
+            return error
+        return None
+
+    def _serve(self) -> None:
+        while item := self._calls.get():
+            hook, done = item
+            if done.set_running_or_notify_cancel():
+                try:
+                    done.set_result(hook())
+                except BaseException as error:
+                    done.set_result(_Raised(error))
+
+
+@dataclass(frozen=True, slots=True)
+class _Raised:
+    """An exception as a result, because a future cannot carry `StopIteration`."""
+
+    error: BaseException
