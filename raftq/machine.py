@@ -307,7 +307,14 @@ class Retaining(Protocol):
         ...
 
     def kept(self) -> tuple[Kept, ...]:
-        """The retention requirements of each partition."""
+        """The retention requirements of each partition.
+
+        Of those that have no messages in the log, one may stand for all with the same requirements.
+        """
+        ...
+
+    def expiring(self) -> tuple[Kept, ...]:
+        """Those of `kept` with messages and a limit on their age or size."""
         ...
 
     def settled(

@@ -5,6 +5,7 @@ import gc
 import json
 import logging
 import os
+import sys
 import zlib
 from collections import Counter, defaultdict
 from functools import cache
@@ -207,6 +208,19 @@ def _run_on_the_chosen_loop():
         if os.environ.get("RAFTQ_EVENT_LOOP") == "uvloop":
             patch.setattr(asyncio.events, "new_event_loop", loop_factory())
         yield
+
+
+@pytest.fixture(autouse=True)
+def _keep_shared_structures_empty():
+    """Idle partitions share them, so a change that lacks its `touch` would reach them all."""
+    yield
+    if empties := sys.modules.get("raftq.queue.state.empties"):
+        assert empties.SCHEDULE.is_unused
+        dead = empties.DEAD_LETTERS
+        sized = (empties.DEDUP, empties.RETRIES, empties.DELIVERIES, dead, empties.LEASE_REQUESTS)
+        assert not any(map(len, sized))
+        assert not any((empties.SCHEDULE.waiting, empties.RANGES, dead.forwarding, dead.shipment))
+        assert not any((empties.ORIGINS.encoded(), empties.EVICTED.periods, empties.READY.last))
 
 
 @pytest.fixture(autouse=True)

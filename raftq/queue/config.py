@@ -9,6 +9,7 @@ Rules:
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
+from functools import lru_cache
 from numbers import Real
 from operator import attrgetter
 from typing import Any, Final
@@ -241,6 +242,17 @@ class QueueConfig:
     def bytes_share(self, partition: Partition) -> int:
         """The partition's share of max_bytes; 0 is no limit."""
         return share(self.max_bytes, self.partitions, partition)
+
+
+def shared_config(encoded: Mapping[str, str | int | bool]) -> QueueConfig:
+    """As `from_map`, but equal maps usually give the same object. Do not change its labels."""
+    # The types tell True from 1.
+    return _from_items(tuple(encoded.items()), tuple(map(type, encoded.values())))
+
+
+@lru_cache(maxsize=256)
+def _from_items(items: tuple[tuple[str, Any], ...], _types: tuple[type, ...]) -> QueueConfig:
+    return QueueConfig.from_map(dict(items))
 
 
 _PREDICTABLE_OPTIONS: Final = frozenset((

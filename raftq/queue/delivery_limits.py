@@ -71,7 +71,13 @@ class DeliveryLimits(NamedTuple):
         return self.is_paused or self.in_flight < UNLIMITED or self.rate is not None
 
 
+_NO_LIMITS: Final = {is_fair: DeliveryLimits(is_fair=is_fair) for is_fair in (False, True)}
+
+
 def limits_of(config: QueueConfig, partition: Partition) -> DeliveryLimits:
+    if not (config.paused or config.max_in_flight or config.delivery_rate or config.needs_keys):
+        return _NO_LIMITS[config.is_sqs_standard]
+
     def split(limit: int, parts: int) -> int:
         return max(share(limit, parts, Partition(partition % parts)), 1) if limit else UNLIMITED
 

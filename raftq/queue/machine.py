@@ -195,7 +195,7 @@ class QueueMachine:
         return cost
 
     def snapshot_cost(self) -> int:
-        return sum(map(encoding.cost, self._state.partitions.values()))
+        return sum(map(encoding.cost, self._state.activity.active.values()))
 
     def keep_journal(self) -> list[Change]:
         """Append what happens to messages from now on to the returned list; the caller empties it."""
@@ -281,6 +281,9 @@ class QueueMachine:
     def kept(self) -> tuple[Kept, ...]:
         return retention.kept(self._state)
 
+    def expiring(self) -> tuple[Kept, ...]:
+        return retention.expiring(self._state)
+
     def moved(self) -> tuple[Moved, ...]:
         return retention.moved(self._state)
 
@@ -332,6 +335,21 @@ class QueueMachine:
         watchers, revisions = self._state.open_snapshots, Revisions(first)
         watchers.append(ref(revisions, watchers.remove))
         return revisions
+
+    def take_changed(self, reader: str) -> list[QueueId] | None:
+        """The queues whose state has changed since the reader's last call; None if that is unknown."""
+        return self._state.activity.take_changed(reader)
+
+    def active_queues(self) -> list[QueueId]:
+        """The queues with a partition here that is not at rest, or is in `transits`."""
+        state = self._state
+        return list(
+            {
+                each.queue: None
+                for some in (state.activity.active, state.transits)
+                for each in some.values()
+            }
+        )
 
     def partitions_of(self, queue: QueueId) -> Sequence[PartitionState]:
         """The queue's partitions in this group, for reading only."""
@@ -493,7 +511,7 @@ class QueueMachine:
         """(queue, partition, subscription) of each subscription with dead letters to forward."""
         return tuple(
             (partition.queue, partition.number, name)
-            for partition in self._state.partitions.values()
+            for partition in self._state.activity.active.values()
             for name, each in partition.subscriptions.items()
             if each.dead.shipment or (each.dead.messages and partition.config.dead_letter_queue)
         )

@@ -402,6 +402,9 @@ class Forgetful(Toy):
         commands = [header for header, _ in self.commands if header.startswith(b"release")]
         return struct.unpack("<Q16s", commands[-1][7:]) if commands else (0, bytes(16))
 
+    def expiring(self):
+        return ()
+
     def kept(self):
         return ()
 

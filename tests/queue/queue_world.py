@@ -234,6 +234,10 @@ def with_ready(machine):
 
 
 def check_invariants(machine):
+    state = machine._state
+    resting = [each for alike in state.activity._resting.values() for each in alike]
+    assert all(each.can_rest and each.is_untouched for each in resting)
+    assert {*resting, *state.activity.active.values()} == set(state.partitions.values())
     for queue, partition, _ in machine.partitions():
         stats = machine.describe(queue, partition)
         assert stats.released <= stats.needed_from <= stats.next_offset

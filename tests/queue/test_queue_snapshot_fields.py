@@ -51,6 +51,8 @@ def owners(state):
 def test_every_number_and_text_is_restored(machine):
     """A field that a short run leaves at its default would hide a missing line, so each is changed."""
     original = copy_of(machine)
+    for partition in original._state.partitions.values():
+        partition.unshare()
     changed = []
     for owner in owners(original._state):
         for name in set(owner.__slots__) - DERIVED[type(owner)]:

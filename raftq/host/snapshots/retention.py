@@ -236,7 +236,7 @@ class Retention:
         machine, log = self._machine, self._group.log
         assert machine is not None
         bounds = []
-        for each in machine.kept():
+        for each in machine.expiring():
             lowest = Offset(0)
             if each.expire_micros is not None:
                 timestamp = Micros(self._log_time() - each.expire_micros)

@@ -108,7 +108,7 @@ class Snapshotter:
             return False
         cost, limit = self._costed.take_apply_cost(), self._tuning.snapshot_apply_cost
         self._cost_since += cost
-        # `snapshot_cost` visits every partition, so call it only once per hundredth of the limit.
+        # `snapshot_cost` visits every partition in use, so call it only once per hundredth of the limit.
         if self._cost_since < limit or self._cost_since % (limit // 100 + 1) >= cost:
             return False
         writing = self._group.log.snapshots.newest_bytes // _BYTES_PER_COST

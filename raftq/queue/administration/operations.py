@@ -101,11 +101,11 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         return Applied(no_partition(queue, number))
     partition = state.partitions.get((queue, number))
     if partition is None:
-        partition = Partition(queue, number, version, config)
+        partition = Partition(queue, number, version, config, shares=True)
         partition.sealed = sealed
         state.open_partition(partition)
         for name, expires_us in subscriptions:
-            _begin(state, meta, partition, Subscription(queue, name, 0), expires_us)
+            _begin(state, meta, partition, Subscription(queue, name, 0, shares=True), expires_us)
     elif version > partition.version:
         if partition.config.differs_in_order(config):
             return Applied(
@@ -124,6 +124,7 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         if old.is_sqs or config.is_sqs:
             effects = apply_to_backlog(state, partition, old, meta.log_time)
             state.watch_sweeps(partition)
+    state.rest(partition)
     return Applied(Configured(partition.version), effects)
 
 

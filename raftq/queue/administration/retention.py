@@ -62,8 +62,16 @@ def _held_from(partition: Partition, limit: int) -> int:
 def kept(state: State) -> tuple[Kept, ...]:
     moving = [each for each in state.transits.values() if each.phase != GONE or each.audit_us]
     return (
-        *map(_kept, state.partitions.values()),
+        *map(_kept, state.activity.active.values()),
+        *map(_kept, state.activity.resting_samples()),
         *(_kept_in_transit(state, each) for each in moving),
+    )
+
+
+def expiring(state: State) -> tuple[Kept, ...]:
+    logs = [each for each in state.activity.active.values() if each.log_start is not None]
+    return tuple(
+        _kept(each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes
     )
 
 
@@ -84,9 +92,9 @@ def _kept_in_transit(state: State, transit: Transit) -> Kept:
 
 
 def moved(state: State) -> tuple[Moved, ...]:
-    arrived = [each for each in state.partitions.values() if each.arrival]
+    arrived = [each for each in state.activity.active.values() if each.arrival]
     return (
-        *[Moved(each.queue, each.number, each.arrival, False) for each in arrived],
+        *sorted([Moved(each.queue, each.number, each.arrival, False) for each in arrived]),
         *[
             Moved(each.queue, each.number, each.arrival, each.phase == GONE)
             for each in state.transits.values()
@@ -193,6 +201,8 @@ def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result
             state.touch(partition)
             partition.release_below(offset)
             messages += offset - before
+        if partition is not None:
+            state.rest(partition)
     return Applied(HistoryReleased(command.through, messages))
 
 

@@ -349,7 +349,7 @@ def leader_changed(state: State, meta: Meta, gap: Micros) -> None:
     most = min(DEADLINE_FLOOR_MICROS, gap)
     if most <= 0:
         return
-    for partition in state.partitions.values():
+    for partition in state.activity.active.values():
         for subscription in partition.subscriptions.values():
             end = subscription.in_flight.first_expiry()
             if end is not None and end.deadline < meta.log_time + most:

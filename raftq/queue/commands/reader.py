@@ -46,7 +46,7 @@ from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
 from raftq.queue.commands.sweep import Sweep, read_sweep
 from raftq.queue.commands.tenant import split_open_as
-from raftq.queue.config import QueueConfig, check_subscription_name
+from raftq.queue.config import check_subscription_name, shared_config
 
 Command = (
     core.Tick
@@ -311,7 +311,7 @@ def _read_configure(header: bytes) -> core.Configure:
         values = msgspec.json.decode(header[layout.CONFIGURE_STRUCT.size :], type=_ConfigMap)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ProtocolError(f"a configuration is not a flat JSON object: {error}") from error
-    config = QueueConfig.from_map(values)
+    config = shared_config(values)
     if partition >= config.partitions:
         raise InvalidArgument(
             f"queue {queue} has {config.partitions} partitions, there is no partition {partition}"

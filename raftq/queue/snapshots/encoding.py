@@ -18,6 +18,7 @@ Rules:
 """
 
 from collections.abc import Generator, Iterable
+from functools import cache
 from typing import Any, Final
 
 from raftq import levels
@@ -25,13 +26,15 @@ from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 from raftq.ids import Index, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import FEATURE_LEVEL
+from raftq.machine import finish
 from raftq.queue.commands.forward import Shipment
-from raftq.queue.config import QueueConfig
+from raftq.queue.config import QueueConfig, shared_config
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import decode_stored, encode_stored
 from raftq.queue.snapshots import compat, extensions
 from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
+from raftq.queue.state import empties
 from raftq.queue.state.group import Item, Shared, State
 from raftq.queue.state.origins import Origins
 from raftq.queue.state.partition import Partition
@@ -60,10 +63,23 @@ _TRANSIT_NUMBERS: Final = (
     "loaded_at",
 )
 
+_PARTITION_EMPTIES: Final = slice(14, 18)
+_SUBSCRIPTIONS: Final = 20
+_SUBSCRIPTION_EMPTIES: Final = slice(11, 16)
+"""Positions in the rows of `_partition` and `_subscription`."""
+
 DERIVED: Final[dict[type, set[str]]] = {
     Shared: {"digest"},
     Session: {"digest", "held", "stored"},
-    Partition: {"available", "digest", "is_plain", "journal", "limits", "unevictable"},
+    Partition: {
+        "available",
+        "digest",
+        "is_plain",
+        "is_untouched",
+        "journal",
+        "limits",
+        "unevictable",
+    },
     Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
     Producer: set(),
     Evicted: set(),
@@ -259,6 +275,7 @@ def _read_state(state: State, reader: SliceReader) -> Steps:
 def read_export(values: Any) -> Generator[None, None, Export]:
     encoded, sessions, holders, next_delivery, lease_key, deleted, *times = values
     partition = yield from _read_partition(encoded)
+    partition.unshare()  # An import changes it before it is part of the state.
     partition.traits.is_stepped = True
     guests = []
     for some in batches(sessions):
@@ -318,23 +335,37 @@ def _read_session(values: Any) -> Generator[None, None, Session]:
     return session
 
 
+@cache
+def _empty_values() -> tuple[list[Any], list[Any]]:
+    """What is read for the structures that a new partition and its subscription share."""
+    partition = Partition(QueueId(0), PartitionNumber(0), 0, QueueConfig())
+    partition.begin(Subscription(partition.queue, "", 0), sorts_later=False)
+    reader = SliceReader(capture(partition, levels.CHUNKED_SNAPSHOTS.level).stream())
+    values = finish(read_item(reader, *FRAME.unpack(reader.read(FRAME.size))))
+    return values[_PARTITION_EMPTIES], values[_SUBSCRIPTIONS][0][_SUBSCRIPTION_EMPTIES]
+
+
 def _read_partition(values: Any) -> Generator[None, None, Partition]:
     added = extensions.take(values)
     queue, number, version, config, needed_from, log_start, floor, *rest = values
     released, messages, message_bytes, epoch, *rest = rest
     sealed, sizes, traits, scheduled, lifetimes, void, *rest = rest
     dedup, cursors, producers, subscriptions = rest
+    is_empty = values[_PARTITION_EMPTIES] == _empty_values()[0]
+    shares = is_empty and added.keys().isdisjoint(("arrivals", "evicted", "origins"))
     partition = Partition(
-        QueueId(queue), PartitionNumber(number), version, QueueConfig.from_map(config)
+        QueueId(queue), PartitionNumber(number), version, shared_config(config), shares=shares
     )
+    partition.is_untouched = True  # Its subscriptions may share, even if it does not.
     # Restore these first, because restoring a ready queue reads them.
     partition.set_fair(is_fair=bool(added.get("fair")))
     yield from partition.sizes.restore(*sizes)
     yield from partition.traits.restore(traits)
-    yield from partition.scheduled.restore(*scheduled)
-    yield from partition.lifetimes.restore(*lifetimes)
-    yield from partition.void.restore(*void)
-    yield from partition.dedup.restore(dedup)
+    if not shares:
+        yield from partition.scheduled.restore(*scheduled)
+        yield from partition.lifetimes.restore(*lifetimes)
+        yield from partition.void.restore(*void)
+        yield from partition.dedup.restore(dedup)
     partition.cursors = dict(cursors)
     for encoded in subscriptions:
         partition.add((yield from _read_subscription(partition, encoded)))
@@ -355,7 +386,8 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
     added = extensions.take(values)
     name, start, expires_us, used, check_at, settled, discarded, ranges, released, *rest = values
     finished, ready_queue, delayed, in_flight, dead, forwarding, shipment = rest
-    subscription = Subscription(partition.queue, name, start)
+    shares = values[_SUBSCRIPTION_EMPTIES] == _empty_values()[1] and "lease_requests" not in added
+    subscription = Subscription(partition.queue, name, start, shares=shares)
     subscription.expires_us = expires_us
     subscription.used = used
     subscription.check_at = check_at
@@ -365,15 +397,17 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
         yield from subscription.discarded_ranges.setdefault(reason, RangeSet()).restore(*gone)
     subscription.released = dict(released)
     yield from subscription.finished.restore(*finished)
-    yield from subscription.delayed.restore(delayed)
-    subscription.delayed_messages = subscription.delayed.messages
-    yield from subscription.in_flight.restore(in_flight)
-    subscription.in_flight_messages = sum(subscription.in_flight.holders().values())
-    yield from subscription.dead.restore(dead)
-    subscription.dead.forwarding = RangeSet(*forwarding)
-    subscription.dead.shipment = Shipment(*shipment) if shipment else None
+    if not shares:
+        yield from subscription.delayed.restore(delayed)
+        subscription.delayed_messages = subscription.delayed.messages
+        yield from subscription.in_flight.restore(in_flight)
+        subscription.in_flight_messages = sum(subscription.in_flight.holders().values())
+        yield from subscription.dead.restore(dead)
+        subscription.dead.forwarding = RangeSet(*forwarding)
+        subscription.dead.shipment = Shipment(*shipment) if shipment else None
     subscription.ready_queue = partition.new_ready_queue(subscription)
-    yield from subscription.ready_queue.restore(ready_queue, subscription.outstanding()) or ()
+    if subscription.ready_queue is not empties.READY:
+        yield from subscription.ready_queue.restore(ready_queue, subscription.outstanding()) or ()
     if isinstance(subscription.ready_queue, FairQueue):
         retries = subscription.delayed.ranges(0, partition.next_offset)
         yield from subscription.ready_queue.count_retries(retries)

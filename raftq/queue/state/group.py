@@ -2,7 +2,7 @@
 
 Rules:
 1. Call `touch` before changing a partition, a session or `Shared`. It invalidates the item's cached digest,
-   and lets snapshots in progress save the old value.
+   lets snapshots in progress save the old value, and gives a partition structures of its own (`empties`).
 2. Derived data (deadlines, each session's deliveries, each queue's sorted partitions) is not stored in
    snapshots, and is rebuilt on restore.
 """
@@ -22,6 +22,7 @@ from raftq.machine import NO_LEAD
 from raftq.queue.journal import Change
 from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
+from raftq.queue.state.activity import Activity
 from raftq.queue.state.in_flight import InFlight
 from raftq.queue.state.incremental_digest import IncrementalDigest
 from raftq.queue.state.incremental_snapshot import IncrementalSnapshot
@@ -103,6 +104,7 @@ class State:
         "_last_slot",
         "_producer_order",
         "_slots",
+        "activity",
         "apply_cost",
         "crowded",
         "deadlines",
@@ -130,6 +132,7 @@ class State:
         self.partitions: dict[tuple[int, int], Partition] = {}
         self.queues: dict[int, list[Partition]] = {}
         """Each queue's partitions, sorted by number; derived."""
+        self.activity = Activity()
         self.sessions: dict[int, Session] = {}
         self.guests: dict[tuple[int, int], dict[int, Session]] = {}
         """The guest sessions, by the origin and id of the session that they stand for; derived."""
@@ -181,10 +184,27 @@ class State:
             if snapshot is not None:
                 snapshot.keep(item)
         item.digest = b""
+        if type(item) is Partition:
+            if item.is_untouched:
+                item.is_untouched = False
+                item.unshare()
+                self.activity.wake(item)
+        elif type(item) is not Transit:
+            return
+        for changed in self.activity.changed:
+            changed[item.queue] = None
+
+    def rest(self, partition: Partition) -> None:
+        """Leave it out of periodic work until it is touched again, if it `can_rest`."""
+        if partition.can_rest:
+            partition.is_untouched = True
+            self.activity.rest(partition)
 
     def open_partition(self, partition: Partition) -> None:
         """Add a new partition, or a loaded one before `restored`."""
-        self.partitions[partition.queue, partition.number] = partition
+        key = (partition.queue, partition.number)
+        self.partitions[key] = partition
+        self.activity.add(key, partition)
         partition.journal = self.journal
         partition.traits.is_stepped = self.has(levels.BACKLOGS_IN_STEPS)
         insort(self.queues.setdefault(partition.queue, []), partition, key=_number)
@@ -208,6 +228,7 @@ class State:
     def put_transit(self, transit: Transit) -> None:
         """Add a record, or replace the partition's earlier one."""
         self.transits[transit.queue, transit.number] = transit
+        self.activity.note_change(transit.queue)
 
     def remove_transit(self, transit: Transit) -> None:
         self.touch(transit)
@@ -216,6 +237,7 @@ class State:
     def remove_partition(self, partition: Partition) -> None:
         self.touch(self.shared)
         del self.partitions[partition.queue, partition.number]
+        self.activity.remove(partition)
         self._count_all(partition, -1)
         siblings = self.queues[partition.queue]
         siblings.remove(partition)
@@ -537,6 +559,7 @@ class State:
             yield
         for partition in self.partitions.values():
             yield
+            self.rest(partition)
             for producers in batches(partition.producers.items()):
                 for number, producer in producers:
                     self._count(partition, number, 1)
@@ -583,6 +606,7 @@ class State:
         """Free a replaced state. Its reference cycles would otherwise wait for a full garbage collection."""
         self._slots.clear()
         self.queues.clear()
+        self.activity = Activity()
         self.guests.clear()
         for items in self.sessions, self.partitions, self.transits:
             while items:

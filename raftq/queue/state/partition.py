@@ -28,6 +28,7 @@ from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.ordering.priorities import PriorityQueue
 from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.queue.ordering.traits import Traits
+from raftq.queue.state import empties
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.origins import Origins
 from raftq.queue.state.producers import Evicted, Producers
@@ -62,6 +63,7 @@ class Partition:
         "holds",
         "is_fair",
         "is_plain",
+        "is_untouched",
         "journal",
         "last_move",
         "lease_keys",
@@ -89,8 +91,17 @@ class Partition:
     )
 
     def __init__(
-        self, queue: QueueId, number: PartitionNumber, version: int, config: QueueConfig
+        self,
+        queue: QueueId,
+        number: PartitionNumber,
+        version: int,
+        config: QueueConfig,
+        *,
+        shares: bool = False,
     ) -> None:
+        """With `shares`, it starts with the structures of `empties`."""
+        self.is_untouched = shares
+        """Whether it may share structures or be at rest, so that `State.touch` has to end that; derived."""
         self.queue = queue
         self.number = number
         self.version = version
@@ -115,36 +126,37 @@ class Partition:
         """Their bytes: of bodies, keys and headers."""
         self.epoch = 0
         """The last epoch assigned to a producer of this partition."""
-        self.evicted = Evicted()
+        self.evicted = empties.EVICTED if shares else Evicted()
         self.producers = Producers()
         self.traits = Traits(
             keys=config.ordering == BY_KEY or self.is_fair,
             levels=config.priorities > 1,
             times=config.ordering == BY_TIME,
         )
-        self.scheduled = Schedule()
+        self.scheduled = empties.SCHEDULE if shares else Schedule()
         """The due times of messages that were published with a delay."""
-        self.lifetimes = Schedule()
+        self.lifetimes = empties.SCHEDULE if shares else Schedule()
         """When messages expire. With SQS semantics, only by their own time to live."""
-        self.arrivals = Schedule()
+        self.arrivals = empties.SCHEDULE if shares else Schedule()
         """When messages arrived, recorded only with SQS semantics."""
         self.retention_us = config.message_ttl_us if config.is_sqs else 0
         """The messages in `arrivals` expire at this age; 0 is never."""
         self.missing_target = ""
         """The name of a dead-letter queue that does not exist."""
-        self.void = RangeSet()
+        self.void = empties.RANGES if shares else RangeSet()
         """Expired, cancelled and duplicate messages from `needed_from` on, which must not be delivered.
 
         A message that expires in flight is ended when it is requeued.
         """
-        self.unevictable = RangeSet()
+        # With overflow it is filled without a `touch`.
+        self.unevictable = empties.RANGES if shares and not self.skips_retries else RangeSet()
         """Some of the messages that wait for a retry or no longer count, which overflow can skip; derived."""
-        self.dedup = DedupIndex()
+        self.dedup = empties.DEDUP if shares else DedupIndex()
         self.cursors: dict[str, int] = {}
         """The offsets of readers' cursors, by name."""
         self.holds: dict[str, tuple[int, str]] = {}
         """By name, the offset from which a mirror keeps stored messages, and its target."""
-        self.origins = Origins()
+        self.origins = empties.ORIGINS if shares else Origins()
         self.arrival = 0
         """How many imports of this partition this group has begun. Its stamps carry the number."""
         self.last_move = 0
@@ -157,6 +169,29 @@ class Partition:
         self.digest = b""
         """The cached digest of the encoded state; empty after a change."""
         self.journal: list[Change] | None = None
+
+    def unshare(self) -> None:
+        """Replace the structures of `empties` with its own, also in its subscriptions."""
+        if self.dedup is empties.DEDUP:
+            self.lifetimes, self.arrivals, self.void = Schedule(), Schedule(), RangeSet()
+            self.dedup, self.origins, self.evicted = DedupIndex(), Origins(), Evicted()
+        if self.scheduled is empties.SCHEDULE:
+            self.scheduled = Schedule()
+        if self.unevictable is empties.RANGES:
+            self.unevictable = RangeSet()
+        for subscription in self.subscriptions.values():
+            subscription.unshare()
+
+    @property
+    def can_rest(self) -> bool:
+        """Whether the log holds no message of it, so that periodic work has no reason to visit it."""
+        return (
+            self.released == self.next_offset
+            and not self.arrival
+            and not any(
+                len(each.in_flight) or each.dead.shipment for each in self.subscriptions.values()
+            )
+        )
 
     def record(
         self,
@@ -272,13 +307,18 @@ class Partition:
             fair.configure(self.limits)
             return fair
         if traits.keys is not None:
+            if self.scheduled is empties.SCHEDULE:
+                self.scheduled = Schedule()  # The ready queue keeps a reference to it.
             waiting, finished = self.scheduled.waiting, subscription.finished
             if self.config.is_sqs:
                 return MessageGroups(traits, scheduled=waiting, finished=finished)
             return PerKeyQueue(traits, scheduled=waiting, finished=finished, levels=levels)
         if traits.times is not None:
             return ByTime(traits.times)
-        return FifoQueue() if traits.levels is None else PriorityQueue(traits, levels)
+        if traits.levels is not None:
+            return PriorityQueue(traits, levels)
+        is_shared = subscription.dead is empties.DEAD_LETTERS and not self.next_offset
+        return empties.READY if is_shared else FifoQueue()
 
     def _thin(self) -> bool:
         """Thin one range of size marks, keeping `message_bytes` consistent; return whether it did."""

@@ -17,6 +17,7 @@ from raftq.queue.delivery_limits import DeliveryLimits
 from raftq.queue.effects import Available
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
+from raftq.queue.state import empties
 from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.deliveries import Deliveries
 from raftq.queue.state.retries import Retries
@@ -63,7 +64,8 @@ class Subscription:
     ready_queue: ReadyQueue
     """Set by the partition, whose configuration determines the ordering."""
 
-    def __init__(self, queue: QueueId, name: str, start: int) -> None:
+    def __init__(self, queue: QueueId, name: str, start: int, *, shares: bool = False) -> None:
+        """With `shares`, it starts with the structures of `empties`; its partition must share too."""
         self.name = name
         self.start = start
         self.expires_us = 0
@@ -72,12 +74,12 @@ class Subscription:
         """The log time of the last delivery, or of its creation."""
         self.check_at = 0
         """The log time of the next idle check; 0 is never."""
-        self.delayed = Retries()
+        self.delayed = empties.RETRIES if shares else Retries()
         self.delayed_messages = 0
         """The number of messages in `delayed`, plus those scheduled for later."""
-        self.in_flight = Deliveries()
+        self.in_flight = empties.DELIVERIES if shares else Deliveries()
         self.in_flight_messages = 0
-        self.lease_requests = OrderedDict[bytes, tuple[int, int, int]]()
+        self.lease_requests = empties.LEASE_REQUESTS if shares else OrderedDict()
         """By request id, oldest first: the range of its delivery numbers, and its log time."""
         self.finished = RangeSet()
         self.settled = 0
@@ -87,7 +89,7 @@ class Subscription:
         """Their offsets, until they are released."""
         self.released: dict[str, int] = {}
         """The number of released messages, by outcome."""
-        self.dead = DeadLetters()
+        self.dead = empties.DEAD_LETTERS if shares else DeadLetters()
         self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
         self.sweep_at = 0
@@ -97,6 +99,14 @@ class Subscription:
         self.available = (Available(queue, name),)
         self.slot = 0
         """The key by which sessions refer to this subscription; assigned at the first delivery. Derived."""
+
+    def unshare(self) -> None:
+        """Replace the structures of `empties` with its own."""
+        if self.dead is empties.DEAD_LETTERS:
+            self.delayed, self.in_flight, self.dead = Retries(), Deliveries(), DeadLetters()
+            self.lease_requests = OrderedDict()
+        if self.ready_queue is empties.READY:
+            self.ready_queue = FifoQueue()
 
     @property
     def unfinished(self) -> int:

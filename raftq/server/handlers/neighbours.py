@@ -1,8 +1,8 @@
 """Finds out whether a queue shares this node with other queues that are in use.
 
-It compares the counters of all partitions that have a replica here, so it also sees queues that another node
-leads, and queues that are only consumed. It does so at intervals and only when asked, which costs ordinary
-requests nothing.
+It compares the counters of the partitions that have a replica here, so it also sees queues that another node
+leads, and queues that are only consumed. It does so at intervals, only when asked, and only for queues whose
+state has changed.
 """
 
 from collections import Counter
@@ -14,7 +14,7 @@ from raftq.limits import SECOND
 
 SAMPLE_MICROS: Final = 50_000
 SAMPLE_MICROS_PER_PARTITION: Final = 100
-"""With many partitions the interval grows, so that sampling takes about 1% of the time."""
+"""With many partitions in use the interval grows, so that sampling takes about 1% of the time."""
 
 ACTIVE_MICROS: Final = 1 * SECOND
 """A queue is in use for this long after its counters changed."""
@@ -43,7 +43,7 @@ class PartitionUse(NamedTuple):
 
 
 class NeighbourWatch:
-    """The recent use of the queues on one node."""
+    """The recent use of the queues on one node. `usage` may leave out queues that have not changed."""
 
     def __init__(self, usage: Callable[[], Iterable[PartitionUse]]) -> None:
         self._usage = usage
@@ -65,6 +65,11 @@ class NeighbourWatch:
         _, total = self._active.get(queue, (0, 0.0))
         led = self._recent_led.get(queue, 0.0)
         return led / total if 0 < led < total else 1.0
+
+    def forget(self, queue: int) -> None:
+        """The queue was deleted."""
+        for counters in self._bytes, self._led_bytes, self._operations:
+            counters.pop(queue, None)
 
     def of(self, queue: int, now: int) -> Neighbours:
         if self._sampled_at is None or now >= self._sampled_at + self._interval:
@@ -99,7 +104,9 @@ class NeighbourWatch:
                 self._active[queue] = (until, before + max(sizes[queue] - self._bytes[queue], 0))
                 more = max(led[queue] - self._led_bytes[queue], 0)
                 self._recent_led[queue] = self._recent_led.get(queue, 0.0) + more
-        self._led_bytes = led
         self._quietest = sorted((size, queue) for queue, (_, size) in self._active.items())[:2]
-        self._bytes, self._operations, self._sampled_at = sizes, operations, now
+        for queue, count in operations.items():
+            self._bytes[queue], self._led_bytes[queue] = sizes[queue], led[queue]
+            self._operations[queue] = count
+        self._sampled_at = now
         self._interval = max(SAMPLE_MICROS, partitions * SAMPLE_MICROS_PER_PARTITION)

@@ -12,7 +12,7 @@ from typing import Final
 from raftq import batch
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound
 from raftq.host import APPLIED, SYNCED, TAKEN, LogPosition
-from raftq.ids import GroupId, Micros, Offset
+from raftq.ids import GroupId, Micros, Offset, QueueId
 from raftq.limits import DELAY_MICROS_MAX, SECOND
 from raftq.machine import Buffer
 from raftq.queue.machine import QueueMachine
@@ -122,25 +122,30 @@ class PublishHandler:
 
 
 def _usage(context: NodeContext) -> Iterator[PartitionUse]:
-    """The counters of users' partitions that have a replica on this node."""
+    """The counters of this node's partitions of the users' queues that may have changed."""
     metadata = context.metadata.machine
     found = map(metadata.queue_by_name, SYSTEM_QUEUES) if metadata else ()
     system = {each.queue for each in found if each is not None}
-    for group in context.host.groups.values():
-        machine = group.machine
-        if not isinstance(machine, QueueMachine):
-            continue
-        for queue in dict.fromkeys(queue for queue, _, _ in machine.partitions()):
-            for partition in () if queue in system else machine.partitions_of(queue):
+    machines = [
+        (group.machine, group.leading)
+        for group in context.host.groups.values()
+        if isinstance(group.machine, QueueMachine)
+    ]
+    queues: dict[QueueId, None] = {}
+    for machine, _ in machines:
+        changed = machine.take_changed("neighbours")
+        queues |= dict.fromkeys(machine.active_queues() if changed is None else changed)
+    for queue in queues:
+        for machine, is_led in () if queue in system else machines:
+            for partition in machine.partitions_of(queue):
                 consumed = sum(
                     2 * each.settled + each.in_flight_messages
                     for each in partition.subscriptions.values()
                 )
                 # A byte counts when it is published, and again when it is consumed.
                 moved_bytes = 2 * partition.sizes.end_position - partition.message_bytes
-                yield PartitionUse(
-                    queue, moved_bytes, partition.next_offset + consumed, group.leading
-                )
+                if operations := partition.next_offset + consumed:
+                    yield PartitionUse(queue, moved_bytes, operations, is_led)
 
 
 def _quota_micros(context: NodeContext, header: batch.Header, user_id: int) -> int:

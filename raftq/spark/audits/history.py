@@ -94,10 +94,13 @@ def _bounds(
     """For the group's partitions, and for those among `partitions` that were dropped or have left."""
     through = machine.released[0]
     found = []
-    for kept in machine.kept():
-        state = state_of(machine, kept.queue, kept.partition)
+    # `kept` has the partitions that are moving, but leaves out most of those at rest.
+    for queue_id, number in dict.fromkeys(
+        each[:2] for each in (*machine.partitions(), *machine.kept())
+    ):
+        state = state_of(machine, queue_id, number)
         released = EVERYTHING if state is None else state.released
-        found.append(CompactionBound(group, kept.queue, kept.partition, through, released))
+        found.append(CompactionBound(group, queue_id, number, through, released))
     known = {(bound.queue, bound.partition) for bound in found}
     for queue, partition in sorted(set(partitions) - known):
         if machine.is_settled(QueueId(queue), Partition(partition), Offset(0), EVERYTHING):

@@ -1,0 +1,73 @@
+"""Which partitions of a group are in use, so that periodic work need not visit the others.
+
+A partition is *at rest* while the log holds none of its messages and no command has changed it. All of this
+is derived. Replicas may differ in it, so it must never affect what a command decides.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftq.ids import QueueId
+from raftq.queue.state.partition import Partition
+
+_Key = tuple[int, int]
+_UNREAD_MIN: Final = 1_000
+
+
+class Activity:
+    """Invariant: each partition in service is either in `active` or at rest."""
+
+    __slots__ = ("_readers", "_resting", "active", "changed")
+
+    def __init__(self) -> None:
+        self.active: dict[_Key, Partition] = {}
+        self._resting: dict[int, dict[Partition, None]] = {}
+        """By audit retention, which is all that the log still needs to know of them."""
+        self._readers: dict[str, dict[QueueId, None]] = {}
+        self.changed: list[dict[QueueId, None]] = []
+        """The values of `_readers`: the queues that have changed since each last asked."""
+
+    def add(self, key: _Key, partition: Partition) -> None:
+        self.active[key] = partition
+        self.note_change(partition.queue)
+
+    def remove(self, partition: Partition) -> None:
+        self.wake(partition)
+        del self.active[partition.queue, partition.number]
+        self.note_change(partition.queue)
+        # A reader that has stopped asking would otherwise collect deleted queues for ever.
+        most = _UNREAD_MIN + len(self.active) + sum(map(len, self._resting.values()))
+        self._readers = {name: each for name, each in self._readers.items() if len(each) <= most}
+        self.changed = list(self._readers.values())
+
+    def rest(self, partition: Partition) -> None:
+        if self.active.pop((partition.queue, partition.number), None) is not None:
+            self._resting.setdefault(partition.config.audit_retention_us, {})[partition] = None
+
+    def wake(self, partition: Partition) -> None:
+        """Call it before the partition's configuration changes."""
+        retention = partition.config.audit_retention_us
+        if partition in (alike := self._resting.get(retention, {})):
+            del alike[partition]
+            if not alike:
+                del self._resting[retention]
+            self.active[partition.queue, partition.number] = partition
+
+    def resting_samples(self) -> Iterator[Partition]:
+        """One partition at rest for each audit retention that they have."""
+        return (next(reversed(alike)) for alike in self._resting.values())
+
+    def note_change(self, queue: QueueId) -> None:
+        for changed in self.changed:
+            changed[queue] = None
+
+    def take_changed(self, reader: str) -> list[QueueId] | None:
+        """The queues that have changed since the reader's last call; None if that is unknown."""
+        changed = self._readers.get(reader)
+        if changed is None:
+            self._readers[reader] = {}
+            self.changed = list(self._readers.values())
+            return None
+        taken = list(changed)
+        changed.clear()
+        return taken

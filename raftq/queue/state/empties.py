@@ -1,0 +1,30 @@
+"""One empty instance of each large structure, shared by the partitions that have not needed their own.
+
+Empty structures would be three quarters of an idle partition. Reading a shared one is safe. Nothing may
+change it: `State.touch`, which precedes every change, first gives the partition its own. So do not keep a
+structure in a variable across a `touch`, in order to add to it afterwards.
+"""
+
+from collections import OrderedDict
+from typing import Final
+
+from raftq.queue.ordering.ready_queue import FifoQueue
+from raftq.queue.state.dead_letters import DeadLetters
+from raftq.queue.state.dedup import DedupIndex
+from raftq.queue.state.deliveries import Deliveries
+from raftq.queue.state.origins import Origins
+from raftq.queue.state.producers import Evicted
+from raftq.queue.state.retries import Retries
+from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.schedule import Schedule
+
+SCHEDULE: Final = Schedule()
+RANGES: Final = RangeSet()
+DEDUP: Final = DedupIndex()
+ORIGINS: Final = Origins()
+EVICTED: Final = Evicted()
+RETRIES: Final = Retries()
+DELIVERIES: Final = Deliveries()
+DEAD_LETTERS: Final = DeadLetters()
+LEASE_REQUESTS: Final = OrderedDict[bytes, tuple[int, int, int]]()
+READY: Final = FifoQueue()
