@@ -216,11 +216,12 @@ def _keep_shared_structures_empty():
     yield
     if empties := sys.modules.get("raftq.queue.state.empties"):
         assert empties.SCHEDULE.is_unused
+        assert not sys.modules["raftq.queue.state.origins"].NO_ORIGINS.encoded()
         dead = empties.DEAD_LETTERS
         sized = (empties.DEDUP, empties.RETRIES, empties.DELIVERIES, dead, empties.LEASE_REQUESTS)
         assert not any(map(len, sized))
         assert not any((empties.SCHEDULE.waiting, empties.RANGES, dead.forwarding, dead.shipment))
-        assert not any((empties.ORIGINS.encoded(), empties.EVICTED.periods, empties.READY.last))
+        assert not any((empties.EVICTED.periods, empties.READY.last))
 
 
 @pytest.fixture(autouse=True)

@@ -3,7 +3,7 @@
 The package's docstring has the rules.
 """
 
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 from weakref import ref
 
@@ -507,21 +507,30 @@ class QueueMachine:
         found = self._state.partitions.get((queue, partition))
         return None if found is None else queries.outgoing(found, subscription, limit=limit)
 
-    def with_outgoing(self) -> tuple[tuple[QueueId, Partition, str], ...]:
+    def _of_queues(self, queues: Iterable[QueueId]) -> list[PartitionState]:
+        return [each for queue in queues for each in self._state.queues.get(queue, ())]
+
+    def with_outgoing(
+        self, queues: Iterable[QueueId] | None = None
+    ) -> tuple[tuple[QueueId, Partition, str], ...]:
         """(queue, partition, subscription) of each subscription with dead letters to forward."""
+        active = self._state.activity.active.values()
         return tuple(
             (partition.queue, partition.number, name)
-            for partition in self._state.activity.active.values()
+            for partition in (active if queues is None else self._of_queues(queues))
             for name, each in partition.subscriptions.items()
             if each.dead.shipment or (each.dead.messages and partition.config.dead_letter_queue)
         )
 
-    def sqs_targets(self) -> list[tuple[QueueId, Partition, str, str]]:
-        """For each partition with SQS semantics: its dead-letter queue, and the one recorded as missing."""
+    def sqs_targets(
+        self, queues: Iterable[QueueId] | None
+    ) -> list[tuple[QueueId, Partition, str, str]]:
+        """For each SQS partition that has either: its dead-letter queue, and the one recorded as missing."""
+        partitions = self._state.partitions.values() if queues is None else self._of_queues(queues)
         return [
             (each.queue, each.number, each.config.dead_letter_queue, each.missing_target)
-            for each in self._state.partitions.values()
-            if each.config.is_sqs
+            for each in partitions
+            if (each.config.dead_letter_queue or each.missing_target) and each.config.is_sqs
         ]
 
     def makes_room(self, queue: QueueId, partition: Partition) -> bool:

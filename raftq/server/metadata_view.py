@@ -47,6 +47,8 @@ class MetadataView:
         self._changes: dict[str, Former[Any, Any]] = {}
         self._queues: Mapping[QueueId, Queue] = {}
         self._deleted_names: dict[QueueId, str] = {}
+        self.changed: dict[QueueId, Queue | None] | None = None
+        """The queues that the last refresh found changed, with their former rows; None if any may be."""
         self._clear()
 
     def _clear(self) -> None:
@@ -96,6 +98,7 @@ class MetadataView:
         former, self._queues = self._queues, machine.queue_rows
         for queue in sorted(former.keys() - self._queues.keys())[-DELETED_NAMES_MAX:]:
             self._keep_name(former[queue])
+        self.changed = None
         self._changes = {table: machine.watch(table) for table in _WATCHED}
         self._clear()
         for row in self._queues.values():
@@ -107,6 +110,7 @@ class MetadataView:
 
     def _update(self, machine: MetadataMachine) -> None:
         queues, departures, standbys, moves = self._changes.values()
+        self.changed = {queue: None if row is ABSENT else row for queue, row in queues.items()}
         for queue, former in queues.items():
             if former is not ABSENT and queue not in self._queues:
                 self._keep_name(former)

@@ -312,7 +312,7 @@ class Node:
         # A queue that was created in this run takes no messages before its entry is applied.
         if group.applied_index < min(group.raft.last_index, self._stored_metadata_index):
             return True
-        return any(queue.name not in SYSTEM_QUEUES for queue in machine.queues())
+        return any(queue.name not in SYSTEM_QUEUES for queue in machine.queues_after(0))
 
     def _activating(self, identity: Identity) -> None:
         self.replicas.create_metadata(identity)
@@ -391,7 +391,7 @@ class Node:
             elif isinstance(effect, DeadLettered):
                 self.dead_letter_forwarder.wake(group, effect[:3])
             elif isinstance(effect, Opened):
-                self.dead_letter_forwarder.scan()
+                self.dead_letter_forwarder.scan([effect.queue])
             elif isinstance(effect, Fenced):
                 self.dead_letter_forwarder.fenced(group, effect.queue, effect.partition)
             elif not isinstance(effect, (Expired, Changed)):  # These need no action here.

@@ -12,7 +12,6 @@ from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.deliveries import Deliveries
-from raftq.queue.state.origins import Origins
 from raftq.queue.state.producers import Evicted
 from raftq.queue.state.retries import Retries
 from raftq.queue.structures.ranges import RangeSet
@@ -21,7 +20,6 @@ from raftq.queue.structures.schedule import Schedule
 SCHEDULE: Final = Schedule()
 RANGES: Final = RangeSet()
 DEDUP: Final = DedupIndex()
-ORIGINS: Final = Origins()
 EVICTED: Final = Evicted()
 RETRIES: Final = Retries()
 DELIVERIES: Final = Deliveries()

@@ -74,3 +74,7 @@ class Origins:
         self.periods = [(stop, options) for stop, options in periods]
         for reason, *edges in annulled:
             yield from self.annulled[reason].restore(*edges)
+
+
+NO_ORIGINS: Final = Origins()
+"""Shared as those in `empties` are, which cannot import this module."""

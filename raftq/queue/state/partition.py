@@ -30,7 +30,7 @@ from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.queue.ordering.traits import Traits
 from raftq.queue.state import empties
 from raftq.queue.state.dedup import DedupIndex
-from raftq.queue.state.origins import Origins
+from raftq.queue.state.origins import NO_ORIGINS, Origins
 from raftq.queue.state.producers import Evicted, Producers
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
 from raftq.queue.structures.chunks import Steps, batches
@@ -156,7 +156,7 @@ class Partition:
         """The offsets of readers' cursors, by name."""
         self.holds: dict[str, tuple[int, str]] = {}
         """By name, the offset from which a mirror keeps stored messages, and its target."""
-        self.origins = empties.ORIGINS if shares else Origins()
+        self.origins = NO_ORIGINS if shares else Origins()
         self.arrival = 0
         """How many imports of this partition this group has begun. Its stamps carry the number."""
         self.last_move = 0

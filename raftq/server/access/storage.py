@@ -1,13 +1,15 @@
 """Measures the bytes stored in the queues of users who have a `stored_bytes` quota.
 
-Each group's leader measures its partitions and tells its peers. A node adds what it has accepted since,
-so only what the other nodes accept between two reports can exceed the quota.
+Each group's leader measures the queues that have changed and tells its peers. A node adds what it has
+accepted since, so only what the other nodes accept between two reports can exceed the quota.
 """
 
 from collections import Counter
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
 
 from raftq.ids import GroupId, QueueId
+from raftq.metadata import MetadataMachine
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
 from raftq.server.context import NodeContext
@@ -18,14 +20,80 @@ from raftq.server.stats.hosted import hosted, numbers_in
 from raftq.wire import operations as ops
 
 _REPORT_ROWS: Final = 2_000
+_PARTITIONS_PER_TICK: Final = 2_000
+"""Of one group. Further queues that have changed wait for the next tick."""
 _FULL_REPORT_TICKS: Final = 8
 """Other reports carry only changes, which a peer can miss."""
 
 _UserGroup = tuple[str, GroupId]
 """A user and a group."""
 
-_DeadLetters = dict[tuple[int, int, str], tuple[int, int]]
-"""Their number and bytes, by queue, partition and subscription."""
+_DeadLetters = dict[tuple[int, str], tuple[int, int]]
+"""Their number and bytes in one queue, by partition and subscription."""
+
+
+class _Measured(NamedTuple):
+    """A queue's partitions in one group."""
+
+    creator: str
+    size: int
+    dead: _DeadLetters
+
+
+class _GroupMeter:
+    """The stored bytes in a group, for as long as this node leads it."""
+
+    def __init__(self, group: GroupId, machine: QueueMachine, users: set[str]) -> None:
+        self._group, self._machine, self._users = group, machine, users
+        self._queues: dict[QueueId, _Measured] = {}
+        self.totals: Counter[str] = Counter()
+        self.due = dict.fromkeys(machine.active_queues())
+        """The queues to measure, in turn. Those at rest store nothing."""
+        self.unknown = len(self.due)
+        """How many of them `totals` still lacks."""
+
+    def measure(self, metadata: MetadataMachine) -> None:
+        partitions = 0
+        for queue in list(islice(self.due, _PARTITIONS_PER_TICK)):
+            del self.due[queue]
+            self.unknown = max(self.unknown - 1, 0)
+            partitions += self._measure(metadata, queue)
+            if partitions >= _PARTITIONS_PER_TICK:
+                break
+
+    def _measure(self, metadata: MetadataMachine, queue: QueueId) -> int:
+        """Returns the number of partitions visited."""
+        before, row = self._queues.pop(queue, None), metadata.queue_by_id(queue)
+        if before is not None:
+            self.totals[before.creator] -= before.size
+        if row is None or row.creator not in self._users:
+            return 0
+        partitions = hosted(self._machine, queue, numbers_in(row, self._group))
+        dead: _DeadLetters = {}
+        if size := sum(_size(each, before.dead if before else {}, dead) for each in partitions):
+            self._queues[queue] = _Measured(row.creator, size, dead)
+            self.totals[row.creator] += size
+        return len(partitions)
+
+
+def _size(partition: Partition, known: _DeadLetters, dead: _DeadLetters) -> int:
+    """Unacknowledged messages and dead letters, or all that a log retains if that is more.
+
+    It reuses the `known` sizes of dead letters, and adds the current ones to `dead`.
+    """
+    sizes, size = partition.sizes, partition.message_bytes
+    for name, subscription in partition.subscriptions.items():
+        if count := subscription.dead.messages:
+            found = known.get((partition.number, name), (0, 0))
+            if found[0] != count:
+                spans = subscription.dead.chosen("", (), 0)
+                found = (count, sum(sizes.between(each.start, each.stop) for each in spans))
+            dead[partition.number, name] = found
+            size += found[1]
+    first = max(partition.keep_from, partition.needed_from)
+    if first < partition.next_offset:
+        size = max(size, sizes.between(first, partition.next_offset))
+    return size
 
 
 class StoredBytes:
@@ -34,20 +102,28 @@ class StoredBytes:
     def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
         self._calls = calls
-        self._version = -1
         self._ticks = 0
-        self._queues: dict[_UserGroup, list[tuple[QueueId, list[int]]]] = {}
-        """The user's queues, each with its partitions in the group."""
+        self._meters: dict[QueueMachine, _GroupMeter] = {}
         self._measured: dict[_UserGroup, int] = {}
+        """Without the zeros."""
         self._totals: Counter[str] = Counter()
         self._accepted: Counter[str] = Counter()
         self._accepted_before: Counter[str] = Counter()
         """Bytes accepted in the previous tick, which a measurement may not include yet."""
-        self._dead: _DeadLetters = {}
         self._users: set[str] = set()
+        context.events.metadata_changed.listen(self._queues_changed)
 
     def configure(self, users: set[str]) -> None:
-        self._users, self._version = users, -1
+        if users != self._users:
+            self._users, self._meters = users, {}
+
+    def _queues_changed(self) -> None:
+        """A queue's row says who created it, and in which group a moving partition counts."""
+        changed = self._context.metadata.changed
+        if changed is None:
+            self._meters = {}
+        for meter in self._meters.values():
+            meter.due |= dict.fromkeys(changed or ())
 
     def creator(self, queue: str) -> str | None:
         """The creator of a queue, if that user has a quota."""
@@ -63,53 +139,38 @@ class StoredBytes:
         if creator := self.creator(queue):
             self._accepted[creator] += size
 
-    def _find_queues(self) -> None:
-        machine = self._context.metadata.machine
-        if machine is None or machine.version == self._version:
-            return
-        self._version, self._queues = machine.version, {}
-        for queue in machine.queues() if self._users else ():
-            if queue.creator in self._users:
-                for group in dict.fromkeys(queue.groups):
-                    found = self._queues.setdefault((queue.creator, group), [])
-                    found.append((queue.queue, numbers_in(queue, group)))
-
     def tick(self) -> None:
-        self._find_queues()
         self._ticks += 1
-        known, self._dead = self._dead, {}
-        rows = []
-        for key, queues in self._queues.items():
-            group = self._context.host.groups.get(key[1])
-            if group is not None and group.leading and isinstance(group.machine, QueueMachine):
-                partitions = [each for at in queues for each in hosted(group.machine, *at)]
-                size = sum(self._size(each, known) for each in partitions)
-                if size != self._measured.get(key) or not self._ticks % _FULL_REPORT_TICKS:
-                    self._measured[key] = size
-                    rows.append((*key, size))
+        metadata = self._context.metadata.machine
+        meters, self._meters, rows = self._meters, {}, []
+        for number, group in self._context.host.groups.items() if self._users else ():
+            if metadata and group.leading and isinstance(machine := group.machine, QueueMachine):
+                changed, meter = machine.take_changed("stored bytes"), meters.get(machine)
+                if changed is None or meter is None:
+                    meter = _GroupMeter(number, machine, self._users)
+                self._meters[machine] = meter
+                meter.due |= dict.fromkeys(changed or ())
+                meter.measure(metadata)
+                rows += [] if meter.unknown else self._news(number, meter.totals)
+        self._measured.update({(user, group): size for user, group, size in rows})
         self._report(rows)
-        self._measured = {at: size for at, size in self._measured.items() if at in self._queues}
+        self._measured = {
+            (user, group): size
+            for (user, group), size in self._measured.items()
+            if size and user in self._users and metadata and metadata.group(group)
+        }
         self._totals = Counter()
         for (user, _), size in self._measured.items():
             self._totals[user] += size
         self._accepted_before, self._accepted = self._accepted, Counter()
 
-    def _size(self, partition: Partition, known: _DeadLetters) -> int:
-        """Unacknowledged messages and dead letters, or all that a log retains if that is more."""
-        sizes, size = partition.sizes, partition.message_bytes
-        for name, subscription in partition.subscriptions.items():
-            if count := subscription.dead.messages:
-                key = (partition.queue, partition.number, name)
-                found = known.get(key, (0, 0))
-                if found[0] != count:
-                    spans = subscription.dead.chosen("", (), 0)
-                    found = (count, sum(sizes.between(each.start, each.stop) for each in spans))
-                self._dead[key] = found
-                size += found[1]
-        first = max(partition.keep_from, partition.needed_from)
-        if first < partition.next_offset:
-            size = max(size, sizes.between(first, partition.next_offset))
-        return size
+    def _news(self, group: GroupId, totals: Counter[str]) -> list[ops.StoredRow]:
+        is_full = not self._ticks % _FULL_REPORT_TICKS
+        return [
+            (user, group, totals[user])
+            for user in sorted(self._users)
+            if is_full or totals[user] != self._measured.get((user, group), 0)
+        ]
 
     def _report(self, rows: list[ops.StoredRow]) -> None:
         for start in range(0, len(rows), _REPORT_ROWS):

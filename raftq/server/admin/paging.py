@@ -14,6 +14,9 @@ PAGE_SUBSCRIPTIONS: Final = 4_000
 PAGE_CURSOR_PARTITIONS: Final = 128
 PAGE_GROUPS: Final = 500
 
+SLICE_QUEUES: Final = 500
+"""Work that visits all queues lets other work run after this many."""
+
 
 def take_page(items: Iterable[Item], cost: Callable[[Item], int], budget: int) -> list[Item]:
     """The first items, up to and including the one that uses up the budget."""

@@ -1,7 +1,9 @@
 """The `queue_stats` operation: one page of queues per request, so that no node stalls."""
 
 import asyncio
+from contextlib import aclosing
 from dataclasses import dataclass
+from heapq import nsmallest
 from typing import Final, cast
 
 import msgspec
@@ -11,7 +13,7 @@ from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.metadata import Queue
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
-from raftq.server.admin.queues import visible_queues
+from raftq.server.admin.queues import visible_after
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import numbers_in
@@ -37,7 +39,7 @@ class QueueStatsOperation:
     @serves(ops.QUEUE_STATS)
     async def _queue_stats(self, call: ServerCall, fields: ops.GetStats) -> ops.Stats:
         for tries_left in reversed(range(_OUTDATED_TRIES + 1)):
-            page, has_more = _page(call, fields)
+            page, has_more = await _page(call, fields)
             parts = _parts(call, page)
             replies = await call.cluster.each(parts)
             if not any(isinstance(reply, dict) and reply.get("outdated") for reply in replies):
@@ -69,11 +71,6 @@ class QueueStatsOperation:
     ) -> list[ops.NamedSample]:
         up = {call.context.config.name, *call.context.host.links.up()}
         consumers = ConsumerCounts(self.stats.rows(), up)
-        sources: dict[str, list[str]] = {queue.name: [] for queue in page}
-        for each in call.metadata.queues():
-            target = each.config.get("dead_letter_queue", "")
-            if target in sources and call.request.principal.sees(each.name):
-                sources[target].append(each.name)
         rows: list[ops.NamedSample] = []
         now = call.context.environment.clock.wall()
         for queue in page:
@@ -84,6 +81,7 @@ class QueueStatsOperation:
             is_closed = backup or queue.state in {"creating", "deleting"}
             if is_closed and silent.isdisjoint(queue.groups):
                 missing = 0  # Partitions that are not open yet, or no longer, hold no messages.
+            sources = (each.name for each in call.metadata.forwarding_to(queue.name))
             row = {
                 **msgspec.to_builtins(sample),
                 "name": queue.name,
@@ -91,7 +89,9 @@ class QueueStatsOperation:
                 "unavailable_partitions": missing,
                 "id": queue.queue,
                 "dead_letter_queue": queue.config.get("dead_letter_queue") or None,
-                "dead_letter_sources": sorted(sources[queue.name])[:SOURCES_MAX],
+                "dead_letter_sources": nsmallest(
+                    SOURCES_MAX, filter(call.request.principal.sees, sources)
+                ),
             }
             rows.append(cast("ops.NamedSample", row))
             if lag := call.context.metadata.standby_fields(queue, now):
@@ -119,14 +119,14 @@ class QueueStatsOperation:
         return reply | {"outdated": True} if is_outdated else reply
 
 
-def _page(call: ServerCall, fields: ops.GetStats) -> tuple[list[Queue], bool]:
+async def _page(call: ServerCall, fields: ops.GetStats) -> tuple[list[Queue], bool]:
     """The requested queues, and whether more follow."""
     if (name := fields.get("name")) is not None:
         return [call.queue(name)], False
     page: list[Queue] = []
     partitions, after = 0, fields.get("after") or 0
-    for queue in visible_queues(call.metadata, call.request):
-        if queue.queue > after:
+    async with aclosing(visible_after(call, after)) as queues:
+        async for queue in queues:
             if partitions >= PAGE_PARTITIONS:
                 return page, True
             page.append(queue)

@@ -1,5 +1,8 @@
 """Operations that create, update, delete and list queues."""
 
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
@@ -24,7 +27,7 @@ from raftq.queue.administration.reconfigure import visits_backlog
 from raftq.queue.config import BY_KEY, QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin import colocation
-from raftq.server.admin.paging import PAGE_BYTES, take_page
+from raftq.server.admin.paging import PAGE_BYTES, SLICE_QUEUES
 from raftq.server.admin.tenants import creator_of
 from raftq.server.compat.old_clients import OldClients
 from raftq.server.context import NodeContext
@@ -50,10 +53,15 @@ class QueueOperations:
         row, after = partial(shown_queue, call.context), fields.get("after")
         if after is None:
             return {"queues": list(map(row, visible_queues(call.metadata, call.request)))}
-        later = call.metadata.queues_after(after)
-        rows = (row(each) for each in later if _is_listed(each, call.request))
-        page = take_page(rows, lambda each: len(cbor.encode(each)), PAGE_BYTES)
-        return {"queues": page, "next": page[-1]["id"] if next(rows, None) else None}
+        page: list[ops.QueueDefinition] = []
+        size = 0
+        async with aclosing(visible_after(call, after)) as queues:
+            async for queue in queues:
+                if size >= PAGE_BYTES:
+                    return {"queues": page, "next": page[-1]["id"]}
+                page.append(row(queue))
+                size += len(cbor.encode(page[-1]))
+        return {"queues": page, "next": None}
 
     @serves(ops.CREATE_QUEUE, check=lambda fields: QueueConfig.from_user(fields["config"]))
     async def _create_queue(self, call: ServerCall, fields: ops.NewQueue) -> ops.Configured:
@@ -217,6 +225,24 @@ async def _once_active(call: ServerCall, name: str, reply: QueueReply) -> ops.Qu
 def visible_queues(machine: MetadataMachine, request: Request) -> list[Queue]:
     """The queues to list for the caller. System queues are found only by name."""
     return [each for each in machine.queues() if _is_listed(each, request)]
+
+
+async def visible_after(call: ServerCall, after: int) -> AsyncGenerator[Queue, None]:
+    """Those with a higher id. It lets other work run, because the caller may see few of many."""
+    for visited, queue in enumerate(call.metadata.queues_after(after), 1):
+        if _is_listed(queue, call.request):
+            yield queue
+        if not visited % SLICE_QUEUES:
+            await asyncio.sleep(0)
+
+
+async def count_visible(call: ServerCall) -> int:
+    """The number of `visible_queues`."""
+    metadata = call.metadata
+    if call.request.principal.may("audit"):
+        system = filter(None, map(metadata.queue_by_name, SYSTEM_QUEUES))
+        return len(metadata.queue_rows) - len(list(system))
+    return sum([1 async for _ in visible_after(call, 0)])
 
 
 def _is_listed(queue: Queue, request: Request) -> bool:

@@ -14,7 +14,7 @@ from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
 from raftq.server.admin.paging import PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
-from raftq.server.admin.queues import shown_queue, visible_queues
+from raftq.server.admin.queues import count_visible, shown_queue, visible_queues
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.replicas.manifest import moved_aside
@@ -174,6 +174,7 @@ class StatusOperations:
     @serves(ops.STATUS)
     async def _status(self, call: ServerCall, fields: ops.PageRequest) -> ops.Status:
         context, request = self._context, call.request
+        queues = await count_visible(call) if context.metadata.machine is not None else 0
         machine = context.metadata.machine
         identity = context.host.identity
         up = {*context.host.links.up(), identity.name}
@@ -211,7 +212,7 @@ class StatusOperations:
             "lost": sorted(self._replicas.lost),
             "void": sorted({*self._replicas.void, *self._replicas.voided}),
             "moved_aside": moved_aside(context.environment.disk),
-            "queues": len(visible_queues(machine, request)) if machine is not None else 0,
+            "queues": queues,
             "busiest": [each for each in busiest if request.principal.sees(each["queue"])],
             "secured": machine is not None and machine.is_secured,
         }

@@ -30,7 +30,7 @@ for longer than the target remembers a producer, the outcome is lost and the bat
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -112,25 +112,45 @@ class DeadLetterForwarder:
         self._slots = asyncio.Semaphore(_BATCHES_MAX)
         self._reporting: set[tuple[GroupId, QueueId, Partition]] = set()
         self._rescan: asyncio.TimerHandle | None = None
-        context.events.led.listen(self.scan)
-        context.events.metadata_changed.listen(self.scan)
+        self._to_rescan: dict[QueueId, None] = {}
+        context.events.led.listen(self._scan_group)
+        context.events.metadata_changed.listen(self._queues_changed)
         context.events.deposed.listen(self._deposed)
 
-    def scan(self, _led: Group | None = None) -> None:
-        """Start any forwarding that is due, after an election or a change of the queues."""
-        for group in self._context.host.groups.values():
-            if group.leading and isinstance(group.machine, QueueMachine):
-                self._report_missing_targets(group, group.machine)
-                for source in group.machine.with_outgoing():
-                    self.wake(group, source)
+    def _queues_changed(self) -> None:
+        """Scan the queues that have changed, and those whose dead-letter queue has come or gone."""
+        metadata, changed = self._context.metadata.machine, self._context.metadata.changed
+        if metadata is None or changed is None:
+            self.scan(None)
+            return
+        queues = dict.fromkeys(changed)
+        for queue, former in changed.items():
+            present = metadata.queue_by_id(queue)
+            if (row := present or former) and _is_missing(former) != _is_missing(present):
+                queues |= dict.fromkeys(each.queue for each in metadata.forwarding_to(row.name))
+        self.scan(queues)
 
-    def _report_missing_targets(self, group: Group, machine: QueueMachine) -> None:
+    def scan(self, queues: Collection[QueueId] | None) -> None:
+        """Start any forwarding that is due from these queues and those used since the last scan, or from all."""
+        for group in self._context.host.groups.values():
+            self._scan_group(group, queues)
+
+    def _scan_group(self, group: Group, queues: Collection[QueueId] | None = None) -> None:
+        if group.leading and isinstance(group.machine, QueueMachine):
+            used = group.machine.take_changed("dead letters")
+            queues = None if queues is None or used is None else dict.fromkeys([*queues, *used])
+            self._report_missing_targets(group, group.machine.sqs_targets(queues))
+            for source in group.machine.with_outgoing(queues):
+                self.wake(group, source)
+
+    def _report_missing_targets(
+        self, group: Group, targets: list[tuple[QueueId, Partition, str, str]]
+    ) -> None:
         metadata = self._context.metadata.machine
         if metadata is None:
             return
-        for queue, partition, target, recorded in machine.sqs_targets():
-            found = metadata.queue_by_name(target)
-            missing = target if found is None or found.state == "deleting" else ""
+        for queue, partition, target, recorded in targets:
+            missing = target if _is_missing(metadata.queue_by_name(target)) else ""
             key = (group.group, queue, partition)
             # A node whose metadata lacks the source cannot know about its target.
             if missing != recorded and key not in self._reporting and metadata.queue_by_id(queue):
@@ -141,14 +161,15 @@ class DeadLetterForwarder:
     def _reported(self, key: tuple[GroupId, QueueId, Partition], reply: object, _: object) -> None:
         """Check again, because the metadata may have changed meanwhile."""
         self._reporting.discard(key)
+        self._to_rescan[key[1]] = None
         if self._rescan is None and not self._context.stopped:
             pause = _BACKOFF_SECONDS.first if isinstance(reply, Exception) else 0
             self._rescan = self._context.loop.call_later(pause, self._scan_again)
 
     def _scan_again(self) -> None:
-        self._rescan = None
+        queues, self._to_rescan, self._rescan = self._to_rescan, {}, None
         if not self._context.stopped:
-            self.scan()
+            self.scan(queues)
 
     def wake(self, group: Group, source: Source) -> None:
         """Start a task for the source, unless one is running or there is nothing to forward."""
@@ -179,6 +200,10 @@ class DeadLetterForwarder:
     def _deposed(self, group: Group) -> None:
         for forwarder in self._forwarders.pop(group.group, {}).values():
             forwarder.task.cancel()
+
+
+def _is_missing(target: Queue | None) -> bool:
+    return target is None or target.state == "deleting"
 
 
 def producer_of(source: Source) -> ProducerId:

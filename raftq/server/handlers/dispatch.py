@@ -18,7 +18,7 @@ Rules:
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -85,10 +85,12 @@ class ReceiveDispatcher:
         subscriptions = queues.get(queue) if queues else None
         return subscriptions.get(name) if subscriptions else None
 
-    def subscriptions(self) -> Iterator[Waiters]:
+    def subscriptions(self, only: Collection[QueueId] | None = None) -> Iterator[Waiters]:
+        """Those of all queues, or `only` of these."""
         for queues in self._groups.values():
-            for subscriptions in queues.values():
-                yield from subscriptions.values()
+            for queue in queues if only is None else only:
+                if queue in queues:
+                    yield from queues[queue].values()
 
     # --- Requests -----------------------------------------------------------------------------
 

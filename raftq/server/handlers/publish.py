@@ -60,6 +60,13 @@ class PublishHandler:
         self._pacer = PublishPacer(context.loop, context.now, self._neighbours.of)
         router.serve(FrameKind.PUBLISH, self.handle)
         context.events.closed.listen(self._pacer.stop)
+        context.events.metadata_changed.listen(self._forget_deleted)
+
+    def _forget_deleted(self) -> None:
+        view = self._context.metadata
+        for queue in view.changed or ():
+            if view.machine is not None and view.machine.was_deleted(queue):
+                self._neighbours.forget(queue)
 
     def handle(self, request: Request) -> None:
         publish = requests.decode_publish(request.body)

@@ -240,7 +240,7 @@ class ReceiveHandler:
         """End the receives of queues that were deleted or moved, and the watches of those that have grown."""
         machine, dispatcher = self._context.metadata.machine, self.dispatcher
         assert machine is not None, "called after a metadata change"
-        for waiters in list(dispatcher.subscriptions()):
+        for waiters in list(dispatcher.subscriptions(self._context.metadata.changed)):
             if machine.was_deleted(waiters.queue):
                 for waiter in waiters.all():
                     dispatcher.fail(waiter, QueueNotFound(f"queue {waiters.queue} was deleted"))
@@ -256,8 +256,8 @@ class ReceiveHandler:
 
     def moved(self, group: Group, queue: QueueId) -> None:
         """A partition was fenced or opened: make the queue's waiting receives start again."""
-        for waiters in list(self.dispatcher.subscriptions()):
-            if waiters.group is group and waiters.queue == queue:
+        for waiters in list(self.dispatcher.subscriptions([queue])):
+            if waiters.group is group:
                 self.dispatcher.interrupt(waiters)
 
     def available(self, group: Group, queue: QueueId, subscription: str) -> None:

@@ -148,8 +148,8 @@ def _chosen(metadata: MetadataMachine, patterns: str) -> list[QueueId]:
     """Raises: QueueNotFound, InvalidArgument."""
     standbys = {
         each.name: each
-        for each in metadata.queues()
-        if each.queue in metadata.standbys and each.state != "deleting"
+        for each in map(metadata.queue_by_id, sorted(metadata.standbys))
+        if each is not None and each.state != "deleting"
     }
     for name in ops.plain_names(patterns):
         if metadata.queue_by_name(name) is None:

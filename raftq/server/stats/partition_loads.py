@@ -91,9 +91,9 @@ class PartitionLoads:
         is_full = any(group.log.is_full for group in groups.values())
         free = 0 if is_full else self._context.environment.disk.free_bytes()
         page: ops.LoadPage = {"partitions": [], "free_bytes": free, "next": None}
-        for queue in metadata.queues() if metadata else ():
-            if not fields["start"] <= queue.queue < (fields["stop"] or queue.queue + 1):
-                continue
+        for queue in metadata.queues_after(fields["start"] - 1) if metadata else ():
+            if queue.queue >= (fields["stop"] or queue.queue + 1):
+                break
             if seen >= _PAGE_PARTITIONS:
                 page["next"] = queue.queue
                 break

@@ -95,9 +95,8 @@ def _bounds(
     through = machine.released[0]
     found = []
     # `kept` has the partitions that are moving, but leaves out most of those at rest.
-    for queue_id, number in dict.fromkeys(
-        each[:2] for each in (*machine.partitions(), *machine.kept())
-    ):
+    keys = [each[:2] for each in machine.partitions()] + [each[:2] for each in machine.kept()]
+    for queue_id, number in dict.fromkeys(keys):
         state = state_of(machine, queue_id, number)
         released = EVERYTHING if state is None else state.released
         found.append(CompactionBound(group, queue_id, number, through, released))
