@@ -249,6 +249,11 @@ class SelfContained(Protocol):
         """Whether entries that a snapshot covers may be removed. Once true, it stays true."""
         ...
 
+    @property
+    def snapshot_spacing(self) -> int:
+        """A power of two, by which the intervals of snapshots and digests grow. It depends on the log alone."""
+        ...
+
 
 class Kept(NamedTuple):
     """The retention requirements of one partition.

@@ -456,7 +456,11 @@ class CreateUser(_UserCommand, frozen=True, tag="create_user"):
 
 
 class DeleteUser(_UserCommand, frozen=True, tag="delete_user"):
-    """Delete the user with this id, with their credentials and quota."""
+    """Delete the user with this id, with their credentials and quota.
+
+    From feature level 4, one who created many queues loses the password, credentials and grants at
+    once, and the queues in steps: the reply is `Unfinished` until the user is gone.
+    """
 
     name: Label
     id: Version

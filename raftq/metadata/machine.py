@@ -137,6 +137,10 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.MoveFollowed: partition_moves.followed,
 }
 
+_FREED_ROWS: Final = 256
+_SPACING_QUEUES: Final = 30_000
+"""From this many queues on, each doubling halves how often snapshots and digests are taken."""
+
 
 def _execute(tables: Tables, header: bytes, body: Buffer = b"") -> object:
     """Raises: RaftqError if the command is refused."""
@@ -151,6 +155,13 @@ def _hashed(parts: Iterator[bytes]) -> Generator[None, None, bytes]:
         hasher.update(part)
         yield
     return hasher.digest()
+
+
+def _freed(rows: list[object]) -> Iterator[None]:
+    """Holds the last references to the rows, and drops some in each step."""
+    while rows:
+        del rows[-_FREED_ROWS:]
+        yield
 
 
 class MetadataAdmission:
@@ -271,13 +282,19 @@ class MetadataMachine:
         registry_index = RegistryIndex(tables.federation_queues.values(), tables.version)
 
         def install() -> Iterator[None]:
+            freeing = _freed(self._tables.large_rows())
             vars(self._tables).update(vars(tables))  # The admission keeps its reference.
             self._index, self._digest = index, None
             self.registry_index = registry_index
             self.restores += 1
-            return iter(())
+            return freeing
 
-        return Loaded(install, lambda: iter(()))
+        def discard() -> Iterator[None]:
+            freeing = _freed(tables.large_rows())
+            vars(tables).clear()
+            return freeing
+
+        return Loaded(install, discard)
 
     def digest(self) -> bytes:
         if self._digest is None:
@@ -311,6 +328,11 @@ class MetadataMachine:
     def is_self_contained(self) -> bool:
         """Whether a snapshot holds all that readers need, so that the log may be truncated."""
         return levels.QUEUE_HISTORY.at(self._tables.level) and not self._tables.history_backfill
+
+    @property
+    def snapshot_spacing(self) -> int:
+        """Keeps the share of a create in the cost of snapshots from growing with the tables."""
+        return 1 << (len(self._tables.queues) // _SPACING_QUEUES).bit_length()
 
     @property
     def queue_rows(self) -> dict[QueueId, Queue]:
@@ -432,8 +454,7 @@ class MetadataMachine:
         return self._tables.partition_moves.get(move)
 
     def growing_queues(self) -> list[Queue]:
-        unfinished = (self._tables.queues[queue] for queue in sorted(self._tables.unfinished))
-        return [queue for queue in unfinished if queue.adding]
+        return [self._tables.queues[queue] for queue in self._index.growing()]
 
     def queue_by_name(self, name: str) -> Queue | None:
         return self._tables.queue_named(name)
@@ -465,6 +486,6 @@ class MetadataMachine:
         """The membership changes that the group's leader has to make; usually none."""
         return work.for_members(self._tables, group)
 
-    def work_for_group(self, group: GroupId) -> tuple[work.PartitionWork, ...]:
-        """What the group's leader has to do, by queue and partition."""
-        return work.for_group(self._tables, group)
+    def work_for_group(self, group: GroupId) -> Iterator[work.PartitionWork]:
+        """What the group's leader has to do, by queue and partition. The caller may pause."""
+        return work.for_group(self._tables, group, self._index.waiting_for(group))

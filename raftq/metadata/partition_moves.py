@@ -72,11 +72,9 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
 
 def colocated(tables: Tables, queue: Queue, number: Partition) -> list[Queue]:
     """The queue and those that `colocate_with` ties to it in this partition, by id."""
-    if not tables.may_be_colocated(queue):
-        return [queue]
     neighbours = [
         each
-        for _, each in sorted(tables.queues.items())
+        for each in tables.tied_by_name(queue)
         if each.groups[number : number + 1] == (queue.groups[number],)
     ]
     found: dict[QueueId, Queue] = {}

@@ -2,37 +2,61 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
+from typing import Literal
 
-from raftq.ids import QueueId
+from raftq.ids import GroupId, QueueId
 from raftq.metadata.forwarding import target_of
+from raftq.metadata.records import Queue
 from raftq.metadata.tables import QueueChange
+
+_Key = tuple[Literal["target"], str] | tuple[Literal["work"], GroupId] | tuple[Literal["growing"]]
+
+
+def _keys(queue: Queue) -> list[_Key]:
+    keys: list[_Key] = []
+    if target := target_of(queue):
+        keys.append(("target", target))
+    if queue.state != "active":
+        reports = zip(queue.groups, queue.reported, strict=True)
+        behind = dict.fromkeys(group for group, version in reports if version != queue.version)
+        keys += [("work", group) for group in behind]
+        if queue.adding:
+            keys.append(("growing",))
+    return keys
 
 
 class QueueIndex:
-    """The ids of the queues in order, and by their dead-letter queue."""
+    """The ids of the queues in order, by their dead-letter queue, and by what they wait for."""
 
     def __init__(self) -> None:
         self._ids: list[QueueId] = []
-        self._by_target: dict[str, dict[QueueId, None]] = {}
+        self._by_key: dict[_Key, dict[QueueId, None]] = {}
 
     def note(self, change: QueueChange) -> None:
         before, after = change
         if before is not None:
             if after is None:
                 del self._ids[bisect_left(self._ids, before.queue)]
-            if target := target_of(before):
-                del self._by_target[target][before.queue]
-                if not self._by_target[target]:
-                    del self._by_target[target]
+            for key in _keys(before):
+                del self._by_key[key][before.queue]
+                if not self._by_key[key]:
+                    del self._by_key[key]
         if after is not None:
             if before is None:
                 self._ids.append(after.queue)  # Ids ascend.
-            if target := target_of(after):
-                self._by_target.setdefault(target, {})[after.queue] = None
+            for key in _keys(after):
+                self._by_key.setdefault(key, {})[after.queue] = None
 
     def next_after(self, queue: int) -> QueueId | None:
         position = bisect_right(self._ids, queue)
         return self._ids[position] if position < len(self._ids) else None
 
     def forwarding_to(self, name: str) -> Iterable[QueueId]:
-        return self._by_target.get(name, ())
+        return self._by_key.get(("target", name), ())
+
+    def waiting_for(self, group: GroupId) -> list[QueueId]:
+        """Those with a partition that the group has yet to report, in order."""
+        return sorted(self._by_key.get(("work", group), ()))
+
+    def growing(self) -> list[QueueId]:
+        return sorted(self._by_key.get(("growing",), ()))

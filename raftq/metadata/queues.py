@@ -48,6 +48,8 @@ FORMER_MAX_ALL_PARTITIONS: Final = 100_000
 """The limits below `levels.MANY_QUEUES`."""
 MAX_CONFIG_BYTES: Final = 64 * KIB
 """Encoded size. Fits all options, and 64 labels with names and values of 256 ASCII characters."""
+MAX_ALL_CONFIG_BYTES: Final = FORMER_MAX_QUEUES * MAX_CONFIG_BYTES
+"""Across all queues, so that a snapshot fits its file with any number of them."""
 MAX_DEDICATED_PARTITIONS: Final = 64
 """Per queue. Even an idle group costs each of its nodes a heartbeat a second and a directory."""
 RETRY_AFTER_SECONDS: Final = 1
@@ -84,6 +86,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
         raise _full("queues", limit, MAX_QUEUES)
     shares.check_queue(tables, command.creator, free=limit - len(tables.queues))
     _check_capacity(tables, command.creator, command.config, partitions)
+    _check_config_bytes(tables, command.creator, len(plain.encode(command.config)))
     queue = Queue(
         queue=tables.next_queue,
         name=command.name,
@@ -152,6 +155,9 @@ def change(tables: Tables, queue: Queue, command: UpdateQueue | GrowQueue) -> Qu
             f"queue {queue.name!r} cannot be moved: colocate_with and dedicated can only be set when "
             "a queue is created"
         )
+    added_bytes = len(plain.encode(command.config)) - len(plain.encode(queue.config))
+    if added_bytes > 0:
+        _check_config_bytes(tables, queue.creator, added_bytes)
     is_redirected = command.config.get(_DLQ) != queue.config.get(_DLQ)
     if is_redirected:
         _check_dead_letter_queue(tables, queue.name, command.config)
@@ -204,7 +210,7 @@ def _check_not_growing(queue: Queue) -> None:
 
 def _check_can_grow(tables: Tables, queue: Queue, more: int, ignored: frozenset[QueueId]) -> None:
     """Raises: InvalidArgument, Busy."""
-    for other in tables.queues.values() if tables.may_be_colocated(queue) else ():
+    for other in tables.tied_by_name(queue):
         if other.groups != queue.groups or other is queue or other.queue in ignored:
             continue
         base, other_base = _placement(queue.config)[0], _placement(other.config)[0]
@@ -226,6 +232,15 @@ def _check_capacity(tables: Tables, creator: str, config: dict[str, Any], more: 
     shares.check_partitions(
         tables, creator, more, free=free, is_dedicated=bool(_placement(config)[1])
     )
+
+
+def _check_config_bytes(tables: Tables, creator: str, more: int) -> None:
+    """Raises: Busy, Throttled."""
+    if levels.MANY_QUEUES.at(tables.level):
+        free = MAX_ALL_CONFIG_BYTES - tables.config_bytes
+        if more > free:
+            raise _full("bytes of queue options", MAX_ALL_CONFIG_BYTES, MAX_ALL_CONFIG_BYTES)
+        shares.check_config_bytes(tables, creator, more, free=free)
 
 
 def _limit(tables: Tables, highest: int, former: int) -> int:

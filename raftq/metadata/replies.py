@@ -55,6 +55,10 @@ class MoveReply(NamedTuple):
     version: int
 
 
+class Unfinished(NamedTuple):
+    """The command has done a part of its work, and must be repeated."""
+
+
 class Changed(NamedTuple):
     """Effect: the tables changed to this version, so there may be new work."""
 

@@ -3,12 +3,19 @@
 They count against their creator, who is recorded from feature level 3. Without one nothing is checked.
 """
 
+from itertools import islice
+from typing import Final
+
 from msgspec.structs import replace
 
+from raftq import levels
 from raftq.errors import AccessDenied
 from raftq.metadata.commands import MAX_GROUPS
 from raftq.metadata.tables import Tables
 from raftq.security.shares import exceeds_share, share_used_up
+
+FORGOTTEN_AT_ONCE: Final = 500
+"""Queues that one command takes from a user who is being deleted, in about 10 ms."""
 
 
 def check_queue(tables: Tables, creator: str, *, free: int) -> None:
@@ -43,20 +50,36 @@ def check_partitions(
         _check(tables, creator, "dedicated groups", advice, held=held, free=free, adding=adding)
 
 
+def check_config_bytes(tables: Tables, creator: str, adding: int, *, free: int) -> None:
+    """Whether the configurations of the user's queues may grow. Raises: AccessDenied, Throttled."""
+    if creator:
+        held = tables.config_bytes_by_creator.get(creator, 0)
+        what, advice = "bytes of queue options", "delete queues, or remove labels"
+        _check(tables, creator, what, advice, held=held, free=free, adding=adding)
+
+
 def check_federated_queue(tables: Tables, creator: str, *, free: int) -> None:
     """Whether the user may register another. Raises: AccessDenied, Throttled."""
     held = tables.federated_by.get(creator, 0)
     _check(tables, creator, "federated queues", "delete some", held=held, free=free)
 
 
-def forget_creator(tables: Tables, user: str) -> None:
-    """A deleted user's queues stay, and do not count against a new user of that name."""
-    if user in tables.queues_by_creator:
-        for queue in [each for each in tables.queues.values() if each.creator == user]:
-            tables.put_queue(replace(queue, creator=""))
+def forget_creator(tables: Tables, user: str) -> bool:
+    """A deleted user's queues stay, and do not count against a new user of that name.
+
+    Returns False if there are more than one command may change, so that another must follow.
+    """
+    held = tables.queues_by_creator.get(user, 0)
+    most = min(held, FORGOTTEN_AT_ONCE) if levels.MANY_QUEUES.at(tables.level) else held
+    created = (each for each in tables.queues.values() if each.creator == user)
+    for queue in list(islice(created, most)):
+        tables.put_queue(replace(queue, creator=""))
+    if most < held:
+        return False
     if tables.federated_by.pop(user, 0):
         for name in [row.queue for row in tables.federation_creators.values() if row.user == user]:
             del tables.federation_creators[name]
+    return True
 
 
 def _check(

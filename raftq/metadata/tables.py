@@ -16,18 +16,18 @@ from itertools import chain, islice
 from struct import Struct as Layout
 from typing import Any, Final, TypeVar
 
+import cbor2
 import msgspec
 
 from raftq import levels
 from raftq.errors import (
     ClusterMismatch,
     Corrupted,
-    InvalidArgument,
     QueueInStandby,
     UnsupportedVersion,
 )
 from raftq.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation, QueueId, ReplicaId
-from raftq.limits import FEATURE_LEVEL, MAX_CBOR_DEPTH
+from raftq.limits import FEATURE_LEVEL
 from raftq.metadata import plain
 from raftq.metadata.records import (
     Backfill,
@@ -155,14 +155,18 @@ class Tables:
 
     def _clear_indexes(self) -> None:
         self.names: dict[str, QueueId] = {}
-        self.unfinished: dict[QueueId, None] = {}
         self.load: dict[GroupId, int] = {}
         """The number of partitions assigned to each group, including those being added."""
         self.queues_by_creator: dict[str, int] = {}
         self.partitions_by_creator: dict[str, int] = {}
         self.load_by_creator: dict[tuple[str, GroupId], int] = {}
+        self.config_bytes = 0
+        """The encoded size of all queues' configurations."""
+        self.config_bytes_by_creator: dict[str, int] = {}
         self.colocated_with: dict[str, int] = {}
         """The number of queues whose `colocate_with` is this name."""
+        self.colocation_bases: dict[QueueId, str] = {}
+        """The `colocate_with` of each queue that has one."""
         self.federated_on: dict[str, int] = {}
         """By cluster, the number of federated queues that involve it."""
         self.federated_by: dict[str, int] = {}
@@ -175,25 +179,49 @@ class Tables:
             if type(value) is dict:
                 setattr(self, name, WatchedDict(value))
 
-    def _count(self, queue: Queue, step: int) -> None:
-        groups, creator = queue.groups + queue.adding, queue.creator
-        for group in groups:
-            _add(self.load, group, step)
-        if creator:
+    def _count_for_creator(self, queue: Queue, step: int) -> None:
+        if creator := queue.creator:
+            groups = queue.groups + queue.adding
             _add(self.queues_by_creator, creator, step)
             _add(self.partitions_by_creator, creator, step * len(groups))
-            for group in groups:
-                _add(self.load_by_creator, (creator, group), step)
+            for group in dict.fromkeys(groups):
+                _add(self.load_by_creator, (creator, group), step * groups.count(group))
+
+    def _count_config(self, queue: Queue, step: int) -> None:
+        size = step * len(plain.encode(queue.config))
+        self.config_bytes += size
+        if queue.creator:
+            _add(self.config_bytes_by_creator, queue.creator, size)
+
+    def _count(self, queue: Queue, step: int) -> None:
+        self._count_config(queue, step)
+        for group in queue.groups + queue.adding:
+            _add(self.load, group, step)
+        self._count_for_creator(queue, step)
         if base := queue.config.get("colocate_with"):
             _add(self.colocated_with, base, step)
+            if step > 0:
+                self.colocation_bases[queue.queue] = base
+            else:
+                del self.colocation_bases[queue.queue]
 
     def _count_federated(self, record: QueueRecord, step: int) -> None:
         for cluster in record.layout.involved:
             _add(self.federated_on, cluster, step)
 
-    def may_be_colocated(self, queue: Queue) -> bool:
-        """False if it names no queue in `colocate_with`, and none names it."""
-        return bool(queue.config.get("colocate_with")) or queue.name in self.colocated_with
+    def tied_by_name(self, queue: Queue) -> list[Queue]:
+        """The queue and those that `colocate_with` links to it, also through others, by id."""
+        found, names, new = {queue.queue: queue}, dict[str, None](), [queue]
+        while new:
+            named = (name for each in new for name in (each.name, each.config.get("colocate_with")))
+            added = {name: None for name in named if name and name not in names}
+            names |= added
+            linked = [self.names[name] for name in added if name in self.names]
+            if any(name in self.colocated_with for name in added):
+                linked += [key for key, base in self.colocation_bases.items() if base in added]
+            new = [self.queues[key] for key in dict.fromkeys(linked) if key not in found]
+            found |= {each.queue: each for each in new}
+        return [found[key] for key in sorted(found)]
 
     # --- Changes ------------------------------------------------------------------------------
 
@@ -246,15 +274,15 @@ class Tables:
             assert before.name == queue.name
             has_moved = queue.placement != before.placement
             assert has_moved or before.groups == queue.groups[: len(before.groups)]
-            if has_moved or queue.adding != before.adding or queue.creator != before.creator:
+            if has_moved or queue.adding != before.adding:
                 self._count(before, -1)
                 self._count(queue, 1)
+            elif queue.creator != before.creator or queue.config is not before.config:
+                for row, step in (before, -1), (queue, 1):
+                    self._count_config(row, step)
+                    self._count_for_creator(row, step)
         self.queues[queue.queue] = queue
         self.queue_changes.append((before, queue))
-        if queue.state == "active":
-            self.unfinished.pop(queue.queue, None)
-        else:
-            self.unfinished[queue.queue] = None
         self.version += 1
 
     def put_federated_queue(self, record: QueueRecord, creator: str | None = None) -> None:
@@ -287,7 +315,6 @@ class Tables:
         del self.names[queue.name]
         self.transaction_use.pop(queue.queue, None)
         self.standbys.pop(queue.queue, None)
-        self.unfinished.pop(queue.queue, None)
         self._count(queue, -1)
         self.version += 1
 
@@ -334,6 +361,11 @@ class Tables:
 
     # --- Snapshots ----------------------------------------------------------------------------
 
+    def large_rows(self) -> list[object]:
+        """The rows of the tables that can be too large to free at once."""
+        tables = (self.queues, self.queue_history, self.federation_queues)
+        return list(chain.from_iterable(table.values() for table in tables))
+
     def digested(self) -> Iterator[bytes]:
         """The bytes that a digest covers: the sections, with the history as one JSON array."""
         return chain(self.sections(without="queue_history"), _json(self.queue_history.copy()))
@@ -368,7 +400,7 @@ class Tables:
         loaded = copy(self)
         try:
             yield from Tables._load(loaded, _items(slices))
-        except (InvalidArgument, msgspec.ValidationError) as error:
+        except (cbor2.CBORError, msgspec.ValidationError) as error:
             raise Corrupted(f"a snapshot of the metadata cannot be read: {error}") from error
         return loaded
 
@@ -400,8 +432,6 @@ class Tables:
             for row in rows:
                 self.names[row.name] = row.queue
                 self._count(row, 1)
-                if row.state != "active":
-                    self.unfinished[row.queue] = None
             yield
         for records in in_steps(self.federation_queues.values()):
             for record in records:
@@ -460,7 +490,7 @@ def _section(values: list[Any]) -> bytes:
 
 
 def _items(slices: Iterable[bytes]) -> Iterator[Any]:
-    """The values of all sections, one after the other. Raises: InvalidArgument, Corrupted."""
+    """The values of all sections, one after the other. Raises: CBORError, Corrupted."""
     data = bytearray()
     for part in slices:
         data += part
@@ -468,7 +498,8 @@ def _items(slices: Iterable[bytes]) -> Iterator[Any]:
             end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
             if len(data) < end:
                 break
-            values = plain.decode(bytes(data[_LENGTH.size : end]), MAX_CBOR_DEPTH)
+            # A snapshot has checksums, and its values were checked as commands: `plain` is far slower.
+            values = cbor2.loads(bytes(data[_LENGTH.size : end]))
             if type(values) is not list:
                 raise Corrupted("a section of a metadata snapshot is not a list")
             del data[:end]

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.limits import MAX_CREDENTIALS, MAX_CREDENTIALS_PER_USER, MAX_GRANTS, MAX_USERS
 from raftq.metadata import commands, shares
+from raftq.metadata.replies import Unfinished
 from raftq.metadata.tables import Tables
 from raftq.security.permissions import ADMIN, Grant, check_user_name, covers, make_grants
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
@@ -40,16 +41,19 @@ def create(tables: Tables, command: commands.CreateUser) -> None:
     tables.security_changed(replace(state, next_user=state.next_user + 1))
 
 
-def delete(tables: Tables, command: commands.DeleteUser) -> None:
+def delete(tables: Tables, command: commands.DeleteUser) -> Unfinished | None:
     account = tables.accounts.get(command.name)
     if account is None or account.id != command.id:
-        return
+        return None
     _check_other_admin(tables, account)
-    del tables.accounts[account.name]
     _drop_credentials(tables, account.name)
-    tables.quotas.pop(f"user:{account.name}", None)
-    shares.forget_creator(tables, account.name)
+    if shares.forget_creator(tables, account.name):
+        del tables.accounts[account.name]
+        tables.quotas.pop(f"user:{account.name}", None)
+    else:
+        tables.accounts[account.name] = Account(account.name, account.id, verifier="")
     tables.security_changed()
+    return Unfinished() if account.name in tables.accounts else None
 
 
 def _drop_credentials(tables: Tables, user: str) -> None:

@@ -1,6 +1,6 @@
 """A dict that tells its watchers what has changed, and a copy-on-write copy that is built on that."""
 
-from collections.abc import Iterator, MutableMapping, ValuesView
+from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import Any, Final, TypeVar
 from weakref import ref
 
@@ -96,6 +96,9 @@ class Overlay(MutableMapping[_Key, _Row]):
 
     def values(self) -> ValuesView[_Row]:
         return self._merged().values()
+
+    def items(self) -> ItemsView[_Key, _Row]:
+        return self._merged().items()
 
     def _merged(self) -> dict[_Key, _Row]:
         if not self._own:

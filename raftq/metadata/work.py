@@ -126,22 +126,24 @@ def for_members(tables: Tables, number: GroupId) -> MemberWork:
     return MemberWork(tuple(joining), replaced)
 
 
-def for_group(tables: Tables, group: GroupId) -> tuple[PartitionWork, ...]:
-    return tuple(
-        work
-        for number in sorted(tables.unfinished)
-        for work in _of_queue(tables.queues[number], group)
-    )
+def for_group(tables: Tables, group: GroupId, queues: list[QueueId]) -> Iterator[PartitionWork]:
+    """The tables may change between two items. Work that they no longer ask for is left out."""
+    for number in queues:
+        first = 0
+        while work := _next_work(tables.queues.get(number), group, first):
+            yield work
+            first = work.partition + 1
 
 
-def _of_queue(queue: Queue, group: GroupId) -> Iterator[PartitionWork]:
-    for number, (host, reported) in enumerate(zip(queue.groups, queue.reported, strict=True)):
-        if host != group or reported == queue.version:
+def _next_work(queue: Queue | None, group: GroupId, first: int) -> PartitionWork | None:
+    if queue is None or queue.state == "active":
+        return None
+    for number in range(first, len(queue.groups)):
+        if queue.groups[number] != group or queue.reported[number] == queue.version:
             continue
         partition = Partition(number)
         if queue.state == "deleting":
-            yield Drop(queue.queue, partition, queue.version, queue.force)
-        elif queue.state == "sealing":
-            yield Seal(queue.queue, partition, queue.config, queue.version)
-        else:
-            yield Configure(queue.queue, partition, queue.config, queue.version)
+            return Drop(queue.queue, partition, queue.version, queue.force)
+        kind = Seal if queue.state == "sealing" else Configure
+        return kind(queue.queue, partition, queue.config, queue.version)
+    return None

@@ -48,7 +48,8 @@ def wait_for(what, condition):
 class Nodes:
     """A cluster of node processes; a context manager that kills what still runs."""
 
-    def __init__(self, root, count):
+    def __init__(self, root, count, program=("-m", "raftq")):
+        self.program = program
         self.root = root
         self.names = [f"n{number + 1}" for number in range(count)]
         free = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 2 * count))
@@ -70,7 +71,7 @@ class Nodes:
         arguments = ["--name", name, "--data", self.root / name, "--listen", self.listen[name]]
         arguments += ["--cluster", self.members, "--groups", 2, *options]
         with (self.root / f"{name}.log").open("a") as log:
-            process = spawn(tree, "-m", "raftq", "node", *arguments, stdout=log, stderr=log)
+            process = spawn(tree, *self.program, "node", *arguments, stdout=log, stderr=log)
         self.processes[name] = process
         return process
 

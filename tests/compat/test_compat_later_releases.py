@@ -365,3 +365,40 @@ def test_a_rolling_upgrade_from_level_3_loses_nothing(tree_of, tmp_path):
             progress()
         check_healthy(nodes)
         check_refuses_the_data(nodes, "n3", released)
+
+
+WITH_THREE_QUEUES = """
+import runpy
+from raftq.metadata import queues
+setattr(queues, "FORMER_MAX_QUEUES" if hasattr(queues, "FORMER_MAX_QUEUES") else "MAX_QUEUES", 3)
+runpy.run_module("raftq", run_name="__main__")
+"""
+"""Runs either version with a limit of 3 queues, instead of 10,000, at level 3."""
+
+
+def test_an_upgraded_cluster_passes_the_former_limit_on_queues(tree_of, tmp_path):
+    with Nodes(tmp_path, 3, ("-c", WITH_THREE_QUEUES)) as nodes:
+        for name in nodes.names:
+            nodes.start(name, tree_of(THIRD))
+        wait_for_level(nodes, 3)
+        with (
+            with_backlog(nodes.url),
+            under_load(nodes.url) as progress,
+            raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client,
+        ):
+            restart(nodes, "n1", CURRENT)
+            restart(nodes, "n2", CURRENT)
+            nodes.stop("n3")  # As the leader, it would refuse in the words of its release.
+            with pytest.raises(raftq.Busy, match=r"at most 3 queues;.* level 4 allows 100000$"):
+                client.create_queue("fourth")
+            nodes.start("n3", tree_of(THIRD))
+            wait_for("n3 to rejoin", lambda: is_serving(nodes, "n3"))
+            restart(nodes, "n3", CURRENT)
+            wait_for_level(nodes, FEATURE_LEVEL)
+            client.create_queue("fourth")
+            client.send("fourth", b"x")
+            for name in nodes.names:
+                restart(nodes, name, CURRENT)
+            progress()
+            assert drain(client, "fourth", 1) == [b"x"]
+        check_healthy(nodes)

@@ -9,12 +9,16 @@ from random import Random
 import pytest
 from metadata_driver import all_work, apply, create_groups, do_node_work, new_machine, report_of
 
-from raftq.limits import LOG_LEVEL
+from raftq.errors import Throttled
+from raftq.limits import FEATURE_LEVEL, LOG_LEVEL, SNAPSHOT_MAX_BYTES
 from raftq.machine import finish
+from raftq.metadata import Configure, Drop, encode, plain
 from raftq.metadata import commands as c
-from raftq.metadata import encode
+from raftq.metadata.queues import MAX_ALL_CONFIG_BYTES
+from raftq.metadata.replies import Unfinished
 from raftq.metadata.watched import ABSENT, Overlay, WatchedDict
 from raftq.placement.federation import MOVE_LABEL, Destination
+from raftq.security.records import Account
 from raftq.server.metadata_view import MetadataView
 
 NAMES, USERS = "abcdefgh", ("ann", "bob")
@@ -89,6 +93,26 @@ def check_against_rows(machine):
     assert tables.queues_by_creator == Counter(each.creator for each in queues if each.creator)
     bases = (each.config.get("colocate_with") for each in queues)
     assert tables.colocated_with == Counter(filter(None, bases))
+    assert tables.colocation_bases == {
+        each.queue: base for each in queues if (base := each.config.get("colocate_with"))
+    }
+    sizes = [(each.creator, len(plain.encode(each.config))) for each in queues]
+    assert tables.config_bytes == sum(size for _, size in sizes)
+    by_creator = sum((Counter({creator: size}) for creator, size in sizes if creator), Counter())
+    assert tables.config_bytes_by_creator == by_creator
+    for queue in queues:
+        names = {queue.name}
+        for each in queues * len(queues):
+            pair = {each.name, each.config.get("colocate_with") or each.name}
+            names |= pair if names & pair else set()
+        assert tables.tied_by_name(queue) == [each for each in queues if each.name in names]
+    assert machine.growing_queues() == [each for each in queues if each.adding]
+    assert sorted(work[:2] for work in all_work(machine)) == [
+        (each.queue, partition)
+        for each in queues
+        for partition, version in enumerate(each.reported)
+        if version != each.version
+    ]
     assert list(machine.queues_after(3)) == [
         tables.queues[queue] for queue in sorted(tables.queues) if queue > 3
     ]
@@ -152,6 +176,67 @@ def test_steps_are_short_and_see_the_state_of_their_start():
     assert machine.queue_by_name("later") is not None
     loaded.install()
     assert machine.digest() == digest
+
+
+def test_work_is_as_the_tables_ask_for_it_when_it_is_taken():
+    machine = secured()
+    first, second, third = (
+        apply(machine, c.CreateQueue(name, {"partitions": 9})) for name in "abc"
+    )
+    work = machine.work_for_group(machine.queue_by_name("a").groups[0])
+    assert next(work)[:2] == (first.queue, 0)
+    for each in all_work(machine):
+        if each.queue == second.queue:
+            apply(machine, report_of(each))
+    apply(machine, c.DeleteQueue("a", force=True))
+    assert {(type(each), each.queue) for each in work} == {
+        (Drop, first.queue),
+        (Configure, third.queue),
+    }
+
+
+def test_the_rows_that_a_snapshot_replaces_are_freed_in_steps():
+    machine = secured()
+    for number in range(640):
+        apply(machine, c.CreateQueue(f"q{number}", {}))
+    digest = machine.digest()
+    assert sum(1 for _ in finish(machine.load(machine.snapshot())).discard()) == 5
+    assert sum(1 for _ in finish(machine.load(machine.snapshot())).install()) == 5
+    assert machine.digest() == digest
+
+
+@pytest.mark.parametrize(("level", "left"), [(LOG_LEVEL, [0]), (FEATURE_LEVEL, [3, 1, 0])])
+def test_a_deleted_users_queues_are_released_in_steps_from_level_4(monkeypatch, level, left):
+    monkeypatch.setattr("raftq.metadata.shares.FORGOTTEN_AT_ONCE", 2)
+    machine = secured()
+    for command in c.ActivateLevel(level), c.CreateUser("ann", "v"):
+        apply(machine, command)
+    apply(machine, c.GrantPermissions("ann", ("send",), "*"))
+    for name in NAMES[:5]:
+        apply(machine, c.CreateQueue(name, {}, creator="ann"))
+    user = machine.directory.accounts["ann"].id
+    for count in left:
+        reply = apply(machine, c.DeleteUser("ann", user))
+        assert sum(each.creator == "ann" for each in machine.queues()) == count
+        expected = (Unfinished(), Account("ann", user, "")) if count else (None, None)
+        assert (reply, machine.directory.accounts.get("ann")) == expected
+        check_against_rows(machine)
+
+
+def test_the_options_of_all_queues_fit_a_snapshot(monkeypatch):
+    assert MAX_ALL_CONFIG_BYTES < 0.7 * SNAPSHOT_MAX_BYTES
+    config = {"label:x": "x" * 89}  # 100 bytes.
+    monkeypatch.setattr("raftq.metadata.queues.MAX_ALL_CONFIG_BYTES", 300)
+    machine = secured()
+    apply(machine, c.ActivateLevel(FEATURE_LEVEL))
+    apply(machine, c.CreateQueue("a", config, creator="admin"))
+    assert isinstance(apply(machine, c.CreateQueue("b", config, creator="admin")), Throttled)
+    for name in "bc":
+        assert apply(machine, c.CreateQueue(name, config)).state == "creating"
+    for command in c.CreateQueue("d", {}), c.UpdateQueue("b", config | {"paused": True}, 1):
+        assert "a cluster has at most 300 bytes of queue options" in str(apply(machine, command))
+    assert apply(machine, c.UpdateQueue("b", {}, 1)).config_version == 2
+    assert apply(machine, c.CreateQueue("d", {})).state == "creating"
 
 
 def test_an_overlay_and_its_base_do_not_see_each_other():

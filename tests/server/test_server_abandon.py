@@ -6,6 +6,8 @@ from test_server_space import SMALL
 
 from raftq.errors import InvalidArgument, OffsetOutOfRange, StaleReceipt, UnsupportedVersion
 from raftq.ids import GENERATION_OFFSETS
+from raftq.metadata import work
+from raftq.server.controller import reconcile
 from raftq.server.replicas import manifest
 
 pytestmark = pytest.mark.sampled
@@ -37,6 +39,23 @@ def test_it_lists_what_is_lost_and_the_queue_works_again(world):
     assert (plan["queues"], plan["kept"]) == (["q"], [])
     world.check_works(without=[b"0"])
     assert abandon(world)["groups"] == []
+
+
+def test_many_partitions_are_configured_again_with_work_in_proportion(world, monkeypatch):
+    def counted(queue, group, first):
+        visits.append(queue)
+        return next_work(queue, group, first)
+
+    visits, next_work = [], work._next_work
+    for number in range(60):
+        world.call(world.client.create_queue(f"q{number}", partitions=3))
+    world.lose(world.node)
+    world.replace(world.node)
+    monkeypatch.setattr(work, "_next_work", counted)
+    monkeypatch.setattr(reconcile, "_IN_FLIGHT_MAX", 4)
+    (group,) = abandon(world)["groups"]
+    world.until(lambda: all(each.state == "active" for each in world.metadata.queues()))
+    assert 50 < len(group["partitions"]) <= len(visits) < 4 * len(group["partitions"])
 
 
 def test_it_refuses_what_works_or_may_only_be_down(world):

@@ -117,6 +117,18 @@ def test_disk_use_and_replay_stay_bounded_under_churn(alone):
 
 
 @pytest.mark.slow
+def test_snapshots_are_rarer_with_many_queues_and_still_truncate_the_log(alone, monkeypatch):
+    monkeypatch.setattr("raftq.metadata.machine._SPACING_QUEUES", 2)
+    for name in "abcd":
+        alone.connect().create(name)
+    alone.churn(60)
+    log, interval = alone.group("n1", 0).log, 4 * TINY.snapshot_entries
+    newest = log.last_index - log.last_index % interval
+    assert [meta.index for meta in log.snapshots.good] == [newest - interval, newest]
+    assert alone.base("n1") == newest - interval
+
+
+@pytest.mark.slow
 def test_a_deleted_queue_is_known_exactly_while_a_queue_log_refers_to_it(world, tmp_path):
     world.pin()
     first = world.pass_by("jobs", delivery_limit=7)

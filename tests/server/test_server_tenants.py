@@ -94,6 +94,19 @@ def test_a_share_of_the_former_limit_grows_with_the_feature_level(world, monkeyp
     assert accepted(lambda number: create(bob, f"bob-{number}"), 5) == 4
 
 
+def test_one_call_deletes_a_user_with_many_queues(world, monkeypatch):
+    monkeypatch.setattr("raftq.metadata.queues.FORMER_MAX_QUEUES", 4)
+    monkeypatch.setattr("raftq.metadata.shares.FORGOTTEN_AT_ONCE", 2)
+    bob = world.login("bob")
+    for number in range(5):
+        create(bob, f"bob-{number}")
+    follower = next(name for name in NAMES if name != world.leader(0))
+    world.login(node=follower).control(do="delete_user", user="bob")
+    machine = world.group(world.leader(0), 0).machine
+    assert "bob" not in machine.directory.accounts
+    assert {each.creator for each in machine.queues()} == {""}
+
+
 def test_growth_counts_against_the_share_of_partitions(world, monkeypatch):
     monkeypatch.setattr("raftq.metadata.queues.MAX_ALL_PARTITIONS", 10)
     create(world.login("bob"), "bob-jobs")

@@ -80,6 +80,7 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "groups": commands.MAX_GROUPS,
         "queues": queues.MAX_QUEUES,
         "partitions of all queues": queues.MAX_ALL_PARTITIONS,
+        "bytes in the options and labels of all queues": queues.MAX_ALL_CONFIG_BYTES,
         "named producers of a group, counted per partition": limits.MAX_PRODUCERS,
         "unnamed producers of a group; the least recently used is evicted": limits.MAX_UNNAMED_PRODUCERS,
         "sessions of a group; the least recently used is evicted": limits.MAX_SESSIONS,

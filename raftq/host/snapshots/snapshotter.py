@@ -22,7 +22,7 @@ from raftq.host.snapshots.stepping import Stepper
 from raftq.host.tuning import Tuning
 from raftq.host.view import ReplicaView
 from raftq.ids import Index
-from raftq.machine import Costed, Incremental
+from raftq.machine import Costed, Incremental, SelfContained
 from raftq.observability.logs import logger
 from raftq.raft import Entry, SnapshotMeta
 from raftq.storage.snapshots import SnapshotWriter
@@ -74,8 +74,11 @@ class Snapshotter:
 
     def _counts(self, multiple: int) -> bool:
         """Powers of two, so that replicas whose sizes differ still share most indexes."""
+        if isinstance(machine := self._group.machine, SelfContained):
+            # Truncating its log relies on the same indexes on every replica.
+            return multiple % machine.snapshot_spacing == 0
         if self._costed is None:
-            return True  # Truncating the metadata log relies on every multiple.
+            return True
         size = self._group.log.snapshots.newest_bytes // self._tuning.large_snapshot_bytes
         return multiple % (1 << min(size.bit_length(), _DOUBLINGS_MAX)) == 0
 

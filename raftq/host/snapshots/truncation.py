@@ -1,7 +1,7 @@
 """Truncates a log whose entries are not needed once a snapshot covers them: the metadata group's.
 
 Each replica decides by itself, so truncation adds nothing to the log. It stops at the second newest
-multiple of `snapshot_entries`. Every replica takes those two snapshots, so one that has lost an
+multiple of the snapshot interval. Every replica takes those two snapshots, so one that has lost an
 entry can either still fetch it from a peer or truncate past it too.
 """
 
@@ -16,9 +16,8 @@ def truncate(group: ReplicaView, machine: SelfContained, snapshot_entries: int) 
     if not machine.is_self_contained or log.needs_snapshot:
         return
     base = log.compaction.base.index
-    limit = min(
-        log.snapshots.bound, (group.applied_index // snapshot_entries - 1) * snapshot_entries
-    )
+    interval = snapshot_entries * machine.snapshot_spacing
+    limit = min(log.snapshots.bound, (group.applied_index // interval - 1) * interval)
     if covering := [meta for meta in log.snapshots.good if base < meta.index <= limit]:
         log.compaction.release(covering[-1].index, covering[-1].chain)
     log.snapshots.forget_before(Index(base))

@@ -10,6 +10,7 @@ move. A read of several is refused with Busy instead, so that the caller plans i
 from raftq.errors import Busy, InvalidArgument, ProtocolError
 from raftq.ids import Micros, Partition, QueueId
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
+from raftq.metadata.replies import Unfinished
 from raftq.queue.machine import QueueMachine
 from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven, Swept
@@ -134,5 +135,6 @@ def _check_partition_count(machine: QueueMachine, fields: ops.Propose) -> None:
 async def _propose_metadata(call: ServerCall, fields: ops.Proposal) -> ops.Empty:
     if type(fields["command"]) is not bytes:
         raise ProtocolError("propose_metadata needs the bytes of a command")
-    await call.change(fields["command"])
+    while isinstance(await call.change(fields["command"]), Unfinished):
+        pass
     return {}

@@ -49,6 +49,7 @@ from raftq.server.controller.moves import advance_metadata_group, advance_move
 from raftq.server.controller.offers import RecoveryOffers
 from raftq.server.controller.placement_repair import may_have_arrived
 from raftq.server.controller.restart import GroupRestarts
+from raftq.server.controller.work_backlog import WorkBacklog
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router
@@ -62,6 +63,9 @@ _RETRY_SECONDS = 0.1
 
 _IDLE_SECONDS = 1.0
 """The interval when idle. A pass is cheap, and picks up work that a race has missed."""
+
+_IN_FLIGHT_MAX = 256
+"""No further partition is configured or dropped while this many commands await their result."""
 
 
 class Reconciler:
@@ -89,6 +93,7 @@ class Reconciler:
         self._timer: TimerHandle | None = None
         self._woken = False
         self._in_flight: set[object] = set()
+        self._backlog = WorkBacklog(self.wake)
         context.events.led.listen(self._led)
         context.events.metadata_changed.listen(self.wake)
         context.events.closing.listen(self.stop)
@@ -150,6 +155,8 @@ class Reconciler:
                         is_changing |= self._advance_move(machine, group)
                         is_changing |= self._members.change(machine, group, self._report)
                         self._reconcile_group(machine, group)
+                    else:
+                        self._backlog.forget(group.group)
         except OSError as error:
             # A full disk may have space later. Only completed steps were reported.
             _log.error("reconcile step failed", error=str(error))
@@ -282,8 +289,10 @@ class Reconciler:
     # --- The leader of a queue group ----------------------------------------------------------
 
     def _reconcile_group(self, machine: MetadataMachine, group: Group) -> None:
-        for work in machine.work_for_group(group.group):
+        for work in self._backlog.take(machine, group.group, _IN_FLIGHT_MAX - len(self._in_flight)):
             partition = (work.queue, work.partition)
+            if ("done", *partition, work.version) in self._in_flight:
+                continue
             if isinstance(work, Drop):
                 # A forced drop first moves the messages to the dead-letter queue, if there is one.
                 forward = work.force and _has_dead_letter_queue(machine, work.queue)
