@@ -48,6 +48,7 @@ nav:
   - In a Python service:
       - Embed a node: guide/embedding.md
       - Test with pytest: guide/pytest.md
+      - Run Django tasks: guide/django.md
       - Use raftq with Celery: guide/celery.md
   - Evaluate:
       - Common queue problems: guide/pains.md

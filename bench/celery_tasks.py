@@ -19,7 +19,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,16 +38,17 @@ Started = tuple[str, Sequence[int]]
 
 
 def create(url: str, done: Path) -> Any:
-    """An application whose task appends one byte to `done`."""
+    """An application whose task appends one byte to `done`. BENCH_DEFAULTS drops the guarantees."""
     name = done.name
     app = Celery(broker=url)
-    app.conf.update(
-        task_queues=[Queue(name, Exchange(name), name, queue_arguments={"x-queue-type": "quorum"})],
-        task_default_queue=name,
-        task_acks_late=True,
-        worker_enable_remote_control=False,
-        broker_transport_options={"confirm_publish": True},
-    )
+    app.conf.update(task_default_queue=name, worker_enable_remote_control=False)
+    if not os.environ.get("BENCH_DEFAULTS"):
+        quorum = Queue(name, Exchange(name), name, queue_arguments={"x-queue-type": "quorum"})
+        app.conf.update(
+            task_queues=[quorum],
+            task_acks_late=True,
+            broker_transport_options={"confirm_publish": True},
+        )
 
     @app.task(name="count", shared=False)
     def count() -> None:
@@ -63,11 +64,17 @@ def publish(url: str, done: Path, count: int) -> None:
             app.tasks["count"].delay()
 
 
-def fill(url: str, done: Path, each: int, publishers: int) -> float:
+def fill(
+    url: str,
+    done: Path,
+    each: int,
+    publishers: int,
+    send: Callable[[str, Path, int], None] = publish,
+) -> float:
     """Return the seconds that publishing took."""
     with multiprocessing.get_context("fork").Pool(publishers) as pool:
         start = time.perf_counter()
-        pool.starmap(publish, [(url, done, each)] * publishers, chunksize=1)
+        pool.starmap(send, [(url, done, each)] * publishers, chunksize=1)
         return time.perf_counter() - start
 
 
@@ -80,10 +87,8 @@ def wait_for(done: Path, tasks: int) -> None:
         time.sleep(0.01)
 
 
-def drain(broker: Started, done: Path, tasks: int, arguments: Sequence[str]) -> Row:
+def drain(broker: Started, done: Path, tasks: int, command: Sequence[str]) -> Row:
     url, nodes = broker
-    command = [sys.executable, "-m", "celery", "-q", "-A", "bench.celery_tasks", "worker"]
-    command += ["--without-mingle", "--without-gossip", "--without-heartbeat", *arguments]
     checkout = Path(__file__).resolve().parents[1]
     env = {"BENCH_BROKER": url, "BENCH_DONE": str(done), "PYTHONPATH": str(checkout)}
     with tempfile.TemporaryDirectory(prefix="celery-bench-") as directory:
@@ -111,11 +116,13 @@ def drain(broker: Started, done: Path, tasks: int, arguments: Sequence[str]) -> 
 def measure(broker: Started, pool: str, multiplier: int, options: argparse.Namespace) -> Row:
     each = max(options.tasks // options.publishers, 1)
     tasks = each * options.publishers
-    arguments = [f"--pool={pool}", f"--concurrency={options.concurrency}"]
+    command = [sys.executable, "-m", "celery", "-q", "-A", "bench.celery_tasks", "worker"]
+    command += ["--without-mingle", "--without-gossip", "--without-heartbeat"]
+    command += [f"--pool={pool}", f"--concurrency={options.concurrency}"]
     with tempfile.NamedTemporaryFile(prefix="celery-bench-") as file:
         done = Path(file.name)
         published = fill(broker[0], done, each, options.publishers)
-        drained = drain(broker, done, tasks, [*arguments, f"--prefetch-multiplier={multiplier}"])
+        drained = drain(broker, done, tasks, [*command, f"--prefetch-multiplier={multiplier}"])
     with create(broker[0], done).connection_for_write() as connection:
         connection.default_channel.queue_delete(done.name)
         connection.default_channel.exchange_delete(done.name)
@@ -135,6 +142,13 @@ def best_of(broker: Started, options: argparse.Namespace) -> Row:
         rows.append(measure(broker, pool, multiplier, options))
         print(json.dumps(rows[-1]), flush=True)
     return max(rows, key=lambda row: row["tasks_per_second"])
+
+
+def require_rabbitmq() -> None:
+    if NewRabbitMQ.missing():
+        raise SystemExit(
+            f"RabbitMQ is not installed; run {' '.join(NewRabbitMQ.install_command())}"
+        )
 
 
 def main() -> None:
@@ -157,10 +171,7 @@ def main() -> None:
         best_of((url, ()), options)
     if options.urls:
         return
-    if NewRabbitMQ.missing():
-        raise SystemExit(
-            f"RabbitMQ is not installed; run {' '.join(NewRabbitMQ.install_command())}"
-        )
+    require_rabbitmq()
     best = {}
     drivers: dict[str, Raftq | NewRabbitMQ] = {"raftq": Raftq(), "rabbitmq": NewRabbitMQ()}
     for name, driver in drivers.items():

@@ -21,7 +21,7 @@ PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input")
 LATER_BOUNDS: dict[str, str] = {"cbor2": "6.1.0"}
 """The oldest allowed version of a later major release, which gets a second run of the tests."""
 
-EXTRAS = ("s3",)
+EXTRAS = ("s3", "django")
 """Those whose lower bounds are tested too."""
 
 TEST_TOOLS = (
@@ -34,6 +34,7 @@ TEST_TOOLS = (
     "zstandard",
 )
 FORMAT_TESTS = (
+    "tests/django_backend/test_django_backend.py",
     "tests/env/test_env_dependencies.py",
     "tests/env/test_env_s3.py",
     "tests/golden",
@@ -41,7 +42,7 @@ FORMAT_TESTS = (
     "tests/queue/test_queue_commands.py",
     "tests/wire",
 )
-"""The tests that depend most on what msgspec, cbor2 and obstore return and raise."""
+"""The tests that depend most on what msgspec, cbor2, obstore and Django return and raise."""
 
 RENDER_ALL_HELP = """
 import typer.main, typer.testing

@@ -1,4 +1,4 @@
-"""Run the client, embedded and worker tests on other Python versions, under both event loops."""
+"""Run the client, embedded, worker and Django tests on other Python versions, under both event loops."""
 
 import argparse
 import os
@@ -20,6 +20,7 @@ RUN_SECONDS = 900
 
 TEST_PACKAGES = {
     "cryptography",
+    "django",
     "freezegun",
     "gevent",
     "lz4",
@@ -38,7 +39,14 @@ LOOP_TESTS = (
     "tests/env/test_env_network.py",
     "tests/env/test_env_streams.py",
 )
-TESTS = ("tests/client", "tests/embedded", "tests/worker", "tests/security/test_tls.py")
+TESTS = (
+    "tests/client",
+    "tests/embedded",
+    "tests/worker",
+    "tests/security/test_tls.py",
+    "tests/django_backend/test_django_backend.py",  # Django 6 needs Python 3.12.
+    "tests/django_backend/test_django_command.py",
+)
 TYPE_CHECK = "tests/client/test_client_types.py"
 """Runs mypy, whose result does not depend on the interpreter."""
 

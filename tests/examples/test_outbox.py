@@ -8,14 +8,13 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 import threading
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import psycopg
 import pytest
-from postgres_server import Postgres, find_programs
+from postgres_server import running_postgres
 
 import raftq
 from raftq.embedded import Cluster
@@ -33,17 +32,8 @@ QUEUE = outbox.QUEUE
 
 @pytest.fixture(scope="module")
 def server():
-    programs = find_programs()
-    if programs is None:
-        pytest.skip("needs PostgreSQL's initdb and postgres; install the package postgresql")
-    # Not tmp_path, which another user cannot enter.
-    with tempfile.TemporaryDirectory(prefix="raftq-postgres-", dir="/tmp") as directory:
-        server = Postgres(programs, Path(directory))
-        try:
-            server.start()
-            yield server
-        finally:
-            server.crash()
+    with running_postgres() as server:
+        yield server
 
 
 @pytest.fixture

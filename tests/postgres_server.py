@@ -7,10 +7,13 @@ import secrets
 import shutil
 import signal
 import subprocess
+import tempfile
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import psycopg
+import pytest
 
 from raftq.bench.brokers.processes import free_ports
 
@@ -66,3 +69,18 @@ class Postgres:
     def query(self, statement):
         with self.connect() as database:
             return database.execute(statement).fetchall()
+
+
+@contextmanager
+def running_postgres():
+    programs = find_programs()
+    if programs is None:
+        pytest.skip("needs PostgreSQL's initdb and postgres; install the package postgresql")
+    # Not tmp_path, which another user cannot enter.
+    with tempfile.TemporaryDirectory(prefix="raftq-postgres-", dir="/tmp") as directory:
+        server = Postgres(programs, Path(directory))
+        try:
+            server.start()
+            yield server
+        finally:
+            server.crash()

@@ -1,0 +1,1 @@
+"""The project that `bench.django_worker` runs."""

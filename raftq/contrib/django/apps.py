@@ -1,0 +1,10 @@
+"""The app's label, which would otherwise be "django"."""
+
+from django.apps import AppConfig
+
+
+class RaftqConfig(AppConfig):
+    """Provides `manage.py raftq_worker`. It has no models."""
+
+    name = "raftq.contrib.django"
+    label = "raftq"

@@ -1,0 +1,79 @@
+"""Finds the task that a message names.
+
+Importing a module runs it, so a name from a message is not enough to import one. It is imported
+only if its source declares that task.
+"""
+
+import ast
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from raftq.contrib.django.api import base
+
+_validated: dict[str, Any] = {}
+"""By their functions' paths, which do not lead to a task such as `later = task(function)`."""
+
+
+class UnknownTask(LookupError):
+    """This process has no such task, but a newer one may."""
+
+
+def remember(task: Any) -> None:
+    """Django validates a task when it is declared, and again for each variant of it."""
+    known = _validated.get(task.module_path)
+    if known is None or known.func is not task.func:
+        _validated[task.module_path] = task
+
+
+def tasks_of(alias: str) -> list[Any]:
+    """The tasks that the modules imported so far declare for a backend."""
+    return [task for task in list(_validated.values()) if task.backend == alias]
+
+
+def find_task(path: str) -> Any:
+    """Raises: UnknownTask, or whatever importing the task's module raises."""
+    module, _, name = path.rpartition(".")
+    if module in sys.modules or _declares(module, name):
+        import_module(module)  # Also waits for another thread that is importing it.
+    if (task := _loaded(module, name) or _validated.get(path)) is None:
+        raise UnknownTask(
+            f"{path[:200]!r} is not declared with @task in this worker; deploy the code that has "
+            'it, or list its module in OPTIONS["imports"]'
+        )
+    return task
+
+
+def _loaded(module: str, name: str) -> Any:
+    """Neither a module's `__getattr__` nor a lazy object gets to run."""
+    found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    return found if issubclass(type(found), base.Task) else None
+
+
+def _declares(module: str, name: str) -> bool:
+    for path in _sources(module):
+        for node in ast.walk(ast.parse(path.read_bytes(), path)):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == name:
+                called = (getattr(each, "func", each) for each in node.decorator_list)
+                if any(ast.unparse(each).rpartition(".")[2] == "task" for each in called):
+                    return True
+    return False
+
+
+def _sources(module: str) -> Iterator[Path]:
+    """`find_spec` would import the packages above a submodule."""
+    top, *inner = parts = module.split(".")
+    spec = None
+    with suppress(ValueError):  # It is imported and has no spec, like `__main__`.
+        spec = find_spec(top) if all(map(str.isidentifier, parts)) else None
+    if spec is None:
+        return
+    paths = [] if inner or spec.origin is None else [Path(spec.origin)]
+    for directory in (spec.submodule_search_locations or ()) if inner else ():
+        stem = Path(directory, *inner)
+        paths += [stem / "__init__.py", stem.with_suffix(".py")]
+    yield from (path for path in paths if path.suffix == ".py" and path.is_file())

@@ -1,0 +1,177 @@
+"""`manage.py raftq_worker`: `raftq worker` for the tasks of one backend."""
+
+import json
+import signal
+import sys
+import threading
+import time
+from argparse import ArgumentParser
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from functools import partial
+from typing import Any, Final
+
+from django import db
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError
+
+from raftq.backoff import Backoff
+from raftq.contrib.django.backend import RaftqBackend, raftq_backends
+from raftq.contrib.django.declared import tasks_of
+from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.running import TaskHandler, database_connections
+from raftq.env.signals import survive_hangup
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.worker import Worker
+from raftq.worker.dispatch import WorkerStats
+from raftq.worker.loading import NamedHandler
+from raftq.worker.logs import log
+
+_DURATION: Final = {"metavar": "DURATION"}
+_NAMED: Final = {"metavar": "MODULE:NAME"}
+
+_WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
+    "processes": ("Run tasks in this many child processes. Default: none.", {"type": int}),
+    "subscription": ("The subscription to consume.", {}),
+    "backoff": ("Delay before the first retry. Default: the queue's, or 1s.", _DURATION),
+    "max_backoff": ("Longest delay before a retry. Default: 5m.", _DURATION),
+    "shutdown_timeout": ("Time that running tasks get after SIGTERM. Default: 25s.", _DURATION),
+    "max_handling_time": ("Fail a task that takes longer; with --processes, kill it.", _DURATION),
+    "visibility_timeout": ("Time until an unreachable worker's tasks run elsewhere.", _DURATION),
+    "prefetch": ("Most unacknowledged tasks per queue.", {"type": int}),
+}
+"""Arguments of `Worker`, which has their defaults."""
+
+_OPTION_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
+    "url": ("The cluster's address.", {}),
+    "timeout": ("How long to retry a request.", _DURATION),
+    "tls_ca": ("The certificate authority to trust.", {"metavar": "FILE"}),
+    "token_file": ("Log in with the token in this file.", {"metavar": "FILE"}),
+    "federation": ("The URL is a federation's home cluster.", {"action": "store_true"}),
+}
+"""These replace the backend's `OPTIONS` of the same name."""
+
+
+class Command(BaseCommand):
+    """Django finds it by the name of this module."""
+
+    help = "Run the tasks that are enqueued in raftq, until SIGTERM or Ctrl-C."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        add = parser.add_argument
+        add("--backend", metavar="ALIAS", help='In TASKS. Default: the only one, or "default".')
+        add("--queue", "-q", action="append", help="Repeat it or use commas. Default: all QUEUES.")
+        add("--concurrency", "-c", type=int, default=1, help="Tasks at once in each process.")
+        for name, (text, how) in (_WORKER_FLAGS | _OPTION_FLAGS).items():
+            add(f"--{name.replace('_', '-')}", help=text, default=None, **how)
+        named: dict[str, Any] = _NAMED
+        add("--middleware", action="append", help="A context manager around each task.", **named)
+        add("--on-start", help="Call this in each process before its first task.", **named)
+        add("--on-stop", help="Call this in each process after its last task.", **named)
+        add("--json", action="store_true", help="Print the final counts as JSON.")
+
+    def handle(self, **flags: Any) -> None:
+        try:
+            with _exiting_on_signals():
+                worker = _prepare(flags)
+            db.connections.close_all()  # Tasks run on other threads, with connections of their own.
+            worker.run_as_command(partial(self._report, worker.stats, as_json=flags["json"]))
+        except (RaftqError, ImproperlyConfigured) as error:
+            raise CommandError(f"{type(error).__name__}: {error}") from error
+        if worker.stats.abandoned:
+            sys.exit(1)
+
+    def _report(self, stats: WorkerStats, *, as_json: bool) -> None:
+        counts = asdict(stats)
+        text = ", ".join(f"{count} {name}" for name, count in counts.items())
+        self.stdout.write(json.dumps(counts) if as_json else text)
+
+
+def _prepare(flags: dict[str, Any]) -> Worker:
+    """Refuse what is wrong, and only then create the queues."""
+    handler = TaskHandler(_alias(flags["backend"]), _given(flags, _OPTION_FLAGS))
+    backend: RaftqBackend = handler.backend
+    options, names = backend.settings, _queue_names(backend, flags["queue"])
+    arguments = _given(flags, _WORKER_FLAGS)
+    if any(task.takes_context for task in tasks_of(backend.alias)):
+        # `context.attempt` counts deliveries, and a worker requeues what it has fetched too early.
+        arguments.setdefault("prefetch", flags["concurrency"] * (flags["processes"] or 1))
+    hook = partial(_hook, is_needed_here=flags["processes"] is None)
+    worker = Worker(
+        handler,
+        [options.queue(name) for name in names],
+        url=options.url,
+        concurrency=flags["concurrency"],
+        federation=options.federation,
+        cluster_options=options.cluster_options,
+        middleware=[database_connections, *map(hook, flags["middleware"] or ())],
+        on_start=hook(flags["on_start"]),
+        on_stop=hook(flags["on_stop"]),
+        **arguments,
+        **options.client,
+    )
+    _create(backend.cluster, names)
+    return worker
+
+
+def _given(flags: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    return {name: flags[name] for name in names if flags[name] is not None}
+
+
+def _alias(wanted: str | None) -> str:
+    aliases: list[str] = [each.alias for each in raftq_backends()]
+    if not aliases:
+        raise InvalidArgument('TASKS has no "BACKEND": "raftq.contrib.django.RaftqBackend"')
+    alias = wanted or (aliases[0] if len(aliases) == 1 else "default")
+    if alias not in aliases:
+        raise InvalidArgument(f"{alias!r} is no raftq backend; give --backend one of {aliases}")
+    return alias
+
+
+def _queue_names(backend: RaftqBackend, given: list[str] | str | None) -> list[str]:
+    """An empty `QUEUES` allows any name."""
+    if not given:
+        declared = (task.queue_name for task in tasks_of(backend.alias))
+        return sorted(backend.queues or {"default", *backend.settings.queues, *declared})
+    text = given if isinstance(given, str) else ",".join(given)
+    names = [name.strip() for name in text.split(",")]
+    if backend.queues and (unknown := [name for name in names if name not in backend.queues]):
+        raise InvalidArgument(f"QUEUES of TASKS[{backend.alias!r}] does not list {unknown}")
+    return names
+
+
+def _hook(text: str | None, *, is_needed_here: bool) -> Any:
+    if text is None:
+        return None
+    module, _, function = (part.strip() for part in text.rpartition(":"))
+    if not module or not function:
+        raise InvalidArgument(f"expected MODULE:NAME, such as shop.hooks:report, not {text!r}")
+    named = NamedHandler(module, function)
+    return named.load() if is_needed_here else named
+
+
+def _create(cluster: TaskQueues, names: Iterable[str]) -> None:
+    """Like a worker, wait for the cluster without limit."""
+    for pause in Backoff(first=0.1, limit=2.0).pauses():
+        try:
+            for name in names:
+                cluster.levels(name)
+            return
+        except RaftqError as error:
+            if not error.retriable:
+                raise
+            log.warning("cannot reach the queues, and will try again: %s", error)
+            time.sleep(pause)
+
+
+@contextmanager
+def _exiting_on_signals() -> Iterator[None]:
+    """No task is running yet, so a stop signal is a clean exit."""
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            survive_hangup()
+            for number in (signal.SIGTERM, signal.SIGINT):
+                previous = signal.signal(number, lambda *_: sys.exit(0))
+                stack.callback(signal.signal, number, previous or signal.SIG_DFL)
+        yield

@@ -1,0 +1,104 @@
+"""`manage.py raftq_worker` as a process."""
+
+import inspect
+import json
+import os
+import re
+import socket
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import django
+import pytest
+from contrib_processes import running, wait_for
+from django_shop import Shop, stop
+
+from raftq.cli.messages.worker import worker as raftq_worker
+from raftq.contrib.django.management.commands.raftq_worker import Command
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def shop(tmp_path):
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")}
+    return Shop(tmp_path, database)
+
+
+@pytest.fixture
+def nowhere():
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield f"raftq://127.0.0.1:{unused.getsockname()[1]}"
+
+
+def query(shop, statement):
+    with closing(sqlite3.connect(shop.log.with_name("db"), timeout=60)) as database:
+        return database.execute(statement).fetchall()
+
+
+def send(client, task, *args):
+    client.send("default", json.dumps({"task": f"shop.tasks.{task}", "args": args}).encode())
+
+
+def test_it_has_the_options_of_raftq_worker():
+    theirs = inspect.signature(raftq_worker).parameters.keys() - {"handler", "servers"}
+    ours = vars(Command().create_parser("manage.py", "raftq_worker").parse_args([]))
+    assert {*theirs, "url", "timeout", "tls_ca", "token_file"} <= ours.keys()
+
+
+def test_processes_set_up_django_before_hooks_and_get_the_flags(
+    shop, raftq_cluster, raftq_client, nowhere
+):
+    shop.configure(url=nowhere)
+    shop.manage("migrate", "--run-syncdb")
+    hooks = ["--middleware=shop.hooks:around", "--on-start=shop.hooks:start"]
+    hooks += ["--on-stop=shop.hooks:stop"]
+    with shop.worker("--processes=1", "--url", raftq_cluster.url, "--json", *hooks) as worker:
+        shop.wait_for_log("consuming 'default'")
+        send(raftq_client, "forward", "forwarded")
+        wait_for(lambda: query(shop, "SELECT * FROM shop_run"))
+        # A worker that fetched ahead would requeue the second one, and so raise its attempt.
+        send(raftq_client, "record", "slow", 1.2)
+        send(raftq_client, "record", "waiting")
+        wait_for(lambda: len(query(shop, "SELECT * FROM shop_run")) == 3)
+        stop(worker)
+    runs = query(shop, f"SELECT name, attempt, process = {worker.pid} FROM shop_run")
+    assert runs == [("forwarded", 1, False), ("slow", 1, False), ("waiting", 1, False)]
+    called = [name for (name,) in query(shop, "SELECT name FROM shop_order")]
+    assert called == ["start", *["around"] * 4, "stop"]
+    assert '{"succeeded": 4, "failed": 0, "abandoned": 0}' in shop.log.read_text()
+
+
+def test_a_worker_that_waits_for_the_cluster_stops_cleanly(shop, nowhere):
+    shop.configure(url=nowhere, timeout="100ms")
+    with shop.worker() as worker:
+        shop.wait_for_log("cannot reach the queues")
+        stop(worker)
+
+
+def test_the_guide(tmp_path, raftq_cluster):
+    page = (Path(__file__).parents[2] / "docs/guide/django.md").read_text()
+    page = page.replace("raftq://127.0.0.1:7400", raftq_cluster.url)
+    if django.VERSION < (6,):
+        page = page.replace("from django.tasks", "from django_tasks")
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "settings.py").write_text(
+        'DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}\n'
+    )
+    for name, code in re.findall(r"```python\n# (.*?)\n(.*?)```", page, re.DOTALL):
+        with (tmp_path / name).open("a") as file:
+            file.write(code)
+    env = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONUNBUFFERED": "1"}
+    view = "import django; django.setup()\n" + (tmp_path / "in a view").read_text()
+    subprocess.run([sys.executable, "-c", view], cwd=tmp_path, env=os.environ | env, check=True)
+    output = tmp_path / "output"
+    with (
+        output.open("w") as file,
+        running("django", "raftq_worker", env=env, cwd=tmp_path, stdout=file) as worker,
+    ):
+        wait_for(lambda: "receipt for order 17" in output.read_text())
+        stop(worker)
