@@ -14,10 +14,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy, RaftqError
 from raftq.host import Done, Group, LogPosition
 from raftq.ids import METADATA_GROUP
-from raftq.limits import LOG_LEVEL
 from raftq.metadata import ActivateLevel, MetadataMachine, encode
 from raftq.metadata.draft import Draft
 from raftq.server.context import NodeContext
@@ -86,7 +86,8 @@ class ChangeFilter:
     def _activate_for(self, leader: Group, header: bytes, draft: Draft) -> bool:
         """Propose the agreed level if the refused command is a change at that level."""
         agreed = self._agreed_level()
-        if not LOG_LEVEL <= draft.level < agreed:
+        # The reconciler takes the log as far as `LOG_LEVEL`, which came with the queue history.
+        if draft.level >= agreed or not levels.QUEUE_HISTORY.at(draft.level):
             return False
         activation = encode(ActivateLevel(level=agreed))
         if not (draft.attempt(activation).is_change and draft.attempt(header).is_change):
