@@ -91,7 +91,7 @@ if TYPE_CHECKING:
     from raftq.federation.queues import FederatedDeadLetter, FederatedDescription, FederatedQueue
     from raftq.federation.sending import FederatedReceipt, FederatedReceipts
     from raftq.security.permissions import Grant, User
-    from raftq.worker import Worker
+    from raftq.worker import Schedule, Worker
 
 __all__ = [
     "AccessDenied",
@@ -166,6 +166,7 @@ __all__ = [
     "Receipts",
     "Redriven",
     "ReplicaDamaged",
+    "Schedule",
     "SequenceGap",
     "SessionExpired",
     "SigningKey",
@@ -210,7 +211,7 @@ _MODULES = {
     "federation.queues": "FederatedDeadLetter FederatedDescription FederatedQueue",
     "federation.sending": "FederatedReceipt FederatedReceipts",
     "security.permissions": "Grant User",
-    "worker": "Worker",
+    "worker": "Schedule Worker",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
 

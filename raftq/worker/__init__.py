@@ -8,6 +8,12 @@
     loading    imports a handler or a hook by name
     logs       escapes the text of exceptions
 
+Recurring messages:
+
+    schedule   the public class: when a message is due, and what it contains
+    ticks      which tick to send next
+    recurring  on the client's thread: checks the queue and the clock, and sends
+
 With `processes`, the worker keeps the connections and the messages, and only handlers run elsewhere:
 
     pool       assigns messages to processes, restarts them, and decides which message is at fault
@@ -22,6 +28,7 @@ Ending, whatever a handler is doing:
     watchdog   a small process that kills what cannot end by itself
 """
 
+from raftq.worker.schedule import Schedule
 from raftq.worker.worker import Worker
 
-__all__ = ["Worker"]
+__all__ = ["Schedule", "Worker"]

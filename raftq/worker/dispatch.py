@@ -17,6 +17,7 @@ from raftq.client.ports import SECOND_US
 from raftq.federation.polled import PolledParts
 from raftq.tasks import cancel_all
 from raftq.worker.logs import log
+from raftq.worker.recurring import ScheduleSender
 from raftq.worker.shutdown import ShutdownDeadline
 
 DEFAULT_BACKOFF: Final = 1.0
@@ -117,7 +118,9 @@ class JobDispatcher:
         policy: DispatchOptions,
         stats: WorkerStats,
         deadline: ShutdownDeadline,
+        schedules: ScheduleSender | None = None,
     ) -> None:
+        self._schedules = schedules
         self._consumers = consumers
         self._queues: dict[str, PolledConsumer] = {}
         """The consumers that are open."""
@@ -182,11 +185,15 @@ class JobDispatcher:
 
     async def _open(self) -> None:
         await self._runner.open(self._schedule_soon, self._fail)
+        if self._schedules is not None:
+            await self._schedules.open()
         for consumer in self._consumers:
             await consumer.open()
             self._queues[consumer.info.name] = consumer
             log.info("consuming %r with concurrency %d", consumer.info.name, self._policy.slots)
             self._schedule()
+        if self._schedules is not None:
+            await self._schedules.run()
 
     async def _follow_options(self) -> None:
         while True:

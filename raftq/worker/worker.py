@@ -42,6 +42,8 @@ from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.loading import check_handler, is_async
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
+from raftq.worker.recurring import ScheduleSender
+from raftq.worker.schedule import Schedule, check_schedules
 from raftq.worker.shutdown import ShutdownDeadline, StopSignals, kill_subprocesses, limit_exit
 
 CONCURRENCY_MAX: Final = DEFAULT_PREFETCH
@@ -88,6 +90,8 @@ class Worker:
             the process handles nothing.
         on_stop: Called likewise after the last handler, unless `on_start` has failed or the process
             is killed. It gets at most 10 seconds, and its exception is logged.
+        schedules: Recurring messages to send, each a `Schedule`. Any number of workers may have the
+            same one, and its queue need not be one that they consume.
         **client_options: Options of `AsyncClient`, such as `timeout` and `encryption_keys`.
 
     Attributes:
@@ -117,11 +121,14 @@ class Worker:
         middleware: Sequence[Middleware] = (),
         on_start: Hook | None = None,
         on_stop: Hook | None = None,
+        schedules: Sequence[Schedule] = (),
         **client_options: Unpack[ClientOptions],
     ) -> None:
         check_handler(handler)
         self._hooks = Hooks(_listed(middleware, "middleware"), on_start, on_stop)
         self._hooks.check(handler)
+        self._schedules = _listed(schedules, "schedules")
+        check_schedules(self._schedules)
         slots = _slots(concurrency, processes)
         if isinstance(prefetch, int) and prefetch < slots:
             raise InvalidArgument(
@@ -197,7 +204,7 @@ class Worker:
         Raises:
             QueueNotFound: The queue does not exist or was deleted.
             InvalidArgument: An option is not valid, a handler process cannot start, `on_start`
-                has failed, or this worker has already run.
+                has failed, a schedule's queue is not fit for it, or this worker has already run.
             RaftqError: Another error that retrying cannot cure.
         """
         if self._has_run:
@@ -256,7 +263,15 @@ class Worker:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(runner.close, 0)
             consumers = self._consumers(bridge, stack)
-            dispatcher = JobDispatcher(consumers, runner, self._policy, self.stats, self._deadline)
+            sender = None
+            if self._schedules:
+                sender = ScheduleSender(
+                    self._schedules, self._url, self._client_options, self._cluster_options
+                )
+                stack.push_async_callback(sender.close)
+            dispatcher = JobDispatcher(
+                consumers, runner, self._policy, self.stats, self._deadline, sender
+            )
             self._running = asyncio.get_running_loop(), dispatcher
             try:
                 if not self._deadline.is_started:

@@ -1,9 +1,11 @@
 """`raftq worker`: call a Python function for each message."""
 
+import os
+import shlex
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -18,7 +20,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_text
 from raftq.env.signals import survive_hangup
-from raftq.worker import Worker
+from raftq.worker import Schedule, Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.loading import NamedHandler
 from raftq.worker.logs import log_to_stderr
@@ -96,6 +98,20 @@ OnStopOption = Annotated[
     str | None,
     typer.Option(metavar="MODULE:NAME", help="Call this in each process after its last handler."),
 ]
+ScheduleOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="FIELDS",
+        help="Send a recurring message. Give FIELD=VALUE pairs of name, queue, cron or every, timezone, body, key, priority and catch_up; or MODULE:NAME of a raftq.Schedule or a list of them. Repeat it for several.",
+    ),
+]
+
+_SCHEDULE_FIELDS: Final[dict[str, Callable[[str], object]]] = {
+    **dict.fromkeys(("name", "queue", "cron", "every", "timezone", "catch_up"), str),
+    "body": os.fsencode,
+    "key": os.fsencode,
+    "priority": int,
+}
 
 
 def worker(
@@ -115,6 +131,7 @@ def worker(
     middleware: MiddlewareOption = None,
     on_start: OnStartOption = None,
     on_stop: OnStopOption = None,
+    schedule: ScheduleOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
@@ -130,6 +147,7 @@ def worker(
     raftq worker tasks:resize --queue pictures --concurrency 8
     raftq worker tasks:render --queue reports --queue invoices --processes 4 --max-handling-time 5m
     raftq worker shop.mail:send --queue mails --backoff 10s --shutdown-timeout 2m
+    raftq worker tasks:run --queue jobs --schedule 'name=report queue=jobs cron="0 6 * * 1-5"'
     ```
     """
     survive_hangup()
@@ -151,6 +169,7 @@ def worker(
         middleware=[function(name) for name in middleware or ()],
         on_start=None if on_start is None else function(on_start),
         on_stop=None if on_stop is None else function(on_stop),
+        schedules=[each for text in schedule or () for each in _schedules(text)],
         **client_options(servers),
     )
     log_to_stderr()
@@ -166,6 +185,34 @@ def _function(text: str, *, is_needed_here: bool) -> Callable[..., Any]:
         raise typer.BadParameter(f"expected MODULE:FUNCTION, such as tasks:resize, not {text!r}")
     named = NamedHandler(module, function)
     return named.load() if is_needed_here else named
+
+
+def _schedules(text: str) -> list[Any]:
+    if "=" not in text:
+        found: object = _function(text, is_needed_here=True)
+        return list(found) if isinstance(found, list | tuple) else [found]
+    try:
+        fields = _schedule_fields(text)
+    except ValueError as error:
+        raise typer.BadParameter(
+            f"""{error}; write it like 'name=report queue=jobs cron="0 6 * * 1-5"'""",
+            param_hint="--schedule",
+        ) from None
+    return [Schedule(**fields)]
+
+
+def _schedule_fields(text: str) -> dict[str, Any]:
+    """Raises: ValueError."""
+    fields = {}
+    for word in shlex.split(text):
+        name, equals, value = word.partition("=")
+        name = name.replace("-", "_")
+        if not equals or name not in _SCHEDULE_FIELDS:
+            raise ValueError(f"{word!r} does not set one of {', '.join(_SCHEDULE_FIELDS)}")
+        fields[name] = _SCHEDULE_FIELDS[name](value)
+    if not {"name", "queue"} <= fields.keys():
+        raise ValueError("a schedule needs a name and a queue")
+    return fields
 
 
 def _print_stats(stats: WorkerStats, *, as_json: bool) -> None:

@@ -1,0 +1,230 @@
+"""Sends the ticks of a worker's schedules, on the client's thread.
+
+1. A tick is sent when it is due and not ahead, so nothing of a removed or changed schedule waits in
+   the queue.
+2. Before each send, the worker reads the queue's options and its cluster's time. So neither a wrong
+   clock, a pause nor a shortened window makes it send a tick whose id the queue has forgotten.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from datetime import UTC
+from typing import Any, Final
+
+from raftq.backoff import Backoff
+from raftq.client.api import ClientOptions
+from raftq.client.client import AsyncClient
+from raftq.client.consuming.reconnect import Reconnect
+from raftq.client.ports import SECOND_US, Outside, real_outside
+from raftq.client.results import QueueSummary
+from raftq.env.clock import mocked_offset
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.federation.client import AsyncFederatedClient
+from raftq.federation.clusters.registry import ClusterOptions
+from raftq.federation.queues import FederatedQueue
+from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.tasks import together
+from raftq.wire import operations as ops
+from raftq.worker.logs import escape, log
+from raftq.worker.schedule import Schedule
+from raftq.worker.ticks import Ticks
+
+_SEND_SECONDS: Final = 30.0
+"""The client's timeout. A longer one could retry a tick after its id has left the window."""
+
+_CHECK_US: Final = 30 * SECOND_US
+"""A long wait reads the cluster's time this often, in case a clock has stepped."""
+
+_RETRY_SECONDS: Final = Backoff(first=0.1, limit=5.0)
+_LOG_EVERY_US: Final = 60 * SECOND_US
+_WRONG_CLOCK_US: Final = 10 * SECOND_US
+
+
+class _Client(AsyncClient):
+    async def described(self, queue: str) -> ops.Described:
+        """Unlike `describe_queue`, the reply has the cluster's time."""
+        return await self._call(ops.DESCRIBE_QUEUE(name=queue))
+
+    async def check_keys(self, queue: str) -> None:
+        """Raises: AccessDenied if the queue is encrypted and its key is missing."""
+        await self.producer(queue).open()
+
+
+class _FederatedClient(AsyncFederatedClient):
+    async def described(self, queue: str) -> ops.Described:
+        request = ops.DESCRIBE_QUEUE(name=queue)
+        return (await self._on_any(queue, lambda member: member.call(request)))[1]
+
+    async def check_keys(self, queue: str) -> None:
+        await self._on_any(queue, lambda member: member.producer(queue).open())
+
+
+class ScheduleSender:
+    """It has a client of its own, with the worker's login. `cluster_options` selects a federation."""
+
+    def __init__(
+        self,
+        schedules: Sequence[Schedule],
+        url: str | None,
+        options: ClientOptions,
+        cluster_options: ClusterOptions | None,
+    ) -> None:
+        # A message that goes to the client's `dead_letter_queue` loses its dedup id.
+        own: dict[str, Any] = {**options, "timeout": _SEND_SECONDS, "dead_letter_queue": None}
+        self._client = (
+            _Client(url, **own)
+            if cluster_options is None
+            else _FederatedClient(url, cluster_options=cluster_options, **own)
+        )
+        outside = options.get("outside") or real_outside()
+        self._senders = [_TickSender(each, self._client, outside) for each in schedules]
+
+    async def open(self) -> None:
+        """Wait for the cluster. Raises: RaftqError if a queue cannot take its schedule."""
+        await together(each.open() for each in self._senders)
+
+    async def run(self) -> None:
+        """Send until it is cancelled. Errors are only logged, because the handlers can still work."""
+        await together(each.run() for each in self._senders)
+
+    async def close(self) -> None:
+        """A send in flight is not awaited, so that an outage does not hold up a shutdown."""
+        await self._client.close(flush=False)
+
+
+class _TickSender:
+    """Follows one schedule."""
+
+    def __init__(
+        self, schedule: Schedule, client: _Client | _FederatedClient, outside: Outside
+    ) -> None:
+        self._schedule = schedule
+        self._client = client
+        self._outside = outside
+        self._clock = outside.clock
+        self._started_at = self._log_at = self._clock.monotonic()
+        self._offset_us = 0
+        """How far the cluster's clock is ahead of this machine's."""
+        self._awaited: int | None = None
+
+    async def open(self) -> None:
+        async def check() -> None:
+            await self._check_queue()
+            await self._client.check_keys(self._schedule.queue)
+
+        try:
+            await Reconnect(self._outside, self._schedule.queue, enabled=True).run(check)
+        except RaftqError as error:
+            raise type(error)(f"schedule {self._schedule.name!r}: {error}") from error
+
+    async def run(self) -> None:
+        ticks, pause = None, 0.0
+        while True:
+            try:
+                window_us = await self._check_queue()
+                await self._read_clock()
+                age_us = self._clock.monotonic() - self._started_at
+                ticks = ticks or Ticks(self._schedule, self._now() - age_us)
+                if (tick := self._next(ticks)) <= self._now():
+                    self._check_age(tick, window_us)
+                    await self._send(tick)
+                    ticks.sent(tick)
+                    self._awaited = None
+            except RaftqError as error:
+                self._log_failure(error)
+                await asyncio.sleep(pause := _RETRY_SECONDS.after(pause))
+            else:
+                pause = 0.0
+                await asyncio.sleep(min(self._next(ticks) - self._now(), _CHECK_US) / SECOND_US)
+
+    def _now(self) -> int:
+        return self._clock.wall() + self._offset_us
+
+    async def _check_queue(self) -> int:
+        """Return its `dedup_window` in microseconds."""
+        queue = await self._client.get_queue(self._schedule.queue)
+        if problem := _problem(self._schedule, queue):
+            raise InvalidArgument(f"queue {queue.name!r} {problem}")
+        return queue.config["dedup_window_us"]
+
+    def _check_age(self, tick: int, window_us: int) -> None:
+        """A cluster's time can be behind too, if one node's clock is slow and another node is down."""
+        if self._clock.wall() - tick > window_us - 2 * _SEND_SECONDS * SECOND_US:
+            raise InvalidArgument(
+                f"this machine's clock is {-self._offset_us / SECOND_US:.0f} s ahead of the "
+                "cluster's, which is too much for the dedup_window; correct the one that is wrong"
+            )
+
+    async def _read_clock(self) -> None:
+        """Change the offset only as far as the reply proves it wrong, since a reply may be slow."""
+        before, previous = self._clock.wall(), self._offset_us
+        statuses = (await self._client.described(self._schedule.queue))["outlooks"].values()
+        if (time := max((each["now"] for each in statuses), default=None)) is not None:
+            self._offset_us = min(max(previous, time - self._clock.wall()), time - before)
+        if min(abs(self._offset_us), abs(self._offset_us - previous)) > _WRONG_CLOCK_US:
+            log.warning(
+                "this machine's clock differs from the cluster's by %+.0f s; schedule %r follows the cluster's",
+                -self._offset_us / SECOND_US,
+                self._schedule.name,
+            )
+
+    def _next(self, ticks: Ticks) -> int:
+        """The next tick, which is logged if it is news."""
+        schedule, tick = self._schedule, ticks.next(self._now())
+        if self._awaited is not None and self._awaited < tick:
+            missed = schedule.local_time(self._awaited).isoformat()
+            log.warning(
+                "schedule %r skips its ticks from %s, which are too old", schedule.name, missed
+            )
+        if self._awaited != tick:
+            self._awaited = tick
+            log.info(
+                "schedule %r: next run at %s", schedule.name, schedule.local_time(tick).isoformat()
+            )
+        return tick
+
+    def _log_failure(self, error: RaftqError) -> None:
+        if self._clock.monotonic() >= self._log_at:
+            self._log_at = self._clock.monotonic() + _LOG_EVERY_US
+            report = log.warning if error.retriable else log.error
+            report("schedule %r cannot send, retrying: %s", self._schedule.name, escape(str(error)))
+
+    async def _send(self, tick: int) -> None:
+        schedule = self._schedule
+        time = schedule.local_time(tick)
+        headers = {"raftq-schedule": schedule.name, "raftq-scheduled-at": time.isoformat()}
+        await self._client.send(
+            schedule.queue,
+            schedule.body,
+            key=schedule.key,
+            headers=schedule.headers | headers,
+            priority=schedule.priority,
+            timestamp=time,
+            deliver_at=(tick + mocked_offset()) / SECOND_US,  # `send` subtracts a test's offset.
+            # Workers of different releases must agree on this text.
+            dedup_id=f"{schedule.name}@{time.astimezone(UTC).isoformat()}",
+            acks="quorum",
+        )
+
+
+def _problem(schedule: Schedule, queue: QueueSummary) -> str | None:
+    """Why the queue would refuse a tick, or might deliver it twice."""
+    needed = schedule.min_dedup_window
+    if (window := queue.config.get("dedup_window_us", 0) / SECOND_US) < needed:
+        return (
+            f"has a dedup_window of {window:g} s, and needs at least {needed} s: more than catch_up "
+            f"plus 5 minutes for clocks and retries. Run `raftq queue update {queue.name} "
+            f"--dedup-window {max(needed, 86_400)}s`, or lower catch_up"
+        )
+    if isinstance(queue, FederatedQueue) and queue.prefer == "availability":
+        return (
+            'has prefer="availability", so an outage may duplicate a tick; use a queue with '
+            'prefer="order"'
+        )
+    if queue.options.get("ordering") == "timestamp":
+        return 'has ordering="timestamp", which accepts no deliver_at; use another queue'
+    if schedule.priority and queue.config.get("priorities", 1) == 1:
+        return "has no priorities; remove the schedule's priority"
+    if len(schedule.body) > (queue.config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES):
+        return "has a max_message_bytes below the size of the body; raise it"
+    return None

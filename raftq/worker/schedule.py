@@ -1,0 +1,169 @@
+"""The public `Schedule`: when a recurring message is due, and what it contains."""
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Any, Final
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim
+
+from raftq.client.options import duration_us, read_options, shown
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.many import check_extras
+from raftq.errors import InvalidArgument
+from raftq.limits import DEDUP_MICROS_MAX
+from raftq.parsing import Duration
+from raftq.wire.control import check_queue_name
+
+TOLERANCE_US: Final = 300 * SECOND_US
+"""What a `dedup_window` needs beyond `catch_up`: a minute of retries, a minute for a send in flight,
+and three minutes for differences between clocks.
+"""
+
+_EVERY_US_MIN: Final = SECOND_US // 10
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
+
+
+class Schedule:
+    """A recurring message for `Worker(schedules=...)`: `raftq.Schedule("sweep", every="5m", queue="jobs")`.
+
+    Every worker that has the schedule sends each tick, and the queue delivers it once. The message's
+    `timestamp` is the time of its tick. The header `raftq-schedule` holds the name, and
+    `raftq-scheduled-at` that time in ISO 8601.
+
+    Args:
+        name: With the time of a tick, it makes the message's `dedup_id`.
+        queue: The queue to send to. Its `dedup_window` must be at least `min_dedup_window`.
+        cron: Five fields as in a crontab, or six with the seconds first.
+        every: In place of `cron`: seconds between ticks, at least 0.1, counted from 1970 in UTC.
+        timezone: The zone of `cron`, such as "Europe/Paris". None means UTC.
+        body: The message body.
+        key: The message key. It selects the partition, so all workers must agree on it.
+        headers: More headers for the message.
+        priority: As for `send`.
+        catch_up: A worker that starts sends the latest tick if it is younger than this many seconds.
+            A running worker retries each tick for this long, and for at least a minute.
+
+    Attributes:
+        min_dedup_window: The shortest `dedup_window` that `queue` may have, in whole seconds. It
+            exceeds `catch_up` plus five minutes. A queue with several schedules needs the largest.
+
+    Raises:
+        InvalidArgument: An argument is not valid.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        queue: str,
+        cron: str | None = None,
+        every: Duration | None = None,
+        timezone: str | tzinfo | None = None,
+        body: bytes = b"",
+        key: bytes | None = None,
+        headers: Mapping[str, Any] | None = None,
+        priority: int = 0,
+        catch_up: Duration = 3_600.0,
+    ) -> None:
+        if not isinstance(name, str) or not name or not name.isprintable():
+            raise InvalidArgument(f"a schedule's name is printable text, not {shown(name)}")
+        self.name, self.queue, self.body, self.key, self.priority = name, queue, body, key, priority
+        self._cron = cron
+        try:
+            check_queue_name(queue)
+            self.headers = _message_headers(body, key, headers, priority)
+            self._every_us = _period_us(cron, every, timezone)
+            self._zone = _zone(timezone)
+            longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND_US
+            self.catch_up_us = duration_us(catch_up, "catch_up", high_us=longest_us)
+            if cron is not None:
+                _check_cron(cron)
+        except InvalidArgument as error:
+            raise type(error)(f"schedule {name!r}: {error}") from None
+        self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
+
+    def __repr__(self) -> str:
+        return f"<Schedule {self.name!r} for queue {self.queue!r}>"
+
+    def next_tick(self, after: datetime) -> datetime:
+        """The first tick after an aware `datetime`, in the schedule's time zone."""
+        if not isinstance(after, datetime) or after.utcoffset() is None:
+            raise InvalidArgument(f"after is a datetime with a time zone, not {shown(after)}")
+        return self.local_time(self.tick_after(_micros(after)))
+
+    def tick_after(self, time_us: int) -> int:
+        """Internal: `next_tick` in microseconds since 1970."""
+        if self._cron is None:
+            return (time_us // self._every_us + 1) * self._every_us
+        # Within an hour that repeats, cronsim starts with the ticks of its first pass.
+        ticks = map(_micros, CronSim(self._cron, self.local_time(time_us)))
+        return next(tick for tick in ticks if tick > time_us)
+
+    def local_time(self, time_us: int) -> datetime:
+        """Internal: microseconds since 1970 as a time in the schedule's zone."""
+        return (_EPOCH + time_us * _MICROSECOND).astimezone(self._zone)
+
+
+def check_schedules(schedules: Sequence[object]) -> None:
+    """Raises: InvalidArgument."""
+    names = set()
+    for each in schedules:
+        if not isinstance(each, Schedule):
+            raise InvalidArgument(f"a schedule is a raftq.Schedule, not {shown(each)}")
+        if each.name in names:
+            raise InvalidArgument(f"two schedules are called {each.name!r}; rename one")
+        names.add(each.name)
+
+
+def _micros(time: datetime) -> int:
+    return (time - _EPOCH) // _MICROSECOND
+
+
+def _message_headers(
+    body: bytes, key: bytes | None, headers: Mapping[str, Any] | None, priority: int
+) -> dict[str, Any]:
+    """Refuse now what each send would refuse."""
+    if not isinstance(body, bytes):
+        raise InvalidArgument(f"body is bytes, not {type(body).__name__}; encode it first")
+    read_options({"priority": priority}, 0)
+    check_extras([key], [headers])
+    return dict(headers or {})
+
+
+def _period_us(cron: str | None, every: Duration | None, timezone: object) -> int:
+    if (cron is None) == (every is None):
+        raise InvalidArgument('give either cron, such as "0 6 * * 1-5", or every, such as "5m"')
+    if every is None:
+        return 0
+    if timezone is not None:
+        raise InvalidArgument("every counts from 1970 in UTC; for a local time of day, use cron")
+    if (period_us := duration_us(every, "every")) < _EVERY_US_MIN:
+        raise InvalidArgument(f"every is at least 0.1 seconds, not {shown(every)}")
+    return period_us
+
+
+def _zone(timezone: str | tzinfo | None) -> tzinfo:
+    if timezone is None or timezone == "UTC":
+        return UTC
+    if isinstance(timezone, ZoneInfo | type(UTC)):
+        return timezone
+    try:
+        return ZoneInfo(str(timezone))
+    except (KeyError, ValueError, OSError):
+        raise InvalidArgument(
+            f'the time zone {shown(timezone)} is unknown; use a name such as "Europe/Paris", and '
+            "`pip install tzdata` if this system has no time zone database"
+        ) from None
+
+
+def _check_cron(cron: str) -> None:
+    try:
+        next(CronSim(cron, _EPOCH))
+    except Exception as error:
+        reason = "it matches no date" if isinstance(error, StopIteration) else str(error).lower()
+        raise InvalidArgument(
+            f"cron {shown(cron)} is not valid: {reason}. Give the minute, hour, day of the month, "
+            'month and day of the week, such as "0 6 * * 1-5"'
+        ) from None

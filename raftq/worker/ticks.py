@@ -1,0 +1,44 @@
+"""Decides which tick of a schedule a worker sends next. Times are microseconds since 1970."""
+
+from bisect import bisect_left
+from typing import Final
+
+from raftq.client.ports import SECOND_US
+from raftq.worker.schedule import Schedule
+
+_RETRY_US_MIN: Final = 60 * SECOND_US
+"""Even without `catch_up`, a tick outlasts a failover."""
+
+
+class Ticks:
+    """The ticks that one worker has yet to send.
+
+    It keeps ranges of sent ticks instead of the latest one, because its clock may step. After a step
+    back it repeats nothing, and after a step forward that is undone it continues where it was.
+    """
+
+    def __init__(self, schedule: Schedule, now: int) -> None:
+        self._after = schedule.tick_after
+        self._age_max = max(schedule.catch_up_us, _RETRY_US_MIN)
+        self._sent: list[tuple[int, int]] = []
+        """The first and last tick of each range, in order."""
+        recent = range(now - schedule.catch_up_us, now + 1)
+        latest = bisect_left(recent, True, key=lambda time: self._after(time) > now)
+        self._start = recent[latest - 1] if latest else now
+        """Only later ticks are sent."""
+
+    def next(self, now: int) -> int:
+        """The oldest unsent tick whose id the queue would still know. It may be in the future."""
+        self._start = min(self._start, now)
+        tick = self._after(max(self._start, now - self._age_max))
+        for first, last in self._sent:
+            if first <= tick <= last:
+                tick = self._after(last)
+        return tick
+
+    def sent(self, tick: int) -> None:
+        at = bisect_left(self._sent, (tick, tick))
+        if at and self._after(self._sent[at - 1][1]) == tick:
+            self._sent[at - 1] = self._sent[at - 1][0], tick
+        else:
+            self._sent.insert(at, (tick, tick))
