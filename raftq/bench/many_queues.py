@@ -5,15 +5,18 @@ latency is timed. The last tenth is created alone, so that the nodes' CPU time i
 """
 
 import asyncio
+import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
+from itertools import takewhile
 from statistics import median
 from typing import Final, NamedTuple
 
 from raftq.bench.brokers.driver import Catalog, Driver, NotMeasured, PublisherLink
 from raftq.bench.brokers.job_queue import JOB_BYTES, WAIT_SECONDS
+from raftq.bench.brokers.processes import Costs
 from raftq.bench.clusters import cluster
 from raftq.bench.jobs import idle_share
 from raftq.bench.neighbours import quiet_sends, sends_for
@@ -39,6 +42,9 @@ REASONS: Final = ("not_reached", "not_measured")
 
 _CALLS_MAX: Final = 200
 _WARM_UP_SHARE: Final = 0.2
+_NODE_BYTES_MAX: Final = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 5
+"""So that three nodes leave room for the last creates, and the machine does not run out of memory."""
+_MEMORY_CHECK_QUEUES: Final = 1_000
 _FAILURES: Final = (RaftqError, OSError, NotMeasured)
 
 
@@ -72,15 +78,21 @@ class _Sender(NamedTuple):
 class _Creators:
     """Creates queues in the order of their numbers. Queue 0, the busy one, exists already."""
 
-    def __init__(self, catalogs: Sequence[Catalog]) -> None:
+    def __init__(self, catalogs: Sequence[Catalog], costs: Callable[[], Costs]) -> None:
         self._catalogs = catalogs
+        self._costs = costs
+        self.is_out_of_memory = False
         self.numbers = [0]
         """Of the queues that exist."""
         self.failure: str | None = None
 
     async def grow(self, count: int, seconds: float) -> None:
-        """Stop at `count` queues, after `seconds`, or at a failure. Creates in flight are awaited."""
-        wanted, watch = iter(range(len(self.numbers), count)), Stopwatch()
+        """Stop at `count` queues, after `seconds`, at a failure, or when memory first runs short.
+
+        Creates in flight are awaited.
+        """
+        numbers, watch = range(len(self.numbers), count), Stopwatch()
+        wanted = takewhile(self._has_memory, numbers)
 
         async def create(catalog: Catalog) -> None:
             while not self.failure and watch.seconds < seconds and (number := next(wanted, 0)):
@@ -91,6 +103,12 @@ class _Creators:
                     self.failure = self.failure or f"a create failed: {_reason(error)}"
 
         await asyncio.gather(*map(create, self._catalogs))
+
+    def _has_memory(self, number: int) -> bool:
+        if self.is_out_of_memory or number % _MEMORY_CHECK_QUEUES:
+            return True
+        self.is_out_of_memory = self._costs().resident_bytes > _NODE_BYTES_MAX
+        return not self.is_out_of_memory
 
 
 def _reason(error: Exception) -> str:
@@ -124,11 +142,12 @@ async def _beside_sender(broker: Driver, creators: _Creators, count: int, plan: 
 
 
 async def _create(broker: Driver, creators: _Creators, count: int, plan: Plan) -> Row:
-    """A broker that runs out of time still gets `plan.seconds`, for the cost of a create there."""
+    """A broker that runs out of time or memory still gets `plan.seconds`, for the cost of a create there."""
     tenth = count // 10
     row = await _beside_sender(broker, creators, count - tenth, plan)
     first, before, watch = len(creators.numbers), broker.costs(), Stopwatch()
-    await creators.grow(first + tenth, max(plan.time_limit - row["creating_seconds"], plan.seconds))
+    left = 0 if creators.is_out_of_memory else plan.time_limit - row["creating_seconds"]
+    await creators.grow(first + tenth, max(left, plan.seconds))
     seconds, created = watch.seconds, len(creators.numbers) - first
     row["creating_seconds"] = round(row["creating_seconds"] + seconds, 2)
     if created and not creators.failure:
@@ -172,14 +191,17 @@ async def _measure(broker: Driver, count: int, plan: Plan, row: Row) -> None:
     await broker.prepare(1)
     async with AsyncExitStack() as stack:
         catalogs = [await stack.enter_async_context(broker.catalog(n)) for n in range(CREATORS)]
-        creators = _Creators(catalogs)
+        creators = _Creators(catalogs, broker.costs)
         elections, empty = await broker.count_elections(), broker.costs()
         try:
             row |= await _create(broker, creators, count, plan)
         finally:
             row["queues"] = queues = len(creators.numbers)
     if queues < count:
-        row["not_reached"] = creators.failure or f"the time limit of {plan.time_limit:g} s passed"
+        limit = f"the time limit of {plan.time_limit:g} s passed"
+        if creators.is_out_of_memory:
+            limit = "a node took a fifth of the machine's memory"
+        row["not_reached"] = creators.failure or limit
     await asyncio.sleep(plan.seconds)
     row["idle_cpu_share"] = await idle_share(broker, plan.seconds)
     resident = broker.costs().resident_bytes

@@ -74,6 +74,14 @@ def test_a_broker_that_runs_out_of_time_is_measured_where_it_got():
     assert (row["node_cpu_ms_per_create"], row["bytes_per_queue"]) == (2, 500)
 
 
+def test_a_broker_that_takes_too_much_memory_is_measured_where_it_got(monkeypatch):
+    monkeypatch.setattr(many_queues, "_MEMORY_CHECK_QUEUES", 10)
+    monkeypatch.setattr(many_queues, "_NODE_BYTES_MAX", 10**6 + 500 * 10)
+    (row,) = rows_of(Counting, PLAN._replace(counts=[100], seconds=0.25))
+    assert row["not_reached"] == "a node took a fifth of the machine's memory"
+    assert (row["queues"], row["node_cpu_ms_per_create"]) == (30, 2)
+
+
 def test_a_late_failure_keeps_the_earlier_figures_and_stops_the_nodes():
     class Failing(Counting):
         async def restart(self):

@@ -118,7 +118,7 @@ def queues(
     ] = True,
     time_limit: Annotated[
         float, typer.Option(**DURATION, help="How long a broker may take to create one count.")
-    ] = 600.0,
+    ] = 1800.0,
     seconds: Annotated[
         float, typer.Option(**DURATION, help="How long each timed measurement runs.")
     ] = 5.0,
@@ -128,8 +128,8 @@ def queues(
     """Measure what many queues cost: creates, memory, idle CPU, look-ups, listing and a restart.
 
     Each count gets three fresh local nodes. One queue is kept busy, and its p99 is measured alone
-    and while the others are created. If a broker refuses a count or runs out of time, the result
-    says how many queues it reached. Use an idle machine.
+    and while the others are created. If a broker refuses a count or runs out of time or memory,
+    the result says how many queues it reached. Use an idle machine.
 
     ```
     raftq bench queues
