@@ -85,6 +85,7 @@ nav:
       - A standby site: operating/standby.md
       - Use S3: operating/s3.md
       - Use several clusters: operating/federation.md
+      - Shard the registry: operating/registry-shards.md
       - Replace a node: operating/replace-a-node.md
       - Recover from quorum loss: operating/recover-a-majority.md
       - Disk space and retention: operating/space.md
@@ -141,4 +142,5 @@ nav:
       - 0027 Quiet when idle: decisions/0027-quiet-when-idle.md
       - 0028 Upgrades on Kubernetes: decisions/0028-upgrades-on-kubernetes.md
       - 0029 One thread reads: decisions/0029-one-thread-reads.md
+      - 0030 A sharded registry: decisions/0030-a-sharded-registry.md
       - Differences from the Raft paper: decisions/raft-divergence.md

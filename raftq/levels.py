@@ -149,3 +149,5 @@ MANY_QUEUES: Final = Rule(4, "more than 10,000 queues", is_plural=True)
 """A cluster has up to 100,000 queues and 1,000,000 partitions, and users' shares are parts of those."""
 STOP_NOTICES: Final = Rule(4, "announcing a stop")
 """A node that is about to be stopped says so, and others that are to be stopped wait for it."""
+REGISTRY_SHARDS: Final = Rule(4, "registry shards", is_plural=True)
+"""Member clusters hold the records of a federation's registry, and hand them over when the ring changes."""

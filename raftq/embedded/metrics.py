@@ -97,6 +97,11 @@ class NodeCollector(Collector):
             "1 while the node refuses publishes for lack of space.",
             value=any(group.log.is_full for group in node.host.groups.values()),
         )
+        yield CounterMetricFamily(
+            "raftq_registry_lookups",
+            "Lookups of a federated queue that this node served from its cluster's own records.",
+            value=node.registry.lookups,
+        )
         yield self._members()
         yield self._slowness()
         yield from self._groups()

@@ -42,6 +42,7 @@ from raftq.wire import operations as ops
 
 if TYPE_CHECKING:
     from raftq.client.client import AsyncClient
+    from raftq.client.transport.routing import Router
     from raftq.observability.admin_port import AdminPort
 
 _log = logger("raftq.server")
@@ -256,7 +257,7 @@ class LoopRuntime:
             # A test moves its clock on purpose.
             config = replace(config, tuning=replace(config.tuning, clock_confirm_micros=0))
         secured = self._tls.secure(environment) if self._tls else environment
-        self._node = ServerNode(secured, config, on_failure=self._on_failure)
+        self._node = ServerNode(secured, config, on_failure=self._on_failure, dial=self._dial)
         self._node.host.links.pending_limit = small_port_limit(config.open_files) // 2
         try:
             self._node.host.bootstrap_state.check_members(self._expected_members)
@@ -294,6 +295,13 @@ class LoopRuntime:
         if password is not None and servers.secret is None:
             url = servers.with_login("admin", password).private_url
         return AsyncClient(url, timeout=seconds, tls_ca=tls_ca)
+
+    async def _dial(self, url: str, token: str, cluster: str) -> "Router":
+        """Few nodes need the client's modules, so another thread imports them on first use."""
+        await offload(import_module, "raftq.client.transport.cluster_link")
+        from raftq.client.transport.cluster_link import dial  # noqa: PLC0415
+
+        return await dial(url, token, cluster, tls_ca=self._options.tls_ca)
 
     async def _open_admin_port(self, environment: Environment) -> None:
         if self._admin_address is None:

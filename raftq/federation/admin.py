@@ -1,5 +1,6 @@
 """Adding, draining and removing clusters, and moving queues between them."""
 
+import asyncio
 import re
 from contextlib import suppress
 from dataclasses import asdict
@@ -25,8 +26,10 @@ from raftq.federation.clusters.health import (
     FederationStatus,
     least_utilized,
     probe_clusters,
+    probe_shards,
 )
 from raftq.federation.clusters.registry import Registry
+from raftq.federation.clusters.shards import ATTEMPT_SECONDS
 from raftq.federation.clusters.tenancy import check_quotas
 from raftq.federation.member import ClusterClient, MemberClient, log
 from raftq.federation.moves import compat, ending
@@ -128,7 +131,7 @@ class FederationAdministration:
 
     async def _put(self, record: ClusterRecord, **changes: bool) -> None:
         record = msgspec.structs.replace(record, **changes)
-        await self._registry.home.call(
+        await self._registry.call_home(
             ops.PUT_FEDERATION_CLUSTER(
                 name=record.name, id=record.id, url=record.url, draining=record.draining
             )
@@ -137,8 +140,17 @@ class FederationAdministration:
     async def status(self) -> FederationStatus:
         """Probe every cluster. Returns what `raftq federation status --json` prints."""
         registry = self._registry
-        queues = await registry.list_queues()
-        clusters = await probe_clusters(registry, await registry.list_clusters())
+        names, queues, error = await registry.list_clusters(), [], None
+        clusters, shards = await asyncio.gather(
+            probe_clusters(registry, names), probe_shards(registry)
+        )
+        is_down = any(each["state"] in {"unreachable", "lost"} for each in shards)
+        try:
+            queues = await registry.list_queues(seconds=ATTEMPT_SECONDS if is_down else 0)
+        except RaftqError as problem:
+            if not is_down:
+                raise
+            error = f"the queues cannot be listed: {problem}"
         return {
             "clusters": [cast("ClusterRow", asdict(each)) for each in clusters],
             "queues": [
@@ -150,6 +162,8 @@ class FederationAdministration:
                 }
                 for queue in queues
             ],
+            "shards": shards,
+            "error": error,
         }
 
     async def _move_row(self, queue: QueueRecord) -> dict[str, str] | None:
@@ -355,11 +369,14 @@ class FederationAdministration:
                 other parts; a queue without another part is forgotten. No data is deleted.
 
         Raises:
-            InvalidArgument: The cluster is unknown.
+            InvalidArgument: The cluster is unknown, or is a shard of the registry.
+            Busy: A shard is unreachable.
             QueueNotEmpty: It holds messages.
             ConnectionFailed: It has queues and is unreachable.
         """
-        await self._registry.registered(name)
+        record = await self._registry.registered(name)
+        if self._registry.shards:
+            self._registry.shards.check_no_shard(record)
         member, queues = self._registry.member(name), await self._queues_on(name)
         for queue in queues:
             if force:
@@ -377,7 +394,7 @@ class FederationAdministration:
                 )
         if queues and not force:
             await self.drain_cluster(name)
-        await self._registry.home.call(ops.REMOVE_FEDERATION_CLUSTER(name=name))
+        await self._registry.call_home(ops.REMOVE_FEDERATION_CLUSTER(name=name))
 
     async def _abandon(self, queue: QueueRecord, cluster: str) -> None:
         registry, move = self._registry, queue.layout.move

@@ -98,6 +98,8 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     add_cluster = blocking(AsyncFederatedClient.add_cluster)
     drain_cluster = blocking(AsyncFederatedClient.drain_cluster)
     remove_cluster = blocking(AsyncFederatedClient.remove_cluster)
+    add_shard = blocking(AsyncFederatedClient.add_shard)
+    remove_shard = blocking(AsyncFederatedClient.remove_shard)
     move_queue = blocking(AsyncFederatedClient.move_queue)
     cancel_move = blocking(AsyncFederatedClient.cancel_move)
     status = blocking(AsyncFederatedClient.status)

@@ -29,11 +29,16 @@ from raftq.federation.moves import stalled
 from raftq.federation.producer import FederatedProducer
 from raftq.federation.queues import QueueAdministration
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender
+from raftq.federation.sharding import ShardAdministration
 from raftq.parsing import Duration, Size
 
 
 class BaseFederatedClient(
-    QueueAdministration, FederationAdministration, ManagedClient, Generic[AnyFederated]
+    QueueAdministration,
+    FederationAdministration,
+    ShardAdministration,
+    ManagedClient,
+    Generic[AnyFederated],
 ):
     """A federated client with the `kind` and `wrap_settler` of `BaseClient`."""
 
@@ -358,7 +363,7 @@ class AsyncFederatedClient(BaseFederatedClient[FederatedMessage]):
     and dead letters also have the attribute `cluster`.
 
     Args:
-        url: The home cluster, which keeps the registry. By default RAFTQ_URL.
+        url: The home cluster, which keeps the registry, or any of its shards. By default RAFTQ_URL.
         cluster_options: Options for single clusters, such as `{"b": {"token": ..., "tls_ca": ...}}`.
         **options: Those of `AsyncClient`, except `dead_letter_queue` and `ledger`. They apply to
             every cluster, and so do credentials in `url`.

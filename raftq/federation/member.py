@@ -86,6 +86,21 @@ class ClusterClient(PartitionClient):
         """The limit for a request that takes at most `seconds` while this cluster is fast."""
         return self._router.allow(seconds)
 
+    @property
+    def pinned_id(self) -> str:
+        """The id of the only cluster that it accepts; zeros until it has connected or is pinned."""
+        return f"{self._router.cluster:032x}"
+
+    async def call_within(
+        self,
+        request: ops.Call[ops.Reply],
+        seconds: float,
+        *,
+        no_retry: tuple[type[RaftqError], ...] = (),
+    ) -> ops.Reply:
+        """`call` with a timeout of its own."""
+        return await self._router.call(request, seconds, no_retry=no_retry)
+
     def pin(self, cluster_id: str) -> None:
         """Refuse every other cluster. Call before connecting."""
         self._router.cluster = ClusterId(int(cluster_id, 16))

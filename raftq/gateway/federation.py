@@ -19,7 +19,7 @@ class GatewayClient(QueueClient[Message], Protocol):
 
 
 class GatewayFederatedClient(AsyncFederatedClient):
-    """Users come from the home cluster. Each cluster enforces its own copy of their grants."""
+    """Users come from the cluster in the URL. Each cluster enforces its own copy of their grants."""
 
     async def whoami(self) -> User:
         return await self._registry.home.whoami()

@@ -17,6 +17,8 @@ alone and is idempotent, so any leader can resume it after a crash.
     users, shares                  accounts, credentials and quotas; per-user resource limits
     federation, feature_level      the federation registry; the cluster's feature level
     registry_index                 the registry's queues by revision, and its recent changes
+    shard_map, handovers           who holds a sharded registry; moving its records
+    shard_work                     what the leader has to do for both
     work                           what each node and each group's leader has to do
 
 *Nodes.* The constructor takes the initial members that bootstrap agreed on; sorted by name, they

@@ -23,7 +23,15 @@ from raftq.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REAS
 from raftq.machine import Buffer
 from raftq.metadata import plain
 from raftq.metadata.records import Departure, QueueHistory
-from raftq.placement.federation import ClusterName, Destination, Layout, PublicUrl
+from raftq.placement.federation import (
+    ClusterName,
+    ClusterRecord,
+    Destination,
+    Layout,
+    PublicUrl,
+    QueueRecord,
+)
+from raftq.placement.shards import ClusterHex, ShardMap
 from raftq.queue_options import needed_level
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
@@ -60,7 +68,6 @@ Amount = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 Version = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
 Host = Annotated[str, Meta(min_length=1, max_length=255)]
 PeerPort = Annotated[int, Meta(ge=1, le=65_535)]
-ClusterHex = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 GroupNodes = Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=MAX_REPLICAS)]
 Replicas = Annotated[tuple[AnyReplica, ...], Meta(min_length=1, max_length=MAX_LEAVING)]
 
@@ -563,6 +570,106 @@ class PutFederationQueue(_FederationCommand, frozen=True, tag="put_federation_qu
 
     def required_level(self) -> int:
         return (levels.TENANTS if isinstance(self.creator, str) else self.needs).level
+
+
+class _ShardCommand(Command, frozen=True):
+    """Base of the commands of a sharded registry. They name other clusters by id, unless a user sends them."""
+
+    needs = levels.REGISTRY_SHARDS
+
+
+class CreateShardMap(_ShardCommand, frozen=True, tag="create_shard_map"):
+    """Store a map without shards, or change its `home_url`. `home` is the id of this cluster."""
+
+    home: ClusterHex
+    home_url: PublicUrl
+    token: Label
+    verifier: Label
+
+
+class AddShard(_ShardCommand, frozen=True, tag="add_shard"):
+    """Put a member on the ring."""
+
+    name: ClusterName
+
+
+class RemoveShard(_ShardCommand, frozen=True, tag="remove_shard"):
+    """Take a member off the ring."""
+
+    name: ClusterName
+
+
+class MarkClusterLost(_ShardCommand, frozen=True, tag="mark_cluster_lost"):
+    """Stop waiting for a member that is gone for good."""
+
+    name: ClusterName
+
+
+class ConfirmShardMap(_ShardCommand, frozen=True, tag="confirm_shard_map"):
+    """`cluster` has the map of this epoch, and no handover left."""
+
+    epoch: Amount
+    cluster: ClusterHex
+
+
+class CancelClusterRemoval(_ShardCommand, frozen=True, tag="cancel_cluster_removal"):
+    """A shard has refused the map of this epoch, because it has a queue on the leaving cluster."""
+
+    epoch: Amount
+
+
+class InstallShardMap(_ShardCommand, frozen=True, tag="install_shard_map"):
+    """Store a newer map and list of clusters. `to` is the id of this cluster."""
+
+    to: ClusterHex
+    map: ShardMap
+    clusters: tuple[ClusterRecord, ...]
+
+
+class CheckShardSettled(_ShardCommand, frozen=True, tag="check_shard_settled"):
+    """Refused unless this cluster has reached `epoch` and has no handover left. It changes nothing."""
+
+    epoch: Amount
+
+
+class _HandoverStep(_ShardCommand, frozen=True):
+    """Base of the steps of a handover between this cluster and `peer`."""
+
+    ring_epoch: Amount
+    peer: ClusterHex
+
+
+HandoverStep = _HandoverStep
+
+
+class FreezeRecords(_HandoverStep, frozen=True, tag="freeze_records"):
+    """Refuse writes to the names that `peer` gains."""
+
+
+class ReceiveRecords(_HandoverStep, frozen=True, tag="receive_records"):
+    """Store some of the frozen records of `peer`, and their creators by queue."""
+
+    records: tuple[QueueRecord, ...]
+    creators: dict[Label, Label]
+
+
+class ReleaseRecords(_HandoverStep, frozen=True, tag="release_records"):
+    """Stop serving the frozen names. `peer` has received all their `records`."""
+
+    records: Amount
+
+
+class ActivateRecords(_HandoverStep, frozen=True, tag="activate_records"):
+    """Serve the names that `peer` has released. None of them has had a revision above `floor`."""
+
+    records: Amount
+    floor: Amount
+
+
+class PruneRecords(_HandoverStep, frozen=True, tag="prune_records"):
+    """Delete some of the records that `peer` now serves."""
+
+    names: tuple[Label, ...]
 
 
 class _MoveCommand(Command, frozen=True):

@@ -1,11 +1,13 @@
 """The federation registry: member clusters, and the clusters that hold each federated queue.
 
 Invariant: every part of a queue is on a registered cluster. Each command is safe to repeat.
+With shards, a cluster changes only the records that `route` says it decides about.
 """
 
-from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotEmpty
-from raftq.metadata import commands, shares
-from raftq.metadata.registry_index import RegistryChange
+from typing import NamedTuple
+
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument
+from raftq.metadata import commands, shard_map, shares
 from raftq.metadata.tables import Tables
 from raftq.placement.federation import (
     MAX_CLUSTERS,
@@ -16,8 +18,30 @@ from raftq.placement.federation import (
 )
 
 
+class Route(NamedTuple):
+    """Who serves a name, as far as one cluster knows."""
+
+    elsewhere: str | None = None
+    """The id of the cluster to ask instead of this one."""
+    is_frozen: bool = False
+    """This cluster serves only reads."""
+
+
+def route(tables: Tables, name: str) -> Route:
+    if (role := tables.shard_role) is None:
+        return Route()
+    before, after = role.map.previous_owner(name), role.map.owner(name)
+    if role.own == after:
+        return Route(before if before in tables.handovers else None)
+    handover = tables.handovers.get(after) if role.own == before else None
+    if handover is None or handover.phase == "released":
+        return Route(after)
+    return Route(is_frozen=handover.phase == "frozen")
+
+
 def put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None:
-    clusters = tables.federation_clusters
+    shard_map.check_home(tables)
+    clusters, role = tables.federation_clusters, tables.shard_role
     for known in clusters.values():
         if known.name == command.name and known.id != command.id:
             raise ClusterMismatch(
@@ -28,25 +52,30 @@ def put_cluster(tables: Tables, command: commands.PutFederationCluster) -> None:
             raise InvalidArgument(f"this cluster is already registered as {known.name!r}")
     if command.name not in clusters and len(clusters) >= MAX_CLUSTERS:
         raise InvalidArgument(f"a federation has at most {MAX_CLUSTERS} clusters")
+    _check_staying(tables, [command.name])
     record = ClusterRecord(command.name, command.id, command.url, command.draining)
-    if record != clusters.get(command.name):
-        clusters[command.name] = record
-        tables.registry_changes.append(RegistryChange(command.name, is_cluster=True))
+    if shard_map.put_cluster_row(tables, command.name, record) and role:
+        shard_map.publish(tables, role, role.map)
     tables.version += 1
 
 
 def remove_cluster(tables: Tables, command: commands.RemoveFederationCluster) -> None:
-    if held := tables.federated_on.get(command.name):
-        raise QueueNotEmpty(
-            f"cluster {command.name!r} holds {held} of the federation's queues; drain it first"
-        )
-    if tables.federation_clusters.pop(command.name, None) is not None:
-        tables.registry_changes.append(RegistryChange(command.name, is_cluster=True))
+    """With a shard map this only begins the removal, which a shard can still cancel."""
+    shard_map.check_home(tables)
+    shard_map.check_unused(tables, command.name)
+    if (cluster := tables.federation_clusters.get(command.name)) is None:
+        return
+    if role := tables.shard_role:
+        shard_map.begin_removal(tables, role, cluster)
+    else:
+        shard_map.put_cluster_row(tables, command.name, None)
         tables.version += 1
 
 
 def put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | None:
     """Compare and swap. Returns the new revision, or None after a conflict."""
+    if route(tables, command.name) != Route():
+        raise Busy(f"the record of queue {command.name!r} is in another shard, or moving; retry")
     queues, layout = tables.federation_queues, command.layout
     known = queues.get(command.name)
     revision = known.revision if known else 0
@@ -60,6 +89,7 @@ def put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | Non
     for name in layout.involved:
         if name not in tables.federation_clusters:
             raise unknown_cluster(name, tables.federation_clusters)
+    _check_staying(tables, layout.involved)
     if known is None and len(queues) >= MAX_QUEUES:
         raise InvalidArgument(f"a federation has at most {MAX_QUEUES} queues")
     creator = command.creator if isinstance(command.creator, str) else None
@@ -67,3 +97,8 @@ def put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | Non
         shares.check_federated_queue(tables, creator, free=MAX_QUEUES - len(queues))
     tables.put_federated_queue(QueueRecord(command.name, tables.version + 1, layout), creator)
     return tables.version
+
+
+def _check_staying(tables: Tables, clusters: list[str]) -> None:
+    if (role := tables.shard_role) and role.map.leaving in clusters:
+        raise Busy(f"cluster {role.map.leaving!r} is being removed; choose another, or retry")

@@ -39,6 +39,7 @@ from raftq.metadata import (
     feature_level,
     federation,
     groups,
+    handovers,
     history,
     lost_moves,
     membership,
@@ -48,16 +49,20 @@ from raftq.metadata import (
     queues,
     rebalance,
     recoveries,
+    shard_map,
+    shard_work,
     standbys,
     transactions,
     users,
     work,
 )
 from raftq.metadata.draft import Draft
+from raftq.metadata.federation import Route
 from raftq.metadata.queue_index import QueueIndex
 from raftq.metadata.records import (
     Backup,
     Group,
+    Handover,
     Node,
     PartitionMove,
     Queue,
@@ -66,6 +71,7 @@ from raftq.metadata.records import (
     RemovedNode,
     Repair,
     Settings,
+    ShardRole,
     Standby,
     TransactionUse,
 )
@@ -125,6 +131,19 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.PutFederationCluster: federation.put_cluster,
     commands.RemoveFederationCluster: federation.remove_cluster,
     commands.PutFederationQueue: federation.put_queue,
+    commands.CreateShardMap: shard_map.create,
+    commands.MarkClusterLost: shard_map.mark_lost,
+    commands.AddShard: shard_map.add_shard,
+    commands.RemoveShard: shard_map.remove_shard,
+    commands.ConfirmShardMap: shard_map.confirm,
+    commands.CancelClusterRemoval: shard_map.cancel_removal,
+    commands.InstallShardMap: shard_map.install,
+    commands.CheckShardSettled: shard_map.check_settled,
+    commands.FreezeRecords: handovers.freeze,
+    commands.ReceiveRecords: handovers.receive,
+    commands.ReleaseRecords: handovers.release,
+    commands.ActivateRecords: handovers.activate,
+    commands.PruneRecords: handovers.prune,
     commands.CloseQueue: departures.close,
     commands.ActivateLevel: feature_level.activate,
     commands.PartitionDropped: history.dropped,
@@ -358,6 +377,24 @@ class MetadataMachine:
     def federation(self) -> tuple[dict[str, ClusterRecord], dict[str, QueueRecord]]:
         """The federation's clusters and queues by name; read only."""
         return self._tables.federation_clusters, self._tables.federation_queues
+
+    @property
+    def shard_role(self) -> ShardRole | None:
+        """None unless this cluster has the map of a sharded registry."""
+        return self._tables.shard_role
+
+    @property
+    def handovers(self) -> dict[str, Handover]:
+        """By the other cluster's id; read only."""
+        return self._tables.handovers
+
+    def route(self, name: str) -> Route:
+        """Who serves the record of a federated queue."""
+        return federation.route(self._tables, name)
+
+    def shard_jobs(self) -> list[shard_work.Job]:
+        """What the leader has to do for a sharded registry; usually nothing."""
+        return shard_work.jobs(self._tables)
 
     @property
     def is_secured(self) -> bool:

@@ -11,6 +11,7 @@ from msgspec import Struct
 from raftq.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.limits import SECOND
 from raftq.placement.federation import Destination
+from raftq.placement.shards import ShardMap
 
 ReplicaState = Literal["pending", "created", "lost"]
 Departure = Literal["", "drain", "remove"]
@@ -358,3 +359,30 @@ class Backfill(Struct, frozen=True, array_like=True):
     """A table of one row, present while earlier queues are missing from the history."""
 
     key: int = 0
+
+
+class ShardRole(Struct, frozen=True, array_like=True):
+    """This cluster's copy of the map of a sharded registry. A cluster has at most one."""
+
+    own: str
+    """This cluster's id in the map."""
+    map: ShardMap
+    unconfirmed: tuple[str, ...] = ()
+    """At the home cluster: the ids of the clusters that have yet to confirm the map."""
+
+    @property
+    def is_home(self) -> bool:
+        return self.own == self.map.home
+
+
+HandoverPhase = Literal["serving", "frozen", "released", "receiving"]
+"""The loser's three phases, and the gainer's one."""
+
+
+class Handover(Struct, frozen=True, array_like=True):
+    """The registry's records that are moving between this cluster and the one with the id `peer`."""
+
+    peer: str
+    phase: HandoverPhase
+    records: int = 0
+    """How many have been received, or after a release how many are left to prune."""

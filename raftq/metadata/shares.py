@@ -59,9 +59,15 @@ def check_config_bytes(tables: Tables, creator: str, adding: int, *, free: int) 
 
 
 def check_federated_queue(tables: Tables, creator: str, *, free: int) -> None:
-    """Whether the user may register another. Raises: AccessDenied, Throttled."""
-    held = tables.federated_by.get(creator, 0)
-    _check(tables, creator, "federated queues", "delete some", held=held, free=free)
+    """Whether the user may register another. Raises: AccessDenied, Throttled.
+
+    A shard counts by name, because the user may be one of the cluster that forwarded the request.
+    """
+    held, what, advice = tables.federated_by.get(creator, 0), "federated queues", "delete some"
+    if tables.shard_role is None:
+        _check(tables, creator, what, advice, held=held, free=free)
+    elif exceeds_share(held=held, free=free, quota=0, adding=1):
+        raise share_used_up(f"user {creator!r}", what, held=held, quota=0, advice=advice)
 
 
 def forget_creator(tables: Tables, user: str) -> bool:

@@ -33,6 +33,7 @@ from raftq.metadata.records import (
     Backfill,
     Backup,
     Group,
+    Handover,
     Node,
     PartitionMove,
     Queue,
@@ -44,6 +45,7 @@ from raftq.metadata.records import (
     Repair,
     Replica,
     Settings,
+    ShardRole,
     Standby,
     TransactionUse,
 )
@@ -85,6 +87,8 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "federation_clusters": ClusterRecord,
     "federation_queues": QueueRecord,
     "federation_creators": CreatorRow,
+    "shard_roles": ShardRole,
+    "handovers": Handover,
     "departures": QueueDeparture,
     "queue_history": QueueHistory,
     "history_backfill": Backfill,
@@ -138,6 +142,8 @@ class Tables:
         self.federation_clusters: dict[str, ClusterRecord] = {}
         self.federation_queues: dict[str, QueueRecord] = {}
         self.federation_creators: dict[str, CreatorRow] = {}
+        self.shard_roles: dict[str, ShardRole] = {}
+        self.handovers: dict[str, Handover] = {}
         self.departures: dict[QueueId, QueueDeparture] = {}
         self.queue_history: dict[QueueId, QueueHistory] = {}
         self.history_backfill: dict[int, Backfill] = {}
@@ -305,6 +311,14 @@ class Tables:
         self.registry_changes.append(RegistryChange(name, record))
         self.version += 1
 
+    def put_shard_role(self, role: ShardRole) -> None:
+        self.shard_roles[role.own] = role
+        self.version += 1
+
+    def put_handover(self, handover: Handover) -> None:
+        self.handovers[handover.peer] = handover
+        self.version += 1
+
     def put_partition_move(self, move: PartitionMove) -> None:
         self.partition_moves[move.move] = move
         self.version += 1
@@ -327,6 +341,10 @@ class Tables:
     @property
     def backup(self) -> Backup:
         return self.backups.get(0) or Backup()
+
+    @property
+    def shard_role(self) -> ShardRole | None:
+        return next(iter(self.shard_roles.values()), None)
 
     @property
     def relocation(self) -> str:

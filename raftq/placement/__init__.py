@@ -9,6 +9,7 @@
 - `spread` places a new group's replicas across as many racks as possible, least loaded nodes first.
 - `plan` computes later moves of replicas and leaders, and `partitions` those of partitions.
 - `federation` has the federation registry's records, and maps a key to a cluster.
+- `shards` maps a queue's name to the cluster that holds its record.
 
 Rules
 

@@ -20,6 +20,8 @@ SYSTEM_QUEUES: Final = (AUDIT_QUEUE, USAGE_QUEUE)
 
 NODE_USER: Final = (1 << 32) - 1
 """The user id of a node's own requests in a secured cluster. 0 stands for no user."""
+REGISTRY_USER: Final = NODE_USER - 1
+"""The user id of another cluster that holds a part of the same sharded registry."""
 
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]{0,63}")
 _PATTERN: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._*-]{1,81}")
@@ -33,6 +35,8 @@ class Grant(NamedTuple):
 
 
 ADMIN: Final = Grant("admin")
+REGISTRY: Final = Grant("registry")
+"""Only `REGISTRY_USER` has it. It cannot be granted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +52,7 @@ class User:
             return permission == "receive" and self.may("audit")
         if ADMIN in self.grants:
             return True
-        if permission in CLUSTER_PERMISSIONS:
+        if permission in CLUSTER_PERMISSIONS or permission == REGISTRY.permission:
             return Grant(permission) in self.grants
         return queue is not None and any(
             granted == permission and fnmatchcase(queue, pattern)

@@ -11,6 +11,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     shutdown.py          graceful shutdown
     listener.py          client connections
     backup/, standby/    the groups' and the metadata's part in backups and standby queues
+    registry/            a federation's registry; forwarding and handovers between its shards
     access/              authentication, authorization, quotas and the audit trail
     admin/               CONTROL operations on queues, sessions and the cluster
     controller/          reconciles replicas, membership and leadership with the metadata

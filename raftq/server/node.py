@@ -90,6 +90,10 @@ from raftq.server.handlers.settle import SettleHandler
 from raftq.server.handlers.transaction import TransactionHandler
 from raftq.server.listener import ClientListener
 from raftq.server.metadata_view import MetadataView
+from raftq.server.registry.driver import ShardDriver
+from raftq.server.registry.links import Dial, ShardLinks
+from raftq.server.registry.records import RegistryOperations
+from raftq.server.registry.shards import ShardOperations
 from raftq.server.replicas import recover
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.announcements import LeaderAnnouncements
@@ -123,7 +127,10 @@ _HANDLER_MODULES = (
 
 
 class Node:
-    """One node, from `start()` to `stop()`. Bound to the running loop."""
+    """One node, from `start()` to `stop()`. Bound to the running loop.
+
+    Without `dial` it reaches no other cluster, as the shards of a registry must.
+    """
 
     def __init__(
         self,
@@ -131,6 +138,7 @@ class Node:
         config: NodeConfig,
         *,
         on_failure: Callable[[BaseException], None] | None = None,
+        dial: Dial | None = None,
     ) -> None:
         self.clock = SteadyClock(environment, confirm_micros=config.tuning.clock_confirm_micros)
         self.environment = environment = replace(environment, clock=self.clock)
@@ -184,6 +192,7 @@ class Node:
         )
         self.peer_address: Address | None = None
         self._build_components(self.context)
+        self._build_registry(self.context, dial)
         self.host.bootstrap_state.is_joining |= self.replicas.is_rejoining
 
     def _build_components(self, context: NodeContext) -> None:
@@ -261,6 +270,12 @@ class Node:
         add(BackupCuts(context, calls))
         add(BackupCatalog(context, self.access.master_keys))
         add(StandbyPartitions(context, imports))
+
+    def _build_registry(self, context: NodeContext, dial: Dial | None) -> None:
+        links = ShardLinks(context, self.calls, self.access.master_keys, dial)
+        driver = ShardDriver(context, self.router, self.calls, links)
+        self.registry = self.dispatcher.add(RegistryOperations(links, driver))
+        self.dispatcher.add(ShardOperations(links, self.access.master_keys))
 
     @property
     def stopped(self) -> bool:

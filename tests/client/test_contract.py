@@ -43,6 +43,7 @@ ONE_CLUSTER_ONLY = {
     *(name for name in vars(UserAdministration) if not name.startswith("_")),
 }
 FEDERATION_ONLY = {"add_cluster", "drain_cluster", "remove_cluster", "move_queue", "cancel_move"}
+FEDERATION_ONLY |= {"add_shard", "remove_shard"}
 FEDERATION_ARGUMENTS = {
     "create_queue": {"clusters", "prefer"},
     "dead_letters": {"cluster"},

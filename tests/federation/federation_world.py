@@ -4,11 +4,13 @@ import asyncio
 import contextvars
 from collections import Counter
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import count
 
 from xxhash import xxh3_64_intdigest
 
 from raftq import AsyncFederatedClient
+from raftq.client.transport.cluster_link import dial
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.comparison import Comparison
 from raftq.federation.mirrors.mirror import producer_name
@@ -48,7 +50,9 @@ class World:
 
         async def serve(environment):
             config = NodeConfig(host, Address(host, 7400), members, groups=1, **self.config)
-            self.nodes[host] = Node(environment, config, on_failure=fail)
+            self.nodes[host] = Node(
+                environment, config, on_failure=fail, dial=partial(dial, outside=environment)
+            )
             await self.nodes[host].start()
 
         def boot():
@@ -71,8 +75,8 @@ class World:
             self.outside[host] = Hardware(self.loop, self.fabric, host, seed=self.seed).start()
         return self.outside[host]
 
-    def client(self, host="app", **options):
-        return AsyncFederatedClient(self.url("home"), outside=self._environment(host)[1], **options)
+    def client(self, host="app", *, at="home", **options):
+        return AsyncFederatedClient(self.url(at), outside=self._environment(host)[1], **options)
 
     def direct(self, name, **options):
         return ClusterClient(self.url(name), outside=self._environment("app")[1], **options)

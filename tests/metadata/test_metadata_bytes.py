@@ -37,11 +37,13 @@ from raftq.metadata import (
     plain,
 )
 from raftq.metadata.machine import _HANDLERS
-from raftq.placement.federation import Destination
+from raftq.placement.federation import ClusterRecord, Destination, Layout, QueueRecord
+from raftq.placement.shards import ShardMap
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 
 GOLDEN = Path(__file__).parent.parent / "golden" / "metadata"
 CONFIG = {"partitions": 3, "delivery_limit": 9, "protected": True, "label:grün": "ja"}
+HOME, SHARD = "ab" * 16, "cd" * 16
 
 COMMANDS = {
     "register_node": RegisterNode(
@@ -112,6 +114,25 @@ COMMANDS = {
     "set_quota": commands.SetQuota(
         kind="user", name="app", messages_per_second=1, bytes_per_second=2, connections=3
     ),
+    "add_shard": commands.AddShard("b"),
+    "create_shard_map": commands.CreateShardMap(HOME, "raftq://a:7400", "rqt_0", "verifier"),
+    "mark_cluster_lost": commands.MarkClusterLost("b"),
+    "remove_shard": commands.RemoveShard("b"),
+    "confirm_shard_map": commands.ConfirmShardMap(3, SHARD),
+    "cancel_cluster_removal": commands.CancelClusterRemoval(3),
+    "install_shard_map": commands.InstallShardMap(
+        SHARD,
+        ShardMap(HOME, "raftq://a:7400", 3, (SHARD,), 1, (HOME,), "c"),
+        (ClusterRecord("b", SHARD, "raftq://b:7400", draining=False),),
+    ),
+    "check_shard_settled": commands.CheckShardSettled(3),
+    "freeze_records": commands.FreezeRecords(1, SHARD),
+    "receive_records": commands.ReceiveRecords(
+        1, HOME, (QueueRecord("q", 9, Layout({"b": 7}, ("b",))),), {"q": "app"}
+    ),
+    "release_records": commands.ReleaseRecords(1, SHARD, 5),
+    "activate_records": commands.ActivateRecords(1, HOME, 5, 90),
+    "prune_records": commands.PruneRecords(1, SHARD, ("q",)),
     "put_federation_cluster": commands.PutFederationCluster(
         name="a", id="ab" * 16, url="raftq://a:7400", draining=False
     ),

@@ -25,6 +25,7 @@ from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import TransactionAborted
 from raftq.limits import FEATURE_LEVEL
+from raftq.metadata import commands, encode
 from raftq.server.routing.dispatcher import OperationDispatcher
 from raftq.server.routing.request import Request
 from raftq.wire import cbor, transactions
@@ -137,6 +138,22 @@ async def use_queues(client):
     await call(ops.PUT_FEDERATION_QUEUE(name="f", revision=reply["revision"]))
     await call(ops.REMOVE_FEDERATION_CLUSTER(name="a"))
     return queue
+
+
+async def use_shards(client):
+    """The cluster is its own shard, and another member is lost."""
+    call, own, url = client._call, (await client.status())["cluster"], "raftq://a:1"
+    for name, cluster in (("own", own), ("lost", "0" * 32)):
+        await call(ops.PUT_FEDERATION_CLUSTER(name=name, id=cluster, url=url, draining=False))
+    await call(ops.PREPARE_SHARD(**await call(ops.INVITE_SHARD(name="own", home_url=url))))
+    await call(ops.ADD_SHARD(name="own"))
+    await call(ops.REMOVE_SHARD(name="own"))
+    await call(ops.MARK_CLUSTER_LOST(name="lost"))
+    records = {"records": b"[[],{}]", "is_last": True}
+    await call(ops.RESTORE_RECORDS(ring_epoch=2, lost="0" * 32, to=own, **records))
+    await call(ops.SHARD_COMMAND(command=encode(commands.CheckShardSettled(1))))
+    for request in (ops.SHARD_PAGE(), ops.SHARD_STATE(), ops.FEDERATION(name="f")):
+        await call(request)
 
 
 async def use_users(client):
@@ -342,6 +359,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         use_moves(world, wire)
         use_guests(wire)
         use_standbys(world)
+        world.call(use_shards)
         use_cluster(world, wire)
     assert found == set()
     assert answered == DECLARED.keys()

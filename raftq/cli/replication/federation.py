@@ -22,17 +22,21 @@ from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
 from raftq.federation.client import AsyncFederatedClient
+from raftq.federation.clusters.health import ShardRow
 
 Result = TypeVar("Result")
 
 app = App(
     help="""Use several clusters behind one name.
 
-    --url names the home cluster, which keeps the registry. Its credentials are used on every cluster,
-    except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD`, `NAME=TOKEN` or `NAME=/PATH` of a token
+    --url names the home cluster, which keeps the registry, or any of its shards. Its credentials are used
+    on every cluster, except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD`, `NAME=TOKEN` or `NAME=/PATH` of a token
     file, separated by commas.
     """,
 )
+
+shard = App(help="Spread the registry over member clusters, by consistent hashing.")
+app.add_typer(shard, name="shard")
 
 _Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")]
 _Redrive = Annotated[
@@ -96,7 +100,7 @@ def status(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Show each cluster's health and utilization, and where the queues are.
+    """Show each cluster's health and utilization, each shard and its share, and where the queues are.
 
     ```
     raftq federation status
@@ -122,6 +126,11 @@ def status(
             print_note(f"login refused; set {LOGINS_VARIABLE}={cluster['name']}=USER:PASSWORD")
         elif cluster["error"]:
             print_note(f"{cluster['name']}: {cluster['error']}")
+    if found["shards"]:
+        print_text("")
+        _print_shards(found["shards"])
+    if found["error"]:
+        print_note(found["error"])
     moving = "{source} to {target}: {phase}".format_map
     rows = [
         (q["name"], ", ".join(q["clusters"]), q["prefer"], q["move"] and moving(q["move"]))
@@ -130,6 +139,63 @@ def status(
     if rows:
         print_text("")
         print_table(("queue", "clusters", "prefer", "move"), rows)
+
+
+def _print_shards(shards: list[ShardRow]) -> None:
+    print_table(
+        ("shard", "state", "share", "records", "lookups"),
+        [(s["name"], s["state"], f"{s['share']:.1%}", s["records"], s["lookups"]) for s in shards],
+    )
+    for each in shards:
+        if each["error"]:
+            print_note(f"shard {each['name']}: {each['error']}")
+
+
+@shard.command("add")
+def add_shard(
+    name: _Name, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
+) -> None:
+    """Let a member hold a share of the registry. The first one takes all from the home cluster.
+
+    If the command is interrupted, the clusters finish the change by themselves.
+
+    ```
+    raftq federation shard add east
+    ```
+    """
+    with ProgressBar() as progress:
+        report = None if as_json else steps(progress)
+        shards = _run(servers, lambda client: client.add_shard(name, progress=report))
+    print_result(as_json, f"added shard {name}", name=name, shards=shards)
+    if not as_json:
+        _print_shards(shards)
+
+
+@shard.command("remove")
+def remove_shard(
+    name: _Name,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="If it is unreachable, give it up and rebuild its records."),
+    ] = False,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Hand a shard's records to the other shards, or the last one's to the home cluster.
+
+    The cluster stays a member. Use --force only for a cluster that will never run again: its records
+    are then rebuilt from the queues that the other members hold.
+
+    ```
+    raftq federation shard remove east
+    ```
+    """
+    with ProgressBar() as progress:
+        how: dict[str, Any] = {"force": force, "progress": None if as_json else steps(progress)}
+        shards = _run(servers, lambda client: client.remove_shard(name, **how))
+    print_result(as_json, f"removed shard {name}", name=name, removed=True, shards=shards)
+    if shards and not as_json:
+        _print_shards(shards)
 
 
 @app.command()

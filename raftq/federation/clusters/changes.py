@@ -23,6 +23,9 @@ class ChangeCursor:
     def follows(self, name: str) -> bool:
         return name in self._followed
 
+    def any_followed(self) -> str | None:
+        return next(iter(self._followed), None)
+
     def follow(self, names: Iterable[str], revision: int) -> None:
         """Note a response that was read at `revision`, and the queues that were cached from it."""
         self._since = min(self._since, revision)

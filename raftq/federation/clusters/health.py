@@ -1,4 +1,4 @@
-"""The health and utilization of member clusters."""
+"""The health and utilization of member clusters, and the state of the registry's shards."""
 
 import asyncio
 from collections.abc import Iterable
@@ -14,6 +14,8 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.federation.clusters.registry import Registry
+from raftq.placement.shards import RING_SIZE, ShardMap, ring_of
+from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 3.0
 State = Literal["healthy", "degraded", "unreachable", "denied", "mismatch"]
@@ -71,11 +73,75 @@ class QueueRow(TypedDict):
     move: dict[str, str] | None
 
 
+class ShardRow(TypedDict):
+    """A cluster that holds a part of the registry.
+
+    `share` is its fraction of the ring, from 0 to 1. `lookups` counts those that its metadata leader
+    has served since it started, and `handovers` the clusters with which it is exchanging records. Without
+    a response those numbers are None. `error` says why, or what holds a change up.
+    """
+
+    name: str
+    id: str
+    state: Literal["active", "joining", "leaving", "lost", "unreachable", "denied"]
+    share: float
+    records: int | None
+    lookups: int | None
+    handovers: int | None
+    error: str | None
+
+
 class FederationStatus(TypedDict):
-    """The result of a federated client's `status`."""
+    """The result of a federated client's `status`.
+
+    `shards` is empty if the home cluster holds the registry. While a shard is unavailable no queue is
+    listed, and `error` says why.
+    """
 
     clusters: list[ClusterRow]
     queues: list[QueueRow]
+    shards: list[ShardRow]
+    error: str | None
+
+
+async def probe_shards(registry: Registry) -> list[ShardRow]:
+    """By the map that the client has."""
+    if (shards := registry.shards) is None or not (shards.shards or shards.previous):
+        return []
+    clusters = sorted({*shards.holders, *shards.previous}, key=registry.name_of)
+    return await asyncio.gather(*(_shard_row(registry, shards, each) for each in clusters))
+
+
+async def _shard_row(registry: Registry, shards: ShardMap, cluster: str) -> ShardRow:
+    row: ShardRow = {
+        "name": registry.name_of(cluster),
+        "id": cluster,
+        "state": "active",
+        "share": round(ring_of(shards.holders).arcs().get(cluster, 0) / RING_SIZE, 4),
+        "records": None,
+        "lookups": None,
+        "handovers": None,
+        "error": None,
+    }
+    if cluster in shards.lost:
+        row["state"] = "lost"
+        row["error"] = f"repeat `raftq federation shard remove {row['name']} --force`"
+        return row
+    client = registry.client_of(cluster)
+    try:
+        seconds = min(client.allow(_PROBE_SECONDS), registry.timeout)
+        found = await client.call_within(ops.SHARD_STATE(), seconds)
+    except RaftqError as error:
+        is_denied = isinstance(error, AuthenticationFailed | AccessDenied)
+        row["state"], row["error"] = "denied" if is_denied else "unreachable", str(error)
+        return row
+    if cluster not in shards.holders:
+        row["state"] = "leaving"
+    elif shards.previous and cluster not in shards.previous:
+        row["state"] = "joining"
+    row["records"], row["lookups"] = found["records"], found["lookups"]
+    row["handovers"], row["error"] = len(found["handovers"]), found["problem"]
+    return row
 
 
 async def probe_clusters(registry: Registry, names: Iterable[str]) -> list[ClusterStatus]:

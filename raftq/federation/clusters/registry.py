@@ -2,6 +2,7 @@
 
 One poll for the registry's changes refreshes every record that the cursor follows. The others are read one
 by one, and followed from then on. A home cluster of release 0.3.0 lists no changes, so none is followed.
+A sharded registry has a cursor and a poll for each shard that is in use.
 
 A stale layout loses nothing: a part is deleted only when it is empty, and producers check its id.
 """
@@ -18,10 +19,19 @@ from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.ports import SECOND_US, Outside, real_outside
 from raftq.client.transport.url import Servers, parse_url
-from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    Busy,
+    InvalidArgument,
+    QueueNotFound,
+    RaftqError,
+)
 from raftq.federation.clusters.changes import ChangeCursor
+from raftq.federation.clusters.layout_notes import has_notes, write_notes
 from raftq.federation.clusters.requeueing import requeue_moved
-from raftq.federation.member import ClusterClient, MemberClient
+from raftq.federation.clusters.shards import ATTEMPT_SECONDS, ShardRoutes
+from raftq.federation.member import ClusterClient, MemberClient, log
 from raftq.federation.message import FederatedMessage
 from raftq.placement.federation import (
     ClusterRecord,
@@ -30,13 +40,16 @@ from raftq.placement.federation import (
     QueueRecord,
     unknown_cluster,
 )
+from raftq.placement.shards import ShardMap
+from raftq.redaction import printable
+from raftq.tasks import together
 from raftq.wire import operations as ops
 
 REFRESH_SECONDS: Final = 0.5
 STALE_SECONDS: Final = 1.5
 """An older layout is used only if the home cluster does not respond."""
-_CHANGES: Final = ""
-"""No queue has this name."""
+_CHANGES: Final = "/"
+"""No queue's name begins with this."""
 
 ClusterOptions = Mapping[str, Mapping[str, Any]]
 _LOGIN: Final = ("user", "password", "token", "credentials", "token_file")
@@ -56,7 +69,7 @@ class Registry:
     """`options` are those of `AsyncClient`; `overrides` replaces some for single clusters.
 
     `kind` and `wrap_settler` are as for `BaseClient`. Closing `resources` or `home` also closes the
-    connections to the members.
+    connections to the members. `home` is the cluster in `url`, which may also be a shard.
     """
 
     def __init__(
@@ -87,9 +100,11 @@ class Registry:
         self._replaced: dict[MemberClient, asyncio.Task[None]] = {}
         """Members that are shutting down."""
         self._queues: dict[str, tuple[QueueRecord, float]] = {}
-        self._cursor: ChangeCursor | None = None
+        self._routes = ShardRoutes(self.home, self.outside)
+        self._cursors: dict[str, ChangeCursor] = {}
+        """By `ShardRoutes.owner`."""
         self._refreshing: dict[str, tuple[asyncio.Task[None], float]] = {}
-        """The requests in flight and when they began, by queue or under `_CHANGES`."""
+        """The requests in flight and when they began, by queue or under `_CHANGES` and a cursor's key."""
         self.watch_move: Callable[[Registry, QueueRecord], Coroutine[Any, Any, None]] | None = None
         """Runs in the background while a queue that is in use has a move."""
         self._watches: dict[str, asyncio.Task[None]] = {}
@@ -104,6 +119,7 @@ class Registry:
         new.resources.router.cluster = self.resources.router.cluster
         queues = {name: (row, self._checked_at(name)) for name, (row, _) in self._queues.items()}
         new.clusters, new._queues = dict(self.clusters), queues  # noqa: SLF001
+        new._routes.map = self.shards  # noqa: SLF001
         return new
 
     def check_open(self) -> None:
@@ -177,22 +193,57 @@ class Registry:
     def available(self, names: list[str]) -> list[str]:
         return [name for name in names if self.member(name).problem is None]
 
+    @property
+    def shards(self) -> ShardMap | None:
+        """The newest map that this client has seen."""
+        return self._routes.map
+
+    @property
+    def home_url(self) -> str:
+        is_home = self.shards is None or self.shards.home == self.home.pinned_id
+        return self.shards.home_url if self.shards and not is_home else self.home.public_url
+
+    def name_of(self, cluster: str) -> str:
+        """Of a cluster in the map. A home cluster that is no member is called `home`, if that is free."""
+        # Removed clusters are cached too, so a later name of the same cluster comes first.
+        for record in reversed(self.clusters.values()):
+            if record.id == cluster:
+                return record.name
+        name = "(home)" if "home" in self.clusters else "home"
+        self.clusters[name] = ClusterRecord(name, cluster, self.home_url, draining=False)
+        return name
+
+    def client_of(self, cluster: str) -> ClusterClient:
+        """Of a cluster in the map, by id."""
+        is_entry = cluster in {"", self.home.pinned_id}
+        return self.home if is_entry else self.member(self.name_of(cluster))
+
+    async def call_home(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        """For changes of the clusters and the shards."""
+        return await self.client_of(self.shards.home if self.shards else "").call(request)
+
+    async def _call(self, request: ops.Call[ops.Reply], seconds: float = 0) -> ops.Reply:
+        return await self._routes.call(request, self.client_of, seconds or self.timeout)
+
     def _learn(self, reply: ops.Registry) -> list[QueueRecord]:
         """Cache a response, and follow the changes after it if the home cluster lists them."""
         queues = self._learn_clusters(reply)
         cached = [queue.name for queue in queues if self._cache(queue)]
+        key = reply.get("shard", "")
         if "scope" not in reply:
-            self._cursor = None
+            self._cursors.pop(key, None)
             return queues
-        if self._cursor is None or self._cursor.scope != reply["scope"]:
-            self._cursor = ChangeCursor(reply["scope"], reply["revision"])
-        self._cursor.follow(cached, reply["revision"])
+        if key not in self._cursors or self._cursors[key].scope != reply["scope"]:
+            self._cursors[key] = ChangeCursor(reply["scope"], reply["revision"])
+        self._cursors[key].follow(cached, reply["revision"])
         return queues
 
     def _learn_clusters(self, reply: ops.Registry) -> list[QueueRecord]:
         """Returns the response's queues."""
         for cluster in msgspec.convert(reply["clusters"], list[ClusterRecord]):
             self.learn_cluster(cluster)
+        if "map" in reply and self._routes.learn(reply["map"]):
+            self._cursors.clear()
         return msgspec.convert(reply["queues"], list[QueueRecord])
 
     def _cache(self, queue: QueueRecord) -> bool:
@@ -204,12 +255,12 @@ class Registry:
 
     def _forget(self, name: str) -> None:
         self._queues.pop(name, None)
-        if self._cursor:
-            self._cursor.forget(name)
+        for cursor in self._cursors.values():
+            cursor.forget(name)
 
-    async def list_clusters(self) -> dict[str, ClusterRecord]:
+    async def list_clusters(self, *, at_home: bool = False) -> dict[str, ClusterRecord]:
         """The registered clusters. `clusters` also keeps removed ones, for stale layouts."""
-        reply = await self.home.call(ops.FEDERATION())
+        reply = await (self.call_home if at_home else self._call)(ops.FEDERATION())
         self._learn(reply)
         return {name: self.clusters[name] for name, *_ in reply["clusters"]}
 
@@ -219,18 +270,21 @@ class Registry:
             raise unknown_cluster(name, clusters)
         return clusters[name]
 
-    async def list_queues(self, *, first_page: bool = False) -> list[QueueRecord]:
+    async def list_queues(
+        self, *, first_page: bool = False, seconds: float = 0
+    ) -> list[QueueRecord]:
+        """`seconds` replaces the timeout for each page. Raises: Busy if a shard is unreachable."""
         found: dict[str, QueueRecord] = {}
         after: int | None = 0
         while after is not None:
-            reply = await self.home.call(ops.FEDERATION(after=after))
+            reply = await self._call(ops.FEDERATION(after=after), seconds)
             found |= {queue.name: queue for queue in self._learn(reply)}
             after = None if first_page else reply["next"]
         return [found[name] for name in sorted(found)]
 
     async def fetch(self, name: str) -> QueueRecord:
         """The current record. Raises: QueueNotFound."""
-        found = self._learn(await self.home.call(ops.FEDERATION(name=name)))
+        found = self._learn(await self._call(ops.FEDERATION(name=name)))
         if not found:
             self._forget(name)
             raise QueueNotFound(
@@ -245,58 +299,71 @@ class Registry:
         if name in self._queues:
             self._watch(self._queues[name][0])
         if self._follows(name):
-            await self._keep_fresh(name, _CHANGES, self._poll)
+            await self._keep_fresh(name, _CHANGES + self._routes.owner(name), self._poll)
         if not self._follows(name):  # Also if that poll has found the changes incomplete.
             await self._keep_fresh(name, name, self._refresh)
         return self._queues[name][0] if name in self._queues else await self.fetch(name)
 
     def _follows(self, name: str) -> bool:
-        return self._cursor is not None and self._cursor.follows(name)
+        cursor = self._cursors.get(self._routes.owner(name))
+        return cursor is not None and cursor.follows(name)
 
     def _checked_at(self, name: str) -> float:
-        read = self._queues[name][1]
-        return max(read, self._cursor.checked_at(name)) if self._cursor else read
+        read, cursor = self._queues[name][1], self._cursors.get(self._routes.owner(name))
+        return max(read, cursor.checked_at(name)) if cursor else read
 
     async def _keep_fresh(
-        self, name: str, key: str, refresh: Callable[[str], Coroutine[Any, Any, None]]
+        self, name: str, key: str, refresh: Callable[[str, str], Coroutine[Any, Any, None]]
     ) -> None:
         """Start the task `key` if the record is due, and wait briefly for it if the record is stale."""
         if name in self._queues and (age := self.now() - self._checked_at(name)) > REFRESH_SECONDS:
             if key not in self._refreshing or self._refreshing[key][0].cancelled():
-                self._refreshing[key] = asyncio.create_task(refresh(name)), self.now()
+                self._refreshing[key] = asyncio.create_task(refresh(name, key)), self.now()
             task, begun = self._refreshing[key]
             if age > STALE_SECONDS and (left := begun + REFRESH_SECONDS - self.now()) > 0:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(left):
                         await asyncio.shield(task)
 
-    async def _refresh(self, name: str) -> None:
+    async def _refresh(self, name: str, key: str) -> None:
         try:
             self._watch(await self.fetch(name))
         except RaftqError:
             if name in self._queues:
                 self._queues[name] = self._queues[name][0], self.now()
         finally:
-            del self._refreshing[name]
+            del self._refreshing[key]
 
-    async def _poll(self, name: str) -> None:
-        """Bring all followed records up to date. `name` is the one that was due."""
+    async def _poll(self, name: str, key: str) -> None:
+        """Bring all records that a cursor follows up to date. `name` is the one that was due."""
+        owner = key.removeprefix(_CHANGES)
         try:
-            if (cursor := self._cursor) and not await self._read_changes(cursor):
-                self._cursor = None if self._cursor is cursor else self._cursor
+            if (cursor := self._cursors.get(owner)) and not await self._read_changes(owner, cursor):
+                if self._cursors.get(owner) is cursor:
+                    del self._cursors[owner]
             elif name in self._queues:
                 self._watch(self._queues[name][0])
         finally:
-            del self._refreshing[_CHANGES]
+            del self._refreshing[key]
 
-    async def _read_changes(self, cursor: ChangeCursor) -> bool:
+    async def _read_changes(self, owner: str, cursor: ChangeCursor) -> bool:
         """Returns whether `cursor` is still valid."""
+        client, request = self.client_of(owner), ops.FEDERATION(since=cursor.begin_poll())
         try:
-            reply = await self.home.call(ops.FEDERATION(since=cursor.begin_poll()))
+            if owner:
+                reply = await client.call_within(request, client.allow(ATTEMPT_SECONDS))
+            else:
+                reply = await client.call(request)
         except RaftqError as error:
             cursor.end_poll(self.now(), None)
-            return not lacks_field(error)
-        if cursor is not self._cursor or "deleted" not in reply or reply["scope"] != cursor.scope:
+            if not owner:
+                return not lacks_field(error)
+            if isinstance(error, AccessDenied | AuthenticationFailed):
+                return False
+            return not await self._is_served_otherwise(cursor)
+        is_current = cursor is self._cursors.get(owner)
+        if not is_current or "deleted" not in reply or reply["scope"] != cursor.scope:
+            self._learn_clusters(reply)
             return False
         for queue in self._learn_clusters(reply):
             if queue.name in self._queues:
@@ -305,6 +372,15 @@ class Registry:
             if name in self._queues and self._queues[name][0].revision <= reply["revision"]:
                 self._forget(name)
         cursor.end_poll(self.now(), reply["revision"])
+        return True
+
+    async def _is_served_otherwise(self, cursor: ChangeCursor) -> bool:
+        """After a failed poll: the shard may have left the ring, or only this client may be cut off."""
+        if (name := cursor.any_followed()) is not None:
+            try:
+                await self.fetch(name)
+            except RaftqError as error:
+                return isinstance(error, QueueNotFound)
         return True
 
     def _watch(self, queue: QueueRecord) -> None:
@@ -329,14 +405,29 @@ class Registry:
         request = ops.PUT_FEDERATION_QUEUE(
             name=name, revision=revision, layout=msgspec.to_builtins(layout)
         )
-        new = (await self.home.call(request))["revision"]
+        new = (await self._call(request))["revision"]
         if new is None:
             raise Busy(f"another client changed queue {name!r} meanwhile; check it and retry")
         # A poll may have passed a later change already, so the next refresh reads the record itself.
         self._forget(name)
         if layout is not None:
             self._queues[name] = QueueRecord(name, new, layout), self.now()
+            if self.shards and has_notes(layout):
+                await self.note(name, layout)
         return new
+
+    async def note(self, name: str, layout: Layout) -> None:
+        """Let the parts note their slots, as far as they are available and the user may."""
+
+        async def note_on(member: MemberClient) -> None:
+            try:
+                await member.run(write_notes(member, member.name, name, layout))
+            except RaftqError as error:
+                log.info(
+                    "%r has not noted the layout of %r: %s", member.name, name, printable(error)
+                )
+
+        await together(note_on(self.member(each)) for each in layout.parts)
 
     async def update(self, queue: QueueRecord, **changes: Any) -> QueueRecord:
         layout = msgspec.structs.replace(queue.layout, **changes)

@@ -77,7 +77,7 @@ async def copy_config(
     await target.call(ops.CONFIGURE_IMPORT(id=queue, config=cast("ops.StoredConfig", copied)))
 
 
-async def _end(member: MemberClient, move: int, *, switch: bool) -> bool:
+async def end_move(member: MemberClient, move: int, *, switch: bool) -> bool:
     """Returns whether the move is switched, once its groups have followed."""
     row = (await member.call(ops.END_MOVE(move=move, switch=switch)))["move"]
     is_switched, waited = row["phase"] == "switched", 0.0
@@ -139,7 +139,7 @@ async def clean_source(queue: QueueRecord, source: MemberClient) -> None:
     if found.destination is None or found.has_left or found.destination.revision >= queue.revision:
         return
     if found.move:
-        await _end(source, found.move, switch=False)
+        await end_move(source, found.move, switch=False)
 
 
 async def remove_copy(queue: QueueRecord, target: MemberClient) -> None:
@@ -182,7 +182,7 @@ async def finish(
             await _complete_config(registry, None if old is None else source, target, name)
             if old is not None:
                 await copy_quota(source, target, name)
-        await _end(target, imported["move"], switch=True)
+        await end_move(target, imported["move"], switch=True)
     if old is not None:
         with suppress(QueueNotFound):
             await source.call(ops.DELETE_QUEUE(name=name, force=False, id=old.id))
@@ -217,7 +217,7 @@ async def without_target(registry: Registry, queue: QueueRecord) -> QueueRecord:
     found = await source.departure(queue.name, old.id)
     if found.destination is None:
         return queue
-    if found.has_left or (found.move and await _end(source, found.move, switch=False)):
+    if found.has_left or (found.move and await end_move(source, found.move, switch=False)):
         await source.call(ops.DELETE_QUEUE(name=queue.name, force=False, id=old.id))
         return queue
     return await _take_back(registry, queue, old.id)

@@ -8,7 +8,7 @@ from raftq import batch
 from raftq.errors import AccessDenied, ConnectionFailed, QueueNotFound, RaftqError, Throttled
 from raftq.ids import QueueId
 from raftq.machine import Buffer
-from raftq.security.permissions import NOBODY, SYSTEM_QUEUES, UNRESTRICTED
+from raftq.security.permissions import NOBODY, REGISTRY_USER, SYSTEM_QUEUES, UNRESTRICTED
 from raftq.security.scram import TOKEN_LOGIN, ServerExchange
 from raftq.server.access import metering
 from raftq.server.access.lease import MetadataLease, unconfirmed
@@ -210,6 +210,9 @@ class Guard:
         fields = cbor.decode(body)
         operation = ops.check_request(fields)  # This also refuses node-only operations.
         pending.action, pending.operation, pending.fields = operation.name, operation, fields
+        is_for_clusters = operation.permission == "registry" or operation is ops.METADATA
+        if self.user_id == REGISTRY_USER and not is_for_clusters:
+            raise AccessDenied("the registry's token allows only the operations between shards")
         queues = [self._require(need, pending) for need in control_needs(operation, fields)]
         pending.queue = queues[0] if queues else ""
         if operation is ops.LEASE:
@@ -337,6 +340,7 @@ def denied(user: str | None, permission: str, queue: str | int | None = None) ->
         if permission in {"send", "manage"}:
             return AccessDenied(f"only the nodes write to {queue}; admin can change its retention")
         permission, queue = "audit", None
+    permission = "admin" if permission == "registry" else permission
     lacks = "has no permission" if permission == DESCRIBE else f"lacks the {permission} permission"
     command = (
         f"raftq user grant {user} {'send|receive|manage' if permission == DESCRIBE else permission}"

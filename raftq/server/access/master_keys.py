@@ -2,6 +2,7 @@
 
 Verifying a signature needs the secret itself, and auditors can read the metadata log. So the log holds
 only a fingerprint, and the master keys live in a file of their own that nodes copy from each other.
+The file also keeps the token of a sharded registry, under its id. Nothing derives from that.
 """
 
 import hmac
@@ -14,6 +15,7 @@ from raftq.env.entropy import secure_bytes
 from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError, StorageFull
 from raftq.observability.logs import logger
 from raftq.security.records import AccessKeyRow
+from raftq.security.scram import TOKEN_ID
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
@@ -74,13 +76,31 @@ class MasterKeys:
 
     async def durable(self) -> str:
         """The fingerprint of a key that a majority has stored. Raises: Busy, StorageFull."""
-        if not self._keys:
+        if all(map(TOKEN_ID.fullmatch, self._keys)):
             key = secure_bytes(32)
             self._store({_fingerprint(key): key})
-        fingerprint = min(self._keys)
-        if 2 * await self.exchange() <= len(self._context.host.identity.members):
-            raise Busy("creating an access key needs a majority of the nodes")
+        fingerprint = min(self._keys)  # Hexadecimal digits sort before a token's id.
+        await self._replicate("creating an access key")
         return fingerprint
+
+    async def _replicate(self, purpose: str) -> None:
+        if 2 * await self.exchange() <= len(self._context.host.identity.members):
+            raise Busy(f"{purpose} needs a majority of the nodes")
+
+    async def add_token(self, token: str) -> None:
+        """Store a token on a majority. Raises: Busy, StorageFull."""
+        self._store({token.partition(".")[0]: token.encode()})
+        await self._replicate("storing the registry's token")
+
+    async def token(self, token_id: str) -> str:
+        """Raises: Busy."""
+        if token_id not in self._keys:
+            await self.exchange()
+        if token_id not in self._keys:
+            raise Busy(
+                "no reachable node has the registry's token; repeat `raftq federation shard add`"
+            )
+        return self._keys[token_id].decode()
 
     def select(self, fingerprints: list[str]) -> dict[str, bytes]:
         """Those of the keys that this node has, for a backup."""

@@ -10,13 +10,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.security.permissions import ADMIN, NOBODY, User
+from raftq.security.permissions import ADMIN, NOBODY, REGISTRY, REGISTRY_USER, User
 from raftq.security.records import Account, Directory
 from raftq.security.scram import TOKEN_LOGIN
 from raftq.server.context import NodeContext
 from raftq.storage import small_file
 
 MARKER: Final = "access-control"
+_REGISTRY_ACCOUNT: Final = Account("raftq:registry", REGISTRY_USER, "", (REGISTRY,))
+"""No user can have this name."""
 
 
 class Login(NamedTuple):
@@ -60,6 +62,7 @@ class Policy:
         if machine is not None and machine.directory.security.revision != self.revision:
             self.revision = machine.directory.security.revision
             self._users = {each.id: each.user for each in machine.directory.accounts.values()}
+            self._users[REGISTRY_USER] = _REGISTRY_ACCOUNT.user
             self.is_secured = machine.is_secured
             if self.is_secured:
                 with suppress(OSError):  # Only a node that joined later lacks it.
@@ -91,6 +94,9 @@ class Policy:
         if not name.startswith(TOKEN_LOGIN):
             account = directory.accounts.get(name)
             return account, account.verifier if account else ""
+        machine = self._context.metadata.machine
+        if machine and (role := machine.shard_role) and name == TOKEN_LOGIN + role.map.token:
+            return _REGISTRY_ACCOUNT, role.map.verifier
         token = directory.tokens.get(name.removeprefix(TOKEN_LOGIN))
         if token is None or token.is_expired(self._context.environment.clock.wall()):
             return None, ""

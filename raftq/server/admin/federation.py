@@ -1,18 +1,17 @@
-"""Operations for federations: the home cluster's registry, and what moves and mirrors need."""
+"""Operations for federations: pages of this cluster's registry, and what moves and mirrors need."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Final, cast
 
 import msgspec
-from xxhash import xxh3_64_intdigest
 
-from raftq.errors import Busy, InvalidArgument
+from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP, Partition, QueueId
-from raftq.metadata import MetadataMachine, commands
+from raftq.metadata import MetadataMachine
+from raftq.metadata.records import ShardRole
 from raftq.placement.federation import QueueRecord
 from raftq.queue.commands import SESSIONLESS, encode_subscribe
 from raftq.queue.commands.holds import SetHold, encode_set_hold
-from raftq.server.admin.tenants import creator_of
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.fan_out import each_partition
@@ -23,81 +22,41 @@ from raftq.wire import operations as ops
 _PAGE_PARTS: Final = 1_000
 
 
-@serves(ops.PUT_FEDERATION_CLUSTER)
-async def _put_cluster(call: ServerCall, fields: Mapping[str, object]) -> ops.Revision:
-    return await _change(call, ops.PUT_FEDERATION_CLUSTER, fields)
-
-
-@serves(ops.REMOVE_FEDERATION_CLUSTER)
-async def _remove_cluster(call: ServerCall, fields: Mapping[str, object]) -> ops.Revision:
-    return await _change(call, ops.REMOVE_FEDERATION_CLUSTER, fields)
-
-
-@serves(ops.PUT_FEDERATION_QUEUE)
-async def _put_queue(call: ServerCall, fields: Mapping[str, object]) -> ops.Revision:
-    if creator := creator_of(call.request, call.metadata):
-        fields = {**fields, "creator": creator}
-    return await _change(call, ops.PUT_FEDERATION_QUEUE, fields)
-
-
-async def _change(
-    call: ServerCall, operation: ops.AnyOperation, fields: Mapping[str, object]
-) -> ops.Revision:
-    """These operations have the names and fields of their metadata commands."""
-    try:
-        command = msgspec.convert(dict(operation(**fields)), commands.ANY_COMMAND)
-    except msgspec.ValidationError as error:
-        raise InvalidArgument(f"{operation.name}: {error}") from error
-    return {"revision": cast("int | None", await call.change(command))}
-
-
-def _check_selection(fields: ops.GetRegistry) -> None:
-    if fields.get("since") is not None and (fields.get("name"), fields.get("after")) != (
-        None,
-        None,
-    ):
-        raise InvalidArgument("federation takes `since` only without `name` and `after`")
-
-
-@serves(ops.FEDERATION, check=_check_selection)
-async def _registry(call: ServerCall, fields: ops.GetRegistry) -> ops.Registry:
-    """The accepting node knows the caller, so it filters the leader's response."""
-    [page] = await call.cluster.gather([ops.FEDERATION_PAGE(**fields)])
-    user = call.request.principal
-    reply: ops.Registry = {
-        "clusters": page["clusters"],
-        "queues": [queue for queue in page["queues"] if user.sees(queue[0])],
-        "next": page["next"],
-    }
-    if "history" in page:
-        # A change that was hidden from the user is not repeated once they may see the queue.
-        scope = xxh3_64_intdigest(msgspec.json.encode([page["history"], sorted(user.grants)]))
-        reply["revision"], reply["scope"] = page["version"], scope >> 1
-    if "gone" in page:
-        reply["deleted"] = list(filter(user.sees, page["gone"]))
-    return reply
-
-
-@serves(ops.FEDERATION_PAGE)
-async def _page(call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
-    metadata = call.metadata
+def registry_page(metadata: MetadataMachine, fields: ops.GetRegistry) -> ops.RegistryPage:
     clusters, queues = metadata.federation
-    if (name := fields.get("name")) is not None:
+    name, since, after = fields.get("name"), fields.get("since"), fields.get("after")
+    if (role := metadata.shard_role) and (others := _elsewhere(metadata, role, name)):
+        page = _reply(metadata, [], [])
+        page["elsewhere"] = others
+        return page
+    if name is not None:
         rows = [queues[name]] if name in queues else []
         return _reply(metadata, rows[0].layout.involved if rows else [], rows)
-    if (since := fields.get("since")) is not None:
+    if since is not None:
         return _changes(metadata, since)
-    after = fields.get("after")
-    rows, is_full = _fill(() if after is None else metadata.registry_index.queues_after(after))
-    return _reply(metadata, clusters, rows, rows[-1].revision if is_full else None)
+    rows, is_full = fill(() if after is None else metadata.registry_index.queues_after(after))
+    following = rows[-1].revision if is_full else None
+    if metadata.handovers:
+        rows = [row for row in rows if not metadata.route(row.name).elsewhere]
+    return _reply(metadata, clusters, rows, following)
+
+
+def _elsewhere(metadata: MetadataMachine, role: ShardRole, name: str | None) -> list[str]:
+    """The clusters to ask instead of this one, in order."""
+    if not (role.is_home or role.own in role.map.holders or metadata.handovers):
+        # A former or future shard gets no new maps.
+        return [role.map.home, *(each for each in role.map.holders if each != role.map.home)]
+    if name is None or not metadata.route(name).elsewhere:
+        return []
+    return [each for each in role.map.candidates(name) if each != role.own]
 
 
 def _changes(metadata: MetadataMachine, since: int) -> ops.RegistryPage:
     clusters, queues = metadata.federation
     changed = metadata.registry_index.changed_since(since) if since <= metadata.version else None
-    if changed is not None:
+    if changed is not None and not metadata.handovers:
         names = sorted(changed[1])
-        rows, is_full = _fill(queues[name] for name in names if name in queues)
+        rows, is_full = fill(queues[name] for name in names if name in queues)
         if not is_full:
             wanted = changed[0].union(*(row.layout.involved for row in rows))
             page = _reply(metadata, filter(clusters.__contains__, wanted), rows)
@@ -106,15 +65,19 @@ def _changes(metadata: MetadataMachine, since: int) -> ops.RegistryPage:
     return _reply(metadata, [], [])
 
 
-def _fill(queues: Iterable[QueueRecord]) -> tuple[list[QueueRecord], bool]:
-    """The first queues that fit on a page, and whether they fill it."""
-    rows, parts = [], 0
+def fill(queues: Iterable[QueueRecord]) -> tuple[list[QueueRecord], bool]:
+    """The first queues that fit on a page, and whether they fill it.
+
+    Records from different shards may have equal revisions, and a page never ends between those.
+    """
+    rows: list[QueueRecord] = []
+    parts = 0
     for queue in queues:
+        if parts >= _PAGE_PARTS and queue.revision != rows[-1].revision:
+            break
         rows.append(queue)
         parts += len(queue.layout.parts) + len(queue.layout.slots)
-        if parts >= _PAGE_PARTS:
-            return rows, True
-    return rows, False
+    return rows, parts >= _PAGE_PARTS
 
 
 def _reply(
@@ -125,13 +88,22 @@ def _reply(
 ) -> ops.RegistryPage:
     known, group = metadata.federation[0], metadata.group(METADATA_GROUP)
     assert group is not None
-    return {
+    if role := metadata.shard_role:
+        ids = {role.map.home, *role.map.shards, *role.map.previous}
+        clusters = {*clusters, *(name for name, row in known.items() if row.id in ids)}
+    page: ops.RegistryPage = {
         "clusters": msgspec.to_builtins([known[name] for name in sorted(clusters)]),
         "queues": msgspec.to_builtins(queues),
         "next": following,
         "version": metadata.version,
         "history": max(group.nodes),
     }
+    if role:
+        fields = msgspec.to_builtins(role.map)
+        del fields["token"], fields["verifier"]
+        page["map"], page["shard"] = fields, role.own
+        page["handovers"] = [(row.peer, row.phase) for row in metadata.handovers.values()]
+    return page
 
 
 @serves(ops.UNSETTLED)

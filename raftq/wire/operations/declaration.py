@@ -27,9 +27,12 @@ from raftq.wire import cbor, control
 
 U32_MAX: Final = (1 << 32) - 1
 
-Permission = Literal["authenticated", "send", "receive", "manage", "audit", "admin", "node"]
+Permission = Literal[
+    "authenticated", "send", "receive", "manage", "audit", "admin", "registry", "node"
+]
 """What the caller needs. "send", "receive" and "manage" apply to the queue that the request names.
-"authenticated" admits any user who may see that queue. "node" operations are hidden from clients."""
+"authenticated" admits any user who may see that queue. "registry" admits administrators and the other
+clusters of a sharded registry. "node" operations are hidden from clients."""
 
 Audit = Literal["denials", "first read", "rate-limited", "always"]
 """Which calls enter the audit trail. Every rule records denials; "first read" also records failures,

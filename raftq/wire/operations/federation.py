@@ -2,6 +2,7 @@
 
 from typing import Annotated, NotRequired, TypedDict
 
+from raftq import levels
 from raftq.limits import DELAY_MICROS_MAX, MAX_PARTITIONS
 from raftq.wire.operations.declaration import (
     Empty,
@@ -32,13 +33,31 @@ class QueueLayout(TypedDict):
     move: PartMove | None
 
 
+class ShardMapFields(TypedDict):
+    """Who holds a sharded registry, by cluster id. `raftq/placement/shards.py` defines the ring.
+
+    `previous` are the holders before a change that has not ended. Without `shards`, `home` holds all.
+    """
+
+    home: str
+    home_url: str
+    epoch: int
+    shards: list[str]
+    ring_epoch: int
+    previous: list[str]
+    leaving: str
+    lost: list[str]
+
+
 class RegistryRows(TypedDict):
     clusters: list[Annotated[tuple[str, str, str, bool], "name, id, url, draining"]]
     queues: list[Annotated[tuple[str, int, QueueLayout], "name, revision, layout"]]
     next: int | None
+    map: NotRequired[ShardMapFields]
 
 
 class Registry(RegistryRows, total=False):
+    shard: str
     revision: int
     scope: int
     deleted: list[str]
@@ -58,7 +77,35 @@ added or changed after it, and the queues that were `deleted`.
 Those changes are complete only if `deleted` is present and `scope` is that of the earlier response.
 Otherwise read each queue again: there were too many changes, the node no longer knows them, the user's
 permissions have changed, or the metadata group has other replicas. Release 0.3.0 has no `since`, and
-none of the three optional fields."""
+none of the optional fields.
+
+With shards, a response has the `map` and the shards' clusters. Any cluster with the map forwards a `name`
+and gathers a page; the page after 0 is empty. `since` covers only the records of the cluster that is
+asked. It has `revision`, `scope` and its own id in `shard` only if it served the response itself, outside
+a handover."""
+
+HandoverRow = Annotated[tuple[str, str], "cluster_id, phase"]
+
+
+class RegistryPage(RegistryRows, total=False):
+    version: int
+    history: int
+    gone: list[str]
+    shard: str
+    handovers: list[HandoverRow]
+    elsewhere: list[str]
+
+
+SHARD_PAGE = Operation(
+    "shard_page",
+    GetRegistry,
+    RegistryPage,
+    "registry",
+    "metadata leader",
+    needs=levels.REGISTRY_SHARDS,
+    linearizable=True,
+)
+"""`federation_page`, for another cluster."""
 
 ClusterRequest = TypedDict("ClusterRequest", {"name": Word})
 
@@ -86,7 +133,102 @@ REMOVE_FEDERATION_CLUSTER = Operation(
 PUT_FEDERATION_QUEUE = Operation(
     "put_federation_queue", PutQueue, Revision, "manage", "metadata leader"
 )
-"""Compare and swap. Revision 0 and no layout mean absent. After a conflict `revision` is null."""
+"""Compare and swap. Revision 0 and no layout mean absent. After a conflict `revision` is null. With shards,
+it is forwarded to the name's owner."""
+
+ShardCommand = TypedDict("ShardCommand", {"command": bytes})
+SHARD_COMMAND = Operation(
+    "shard_command",
+    ShardCommand,
+    Revision,
+    "registry",
+    "metadata leader",
+    needs=levels.REGISTRY_SHARDS,
+)
+"""Applies a metadata command that clusters send each other: a map, a step of a handover, or a forwarded
+`put_federation_queue`."""
+
+
+class InviteShard(ClusterRequest):
+    home_url: Annotated[str, Field(high=1_024)]
+
+
+Invitation = TypedDict("Invitation", {"token": bytes, "command": bytes, "is_secured": bool})
+INVITE_SHARD = Operation(
+    "invite_shard",
+    InviteShard,
+    Invitation,
+    "admin",
+    "metadata leader",
+    needs=levels.REGISTRY_SHARDS,
+    linearizable=True,
+)
+"""At the home cluster: creates the map and its token if necessary, and returns the request for the
+member's `prepare_shard`."""
+PREPARE_SHARD = Operation(
+    "prepare_shard", Invitation, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
+)
+"""At a member: checks that it reaches the home cluster and the shards, and stores the token and the map."""
+ADD_SHARD = Operation(
+    "add_shard", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
+)
+"""At the home cluster: puts a prepared member on the ring. The handover then runs by itself."""
+REMOVE_SHARD = Operation(
+    "remove_shard", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
+)
+"""The reverse of `add_shard`."""
+MARK_CLUSTER_LOST = Operation(
+    "mark_cluster_lost",
+    ClusterRequest,
+    Empty,
+    "admin",
+    "metadata leader",
+    needs=levels.REGISTRY_SHARDS,
+)
+"""At the home cluster: nothing waits for this member any more, and its records may be rebuilt."""
+
+
+class RestoreRecords(TypedDict):
+    ring_epoch: int
+    lost: Word
+    to: Word
+    records: bytes
+    is_last: bool
+
+
+RESTORE_RECORDS = Operation(
+    "restore_records",
+    RestoreRecords,
+    Empty,
+    "admin",
+    "metadata leader",
+    needs=levels.REGISTRY_SHARDS,
+    linearizable=True,
+)
+"""At the home cluster: hands rebuilt records of the shard `lost` to its heir `to`, which serves them after
+the last page. `records` is JSON: a list of records as in `federation`, and their creators by queue."""
+
+
+class ShardState(TypedDict):
+    records: int
+    lookups: int
+    handovers: list[HandoverRow]
+    unconfirmed: list[str]
+    problem: str | None
+
+
+SHARD_STATE = Operation(
+    "shard_state",
+    Empty,
+    ShardState,
+    "admin",
+    "metadata leader",
+    audit="denials",
+    needs=levels.REGISTRY_SHARDS,
+    linearizable=True,
+)
+"""The records stored here, the lookups that this node has served, and the clusters that have yet to confirm
+the home cluster's map. `problem` says what holds up a change."""
 
 
 class Destination(TypedDict):

@@ -7,7 +7,7 @@ from raftq import levels
 from raftq.ids import GroupId, NodeIncarnation, QueueId, ReplicaId, Term
 from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
-from raftq.wire.operations.federation import GetRegistry, RegistryRows
+from raftq.wire.operations.federation import GetRegistry, RegistryPage
 from raftq.wire.operations.queues import (
     KeyCounts,
     Letter,
@@ -170,18 +170,13 @@ METADATA_VERSION = Operation(
 """A linearizable read of the metadata's version."""
 
 
-class RegistryPage(RegistryRows, total=False):
-    version: int
-    history: int
-    gone: list[str]
-
-
 FEDERATION_PAGE = Operation(
     "federation_page", GetRegistry, RegistryPage, "node", "metadata leader", linearizable=True
 )
 """`federation`, before it is filtered by the caller's permissions. `version` becomes `revision`, and
 `gone` becomes `deleted`. `history` is the metadata group's highest replica id. It changes with a forced
-recovery, after which versions may be used again. Release 0.3.0 ignores `since`, and has none of the three."""
+recovery, after which versions may be used again. Release 0.3.0 ignores `since`, and has none of the three.
+A cluster with a shard map returns only the records that it serves, or the clusters to ask `elsewhere`."""
 
 LedGroup = Annotated[tuple[GroupId, Term, tuple[str, ...]], "group, term, voters"]
 Announcement = TypedDict("Announcement", {"node": str, "groups": list[LedGroup]})

@@ -1,0 +1,142 @@
+"""Adding and removing the shards of the registry."""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftq import levels
+from raftq.client.compat.older_nodes import lacks_operation, too_old
+from raftq.errors import ClusterMismatch, ConnectionFailed, ProtocolError, RaftqError, Timeout
+from raftq.federation.clusters.health import ShardRow, probe_shards
+from raftq.federation.clusters.layout_notes import has_notes
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.moves.republishing import Progress
+from raftq.federation.rebuilding import rebuild
+from raftq.placement.shards import ShardMap
+from raftq.tasks import at_most
+from raftq.wire import operations as ops
+
+_POLL_SECONDS: Final = 0.1
+_NOTES_AT_ONCE: Final = 16
+
+
+def _ignore(_text: str, _done: int, _total: int | None) -> None:
+    pass
+
+
+class ShardAdministration:
+    """These calls need feature level 4, and the admin permission on the home cluster."""
+
+    _registry: Registry
+
+    async def add_shard(self, name: str, *, progress: Progress | None = None) -> list[ShardRow]:
+        """Make a member a shard of the registry, and wait until it holds its share. Returns the shards.
+
+        The first shard takes every record from the home cluster. Once begun, the change finishes
+        without this client.
+
+        Args:
+            name: The cluster, on which the user must be an administrator too.
+            progress: Called with a description, the records on that cluster, and None.
+
+        Raises:
+            UnsupportedVersion: It or the home cluster is below feature level 4.
+            InvalidArgument: It is unknown, lacks users, or cannot reach the other shards.
+            ConnectionFailed: It is unreachable.
+            Timeout: The change has begun, and waits for a cluster.
+        """
+        registry = self._registry
+        member = registry.member((await registry.registered(name)).name)
+        await member.reach()
+        if not await member.has(levels.REGISTRY_SHARDS):
+            raise too_old(f"{levels.REGISTRY_SHARDS.requirement} on cluster {name!r}")
+        invitation = await self._ask_home(ops.INVITE_SHARD(name=name, home_url=registry.home_url))
+        if member.record.id != (await self._current_map()).home:
+            await member.call(ops.PREPARE_SHARD(**invitation))
+        await self._ask_home(ops.ADD_SHARD(name=name))
+        shards = await self._await_change(name, progress or _ignore)
+        with suppress(RaftqError):  # The notes only improve a rebuild.
+            queues = [each for each in await registry.list_queues() if has_notes(each.layout)]
+            await at_most(_NOTES_AT_ONCE, (registry.note(q.name, q.layout) for q in queues))
+        return shards
+
+    async def remove_shard(
+        self, name: str, *, force: bool = False, progress: Progress | None = None
+    ) -> list[ShardRow]:
+        """Hand a shard's records to the others, or the last one's to the home cluster. Returns the shards.
+
+        The cluster stays a member. Once begun, the change finishes without this client.
+
+        Args:
+            name: The cluster.
+            force: If it is unreachable, give it up for good, and rebuild its records from the other
+                members' queues. That needs an administrator of all; repeat the call after an error.
+            progress: As for `add_shard`.
+
+        Raises:
+            UnsupportedVersion: The home cluster is below feature level 4.
+            InvalidArgument: The cluster is unknown, or the registry has never had a shard.
+            ConnectionFailed: It is unreachable, or a member that a rebuild needs.
+            Timeout: The change has begun, and waits for a cluster.
+        """
+        registry, progress = self._registry, progress or _ignore
+        member = registry.member((await registry.registered(name)).name)
+        shards = registry.shards
+        if shards and member.record.id not in shards.lost:
+            try:
+                if force or member.record.id in shards.shards:
+                    await member.reach()
+            except (ConnectionFailed, ClusterMismatch) as error:
+                if not force:
+                    advice = "if it is lost for good, --force rebuilds its records"
+                    raise ConnectionFailed(f"{error}; {advice}") from error
+                await self._ask_home(ops.MARK_CLUSTER_LOST(name=name))
+        if shards:
+            await self._replace_lost(progress)
+        await self._ask_home(ops.REMOVE_SHARD(name=name))
+        return await self._await_change(name, progress)
+
+    async def _replace_lost(self, progress: Progress) -> None:
+        """Finish the current change of the ring without the lost shards, and then take each off it."""
+        registry = self._registry
+        while (shards := await self._current_map()).unrebuilt:
+            lost = registry.name_of(shards.unrebuilt[0])
+            if shards.previous:
+                await rebuild(registry, shards, lambda done: progress("rebuilding", done, None))
+                await self._await_change(lost, _ignore)
+            else:
+                await self._ask_home(ops.REMOVE_SHARD(name=lost))
+
+    async def _ask_home(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        try:
+            return await self._registry.call_home(request)
+        except ProtocolError as error:
+            if lacks_operation(error):
+                raise too_old(levels.REGISTRY_SHARDS.requirement) from error
+            raise
+
+    async def _current_map(self) -> ShardMap:
+        await self._registry.list_clusters(at_home=True)
+        assert self._registry.shards is not None
+        return self._registry.shards
+
+    async def _await_change(self, name: str, progress: Progress) -> list[ShardRow]:
+        """Waits as long as records keep moving."""
+        registry, seen, deadline = self._registry, None, 0.0
+        while True:
+            shards, home = await self._current_map(), await self._ask_home(ops.SHARD_STATE())
+            rows = await probe_shards(registry)
+            if not shards.previous and not home["unconfirmed"]:
+                return rows
+            records = {row["name"]: row["records"] for row in rows}
+            progress(f"records on {name}", records.get(name) or 0, None)
+            state = home["unconfirmed"], [row["records"] for row in rows if row["handovers"]]
+            if state != seen:
+                seen, deadline = state, registry.now() + registry.timeout
+            elif registry.now() > deadline:
+                reason = next(filter(None, (row["error"] for row in rows)), home["problem"])
+                raise Timeout(
+                    f"the change of the shards is held up, and will go on by itself: {reason}; "
+                    "see `raftq federation status`"
+                )
+            await asyncio.sleep(_POLL_SECONDS)

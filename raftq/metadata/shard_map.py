@@ -1,0 +1,206 @@
+"""The map of a sharded registry: its changes at the home cluster, and its copies in the shards.
+
+The home cluster gives each change an epoch, and lists the clusters that have yet to confirm it. A change
+of the ring or a removal ends with the last confirmation, and no other can begin before that.
+"""
+
+from msgspec.structs import replace
+
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotEmpty
+from raftq.metadata import commands
+from raftq.metadata.records import Handover, ShardRole
+from raftq.metadata.registry_index import RegistryChange
+from raftq.metadata.tables import Tables
+from raftq.placement.federation import ClusterRecord, unknown_cluster
+from raftq.placement.shards import MAX_SHARDS, ShardMap
+
+# --- At the home cluster --------------------------------------------------------------------------
+
+
+def create(tables: Tables, command: commands.CreateShardMap) -> None:
+    check_home(tables)
+    if (role := tables.shard_role) is None:
+        first = ShardMap(
+            command.home, command.home_url, token=command.token, verifier=command.verifier
+        )
+        publish(tables, ShardRole(command.home, first), first)
+    elif role.map.home_url != command.home_url:
+        publish(tables, role, replace(role.map, home_url=command.home_url))
+
+
+def add_shard(tables: Tables, command: commands.AddShard) -> None:
+    """The member must have accepted an `InstallShardMap`, which shows that it can be a shard."""
+    role, cluster = _home_role(tables), _registered(tables, command.name)
+    if cluster.id in role.map.lost:
+        raise InvalidArgument(f"cluster {cluster.name!r} was given up as lost; choose another")
+    if cluster.id in role.map.shards:
+        return
+    if len(role.map.shards) >= MAX_SHARDS:
+        raise InvalidArgument(f"a registry has at most {MAX_SHARDS} shards")
+    _check_rebuilt(role.map)
+    _change_ring(tables, role, [*role.map.shards, cluster.id])
+
+
+def remove_shard(tables: Tables, command: commands.RemoveShard) -> None:
+    role, cluster = _home_role(tables), _registered(tables, command.name)
+    if cluster.id in role.map.shards:
+        if cluster.id not in role.map.lost:
+            _check_rebuilt(role.map)
+        _change_ring(tables, role, [each for each in role.map.shards if each != cluster.id])
+
+
+def mark_lost(tables: Tables, command: commands.MarkClusterLost) -> None:
+    """Cancels a removal, because the lost records may involve the leaving cluster."""
+    role, cluster = _home_role(tables), _registered(tables, command.name)
+    if cluster.id == role.own:
+        raise InvalidArgument(f"cluster {cluster.name!r} is the home cluster, and is not lost")
+    if cluster.id not in role.map.lost:
+        publish(tables, role, replace(role.map, lost=(*role.map.lost, cluster.id), leaving=""))
+
+
+def _change_ring(tables: Tables, role: ShardRole, shards: list[str]) -> None:
+    old = role.map
+    _check_idle(old)
+    new = replace(old, shards=tuple(sorted(shards)), previous=old.holders)
+    publish(tables, role, replace(new, ring_epoch=old.ring_epoch + 1))
+
+
+def begin_removal(tables: Tables, role: ShardRole, cluster: ClusterRecord) -> None:
+    role.map.check_no_shard(cluster)
+    if role.map.leaving != cluster.name:
+        _check_rebuilt(role.map)
+        _check_idle(role.map)
+        publish(tables, role, replace(role.map, leaving=cluster.name))
+
+
+def cancel_removal(tables: Tables, command: commands.CancelClusterRemoval) -> None:
+    check_home(tables)
+    role = tables.shard_role
+    if role and role.map.epoch == command.epoch and role.map.leaving:
+        publish(tables, role, replace(role.map, leaving=""))
+
+
+def confirm(tables: Tables, command: commands.ConfirmShardMap) -> None:
+    role = tables.shard_role
+    if not role or role.map.epoch != command.epoch or command.cluster not in role.unconfirmed:
+        return
+    if others := tuple(each for each in role.unconfirmed if each != command.cluster):
+        tables.put_shard_role(replace(role, unconfirmed=others))
+    elif role.map.leaving:
+        removed = tables.federation_clusters[role.map.leaving].id
+        put_cluster_row(tables, role.map.leaving, None)
+        lost = tuple(each for each in role.map.lost if each != removed)
+        publish(tables, role, replace(role.map, leaving="", lost=lost))
+    elif role.map.previous:
+        publish(tables, role, replace(role.map, previous=()))
+    else:
+        tables.put_shard_role(replace(role, unconfirmed=()))
+
+
+def publish(tables: Tables, role: ShardRole, new: ShardMap) -> None:
+    """Begin the next epoch."""
+    new = replace(new, epoch=role.map.epoch + 1)
+    unconfirmed = tuple(sorted({*new.participants, role.own}))  # Never empty, even if all are lost.
+    _adopt(tables, role, replace(role, map=new, unconfirmed=unconfirmed))
+
+
+def _check_idle(current: ShardMap) -> None:
+    if current.previous or current.leaving:
+        what = "a change of the shards" if current.previous else f"removing {current.leaving!r}"
+        raise Busy(f"{what} has not ended; see `raftq federation status`, then retry")
+
+
+def _check_rebuilt(current: ShardMap) -> None:
+    if current.unrebuilt:
+        raise InvalidArgument(
+            "a lost shard is not rebuilt yet; repeat `raftq federation shard remove NAME --force`"
+        )
+
+
+def _home_role(tables: Tables) -> ShardRole:
+    check_home(tables)
+    if tables.shard_role is None:
+        raise no_shards_error()
+    return tables.shard_role
+
+
+def no_shards_error() -> InvalidArgument:
+    return InvalidArgument("the registry has no shards; see `raftq federation shard add --help`")
+
+
+def _registered(tables: Tables, name: str) -> ClusterRecord:
+    if name not in tables.federation_clusters:
+        raise unknown_cluster(name, tables.federation_clusters)
+    return tables.federation_clusters[name]
+
+
+def check_home(tables: Tables) -> None:
+    """Raises: InvalidArgument in a cluster that has another's map."""
+    if (role := tables.shard_role) and not role.is_home:
+        raise InvalidArgument(
+            f"only the home cluster at {role.map.home_url:.400} changes the clusters and the shards"
+        )
+
+
+# --- In every cluster that has the map ------------------------------------------------------------
+
+
+def install(tables: Tables, command: commands.InstallShardMap) -> None:
+    """Raises: ClusterMismatch; QueueNotEmpty if a record here involves the leaving cluster."""
+    known, new = tables.shard_role, command.map
+    if known is None and (tables.federation_clusters or command.to == new.home):
+        raise ClusterMismatch("this cluster is the home cluster of a federation; choose another")
+    if known and (known.own, known.map.home) != (command.to, new.home):
+        raise ClusterMismatch("this cluster has the registry of another federation; choose another")
+    if known and (known.is_home or known.map.epoch >= new.epoch):
+        return
+    role = known or ShardRole(command.to, ShardMap(new.home, new.home_url))
+    missed = new.ring_epoch - role.map.ring_epoch
+    if new.previous:
+        is_intact = role.own not in new.previous or missed <= 1
+    else:
+        is_intact = role.own not in new.holders or missed == 0
+    if not is_intact or (missed and tables.handovers):
+        raise ClusterMismatch("this shard has missed a change of the ring, so it lacks records")
+    check_unused(tables, new.leaving)
+    clusters = {each.name: each for each in command.clusters}
+    for name in sorted({*clusters, *tables.federation_clusters}):
+        put_cluster_row(tables, name, clusters.get(name))
+    _adopt(tables, role, replace(role, map=new))
+
+
+def check_settled(tables: Tables, command: commands.CheckShardSettled) -> None:
+    """Changes nothing. Raises: Busy unless this cluster has the map and has no handover left."""
+    role = tables.shard_role
+    if role is None or role.map.epoch < command.epoch or tables.handovers:
+        raise Busy("this shard is still handing records over; retry")
+
+
+def _adopt(tables: Tables, old: ShardRole, new: ShardRole) -> None:
+    tables.put_shard_role(new)
+    if new.map.ring_epoch != old.map.ring_epoch:
+        for loser, gainer in new.map.handovers():
+            if loser == new.own:
+                tables.put_handover(Handover(gainer, "serving"))
+            elif gainer == new.own:
+                tables.put_handover(Handover(loser, "receiving"))
+
+
+def check_unused(tables: Tables, cluster: str) -> None:
+    """Raises: QueueNotEmpty."""
+    if held := tables.federated_on.get(cluster):
+        raise QueueNotEmpty(
+            f"cluster {cluster!r} holds {held} of the federation's queues; drain it first"
+        )
+
+
+def put_cluster_row(tables: Tables, name: str, record: ClusterRecord | None) -> bool:
+    """Returns whether that is a change. The caller raises the version."""
+    if record == tables.federation_clusters.get(name):
+        return False
+    if record is None:
+        del tables.federation_clusters[name]
+    else:
+        tables.federation_clusters[name] = record
+    tables.registry_changes.append(RegistryChange(name, is_cluster=True))
+    return True

@@ -1,0 +1,78 @@
+"""Runs the jobs of `metadata/shard_work.py` on the metadata leader."""
+
+import asyncio
+from typing import Final
+
+from raftq.backoff import Backoff
+from raftq.errors import QueueNotEmpty, RaftqError
+from raftq.ids import METADATA_GROUP
+from raftq.metadata.shard_work import Job, Step
+from raftq.observability.logs import logger
+from raftq.server.context import NodeContext
+from raftq.server.registry.links import ShardLinks
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.router import Router
+
+_log = logger("raftq.server")
+
+_PAUSE_SECONDS: Final = Backoff(first=0.01, limit=0.5)
+_FAILURES_TO_REPORT: Final = 8
+
+_Key = tuple[bool, str]
+
+
+class ShardDriver:
+    """Runs on every node, and acts while that node leads group 0."""
+
+    def __init__(
+        self, context: NodeContext, router: Router, calls: Calls, links: ShardLinks
+    ) -> None:
+        self._context = context
+        self._router = router
+        self._calls = calls
+        self._links = links
+        self._running: dict[_Key, None] = {}
+        self._failures: dict[_Key, tuple[int, str]] = {}
+        """How often in a row a job has failed, and its last error."""
+        context.events.tick.listen(lambda _: self._start_jobs())
+        context.events.metadata_changed.listen(self._start_jobs)
+
+    @property
+    def problem(self) -> str | None:
+        """Why a job has failed, preferring a handover's reason."""
+        return self._failures[max(self._failures)][1] if self._failures else None
+
+    def _start_jobs(self) -> None:
+        machine = self._context.metadata.machine
+        if machine is None or machine.shard_role is None:
+            return
+        jobs = machine.shard_jobs() if self._router.leading(METADATA_GROUP) else []
+        wanted = {(job.is_handover, job.peer): job for job in jobs}
+        self._failures = {key: each for key, each in self._failures.items() if key in wanted}
+        for key, job in wanted.items():
+            if key not in self._running:
+                self._running[key] = None
+                self._calls.spawn(self._run(key, job))
+
+    async def _run(self, key: _Key, job: Job) -> None:
+        failures = 0
+        try:
+            for step in job.steps:
+                await self._take(step)
+            self._failures.pop(key, None)
+        except RaftqError as error:
+            failures = self._failures.get(key, (0, ""))[0] + 1
+            self._failures[key] = failures, str(error)
+            if failures == _FAILURES_TO_REPORT:
+                _log.info("registry shard is waited for", cluster=job.peer, reason=str(error))
+        await asyncio.sleep(_PAUSE_SECONDS.pause(failures))
+        del self._running[key]
+        self._start_jobs()
+
+    async def _take(self, step: Step) -> None:
+        try:
+            await self._links.propose(step.cluster, step.command)
+        except QueueNotEmpty:
+            if step.if_not_empty is not None:
+                await self._calls.propose(step.if_not_empty)
+            raise

@@ -1,0 +1,87 @@
+"""Serves a read of the registry from other shards, starting from this cluster's own page."""
+
+from itertools import chain
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from raftq.errors import Busy
+from raftq.placement.federation import ClusterRecord, QueueRecord
+from raftq.placement.shards import ShardMap
+from raftq.server.admin.federation import fill
+from raftq.server.registry.links import Peer, ShardLinks, peers_of
+from raftq.tasks import together
+from raftq.wire import operations as ops
+
+_BEFORE_ALL: Final = 1
+"""No queue has this revision, because its cluster was registered first."""
+_RETRY_SECONDS: Final = 0.02
+
+
+def peers_in(page: ops.RegistryPage) -> dict[str, Peer]:
+    clusters = msgspec.convert(page["clusters"], list[ClusterRecord])
+    return peers_of(msgspec.convert(page["map"], ShardMap), clusters)
+
+
+def _lost_error() -> Busy:
+    return Busy(
+        "a shard of the registry is lost, and not rebuilt yet; see `raftq federation status`"
+    )
+
+
+async def locate(
+    links: ShardLinks, page: ops.RegistryPage, fields: ops.GetRegistry
+) -> ops.RegistryPage:
+    """Follow `elsewhere` to the page of a cluster that serves the request. Raises: Busy."""
+    asked = {page["shard"]}
+    waiting: list[Peer] = []
+    problem = Busy("the record is moving to another shard; retry", retry_after=_RETRY_SECONDS)
+    while "elsewhere" in page:
+        others = [each for each in page["elsewhere"] if each not in page["map"]["lost"]]
+        if len(others) < len(page["elsewhere"]):
+            problem = _lost_error()
+        waiting[:0] = map(peers_in(page).__getitem__, others)
+        while True:
+            if (peer := next((each for each in waiting if each.id not in asked), None)) is None:
+                raise problem
+            asked.add(peer.id)
+            try:
+                page = await links.call(peer, ops.SHARD_PAGE(**fields))
+                break
+            except Busy as error:
+                problem = error
+    return page
+
+
+async def gather(links: ShardLinks, first: ops.RegistryPage, after: int) -> ops.RegistryPage:
+    """The queues of all shards after a revision, given one cluster's. Raises: Busy."""
+    shards = msgspec.convert(first["map"], ShardMap)
+    merged: ops.RegistryPage = {**first, "queues": [], "next": _BEFORE_ALL}
+    if not after:  # Released clients read this page to connect, which must not need every shard.
+        return merged
+    if shards.unrebuilt:
+        raise _lost_error()
+    peers, request = peers_in(first), ops.SHARD_PAGE(after=after)
+    others = [peers[each] for each in shards.participants if each != first["shard"]]
+    pages = [first, *await together(links.call(peer, request) for peer in others)]
+    if not _covers_all(shards, pages):
+        raise Busy("records are moving between shards; retry", retry_after=_RETRY_SECONDS)
+    end = min((page["next"] for page in pages if page["next"] is not None), default=None)
+    found = chain.from_iterable(page["queues"] for page in pages)
+    wanted = msgspec.convert([row for row in found if not end or row[1] <= end], list[QueueRecord])
+    rows, is_full = fill(sorted(wanted, key=attrgetter("revision")))
+    merged["queues"] = msgspec.to_builtins(rows)
+    merged["next"] = rows[-1].revision if is_full else end
+    clusters = {row[0]: row for page in reversed(pages) for row in page["clusters"]}
+    merged["clusters"] = sorted(clusters.values())
+    return merged
+
+
+def _covers_all(shards: ShardMap, pages: list[ops.RegistryPage]) -> bool:
+    """Whether each name was served by exactly one of the pages, which were read at different times."""
+    phases = {(page["shard"], peer): phase for page in pages for peer, phase in page["handovers"]}
+    return all(page["map"]["ring_epoch"] == shards.ring_epoch for page in pages) and all(
+        (phases.get((loser, gainer)) in {"serving", "frozen"}) == ((gainer, loser) in phases)
+        for loser, gainer in shards.handovers()
+    )

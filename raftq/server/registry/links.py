@@ -1,0 +1,174 @@
+"""A node's requests to the other clusters of a sharded registry, with the registry's token."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple, Protocol
+
+from raftq.errors import (
+    AuthenticationFailed,
+    Busy,
+    ClusterMismatch,
+    ConnectionFailed,
+    InvalidArgument,
+    NoQuorum,
+    RaftqError,
+    Throttled,
+    Timeout,
+)
+from raftq.ids import Micros
+from raftq.limits import SECOND
+from raftq.metadata import Command, encode
+from raftq.metadata.records import ShardRole
+from raftq.placement.federation import ClusterRecord
+from raftq.placement.shards import ShardMap
+from raftq.server.access.master_keys import MasterKeys
+from raftq.server.context import NodeContext
+from raftq.server.routing.calls import Calls
+from raftq.wire import operations as ops
+
+_CALL_SECONDS: Final = 2.0
+_IDLE_MICROS: Final = 60 * SECOND
+_REVIEW_MICROS: Final = 5 * SECOND
+_UNAVAILABLE: Final = (AuthenticationFailed, ClusterMismatch, ConnectionFailed, NoQuorum, Timeout)
+
+
+class Connections(Protocol):
+    """What a node uses of a client."""
+
+    def allow(self, seconds: float) -> float: ...
+    async def close(self, *, goodbye: bool = ...) -> None: ...
+    async def call(
+        self,
+        request: ops.Call[ops.Reply],
+        seconds: float,
+        *,
+        no_retry: tuple[type[RaftqError], ...] = ...,
+    ) -> ops.Reply: ...
+
+
+Dial = Callable[[str, str, str], Awaitable[Connections]]
+"""Takes a URL, a token, and the id of the only cluster to accept."""
+
+
+class Peer(NamedTuple):
+    """Another cluster, and how errors call it."""
+
+    id: str
+    url: str
+    title: str
+
+
+def peers_of(shards: ShardMap, clusters: Iterable[ClusterRecord]) -> dict[str, Peer]:
+    """By id."""
+    home = Peer(shards.home, shards.home_url, "the home cluster")
+    members = (Peer(each.id, each.url, f"cluster {each.name!r}") for each in clusters)
+    return {each.id: each for each in (home, *members)}
+
+
+class ShardLinks:
+    """Opens connections on demand, and closes those that are idle."""
+
+    def __init__(
+        self, context: NodeContext, calls: Calls, keys: MasterKeys, dial: Dial | None
+    ) -> None:
+        self._context = context
+        self._calls = calls
+        self._keys = keys
+        self._dial = dial
+        self._open: dict[Peer, tuple[Connections, asyncio.Task[None]]] = {}
+        self._used_at: dict[Peer, Micros] = {}
+        self._review_at = 0
+        context.events.tick.listen(self._tick)
+
+    @property
+    def own(self) -> str:
+        """This cluster's id."""
+        return f"{self._context.host.identity.cluster:032x}"
+
+    def role(self) -> ShardRole:
+        """Raises: Busy; InvalidArgument in a relocated copy, which must leave the original's shards alone."""
+        machine = self._context.metadata.machine
+        if machine is None or (role := machine.shard_role) is None:
+            raise Busy("this node has not learned of the registry's shards yet; retry")
+        if role.own != self.own:
+            raise InvalidArgument(
+                "this cluster is a relocated copy, and no part of the original's sharded registry"
+            )
+        return role
+
+    def peer(self, cluster: str) -> Peer:
+        """Raises: Busy."""
+        role, machine = self.role(), self._context.metadata.machine
+        assert machine is not None
+        if found := peers_of(role.map, machine.federation[0].values()).get(cluster):
+            return found
+        raise Busy(f"the cluster with id {cluster} has left the federation")
+
+    async def propose(self, cluster: str, command: Command) -> None:
+        """Apply a command in this or another cluster. Raises: RaftqError."""
+        if cluster == self.role().own:
+            await self._calls.propose(command)
+        else:
+            await self.call(self.peer(cluster), ops.SHARD_COMMAND(command=encode(command)))
+
+    async def call(self, peer: Peer, request: ops.Call[ops.Reply]) -> ops.Reply:
+        """Raises: Busy if the cluster is unavailable, or else its error."""
+        if peer not in self._open:
+            opened = await self._connect(peer, await self._keys.token(self.role().map.token))
+            if peer not in self._open:  # Otherwise `opened` is dropped before it has a socket.
+                self._open[peer] = opened, self._calls.spawn(_close_when_cancelled(opened))
+        self._used_at[peer] = self._context.now()
+        return await _call(self._open[peer][0], peer, request)
+
+    async def check_reachable(self, peer: Peer, token: str) -> None:
+        """Raises: InvalidArgument, which says what to do."""
+        connections = await self._connect(peer, token)
+        try:
+            await _call(connections, peer, ops.SHARD_PAGE())
+        except Busy as error:
+            raise InvalidArgument(
+                f"node {self._context.config.name!r} cannot log in at {peer.url:.400}: {error}. The "
+                "nodes of the home cluster and of all shards must reach each other's client ports, "
+                "and trust each other's certificates with --tls-ca"
+            ) from error
+        finally:
+            await connections.close(goodbye=False)
+
+    async def _connect(self, peer: Peer, token: str) -> Connections:
+        if self._dial is None:
+            raise Busy("this node cannot connect to other clusters")
+        return await self._dial(peer.url, token, peer.id)
+
+    def _tick(self, now: Micros) -> None:
+        machine = self._context.metadata.machine
+        if now < self._review_at or machine is None or (role := machine.shard_role) is None:
+            return
+        self._review_at = now + _REVIEW_MICROS
+        for peer in [each for each, used in self._used_at.items() if now - used > _IDLE_MICROS]:
+            del self._used_at[peer]
+            self._open.pop(peer)[1].cancel()
+        if role.map.token not in self._keys:  # A new node copies it while the old ones are there.
+            self._calls.spawn(self._fetch_token(role.map.token))
+
+    async def _fetch_token(self, token_id: str) -> None:
+        with suppress(RaftqError):
+            await self._keys.token(token_id)
+
+
+async def _close_when_cancelled(connections: Connections) -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await connections.close(goodbye=False)
+
+
+async def _call(connections: Connections, peer: Peer, request: ops.Call[ops.Reply]) -> ops.Reply:
+    try:
+        seconds = connections.allow(_CALL_SECONDS)
+        # A handler begins outside any task, and the client's timeouts need one.
+        work = connections.call(request, seconds, no_retry=(Busy, Throttled))
+        return await asyncio.create_task(work)
+    except _UNAVAILABLE as error:
+        text = f"{peer.title} holds a part of the registry, and is unavailable: {error}"
+        raise Busy(text, outcome=error.outcome) from error

@@ -1,0 +1,137 @@
+"""The operations with which clients read and change the registry, wherever a record is."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import cast
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from raftq.errors import Busy, InvalidArgument, QueueNotEmpty
+from raftq.metadata import Command, MetadataMachine, commands, encode
+from raftq.server.admin.federation import registry_page
+from raftq.server.admin.tenants import creator_of
+from raftq.server.registry import forwarding
+from raftq.server.registry.driver import ShardDriver
+from raftq.server.registry.links import ShardLinks
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.server_call import ServerCall
+from raftq.wire import operations as ops
+
+
+def command_of(name: str, fields: Mapping[str, object]) -> Command:
+    """For the operations that have the names and fields of their metadata commands."""
+    try:
+        return cast("Command", msgspec.convert({**fields, "do": name}, commands.ANY_COMMAND))
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(f"{name}: {error}") from error
+
+
+def _check_selection(fields: ops.GetRegistry) -> None:
+    selection = fields.get("name"), fields.get("after")
+    if fields.get("since") is not None and selection != (None, None):
+        raise InvalidArgument("federation takes `since` only without `name` and `after`")
+
+
+def _is_confirmed(metadata: MetadataMachine) -> bool:
+    return not (metadata.shard_role and metadata.shard_role.unconfirmed)
+
+
+class RegistryOperations:
+    """The accepting cluster checks the user's permission, also for a request that it forwards."""
+
+    def __init__(self, links: ShardLinks, driver: ShardDriver) -> None:
+        self._links = links
+        self._driver = driver
+        self.lookups = 0
+        """Those by name that this node has served from its own tables."""
+
+    @serves(ops.PUT_FEDERATION_CLUSTER)
+    async def _put_cluster(self, call: ServerCall, fields: ops.PutCluster) -> ops.Revision:
+        await call.change(command_of(ops.PUT_FEDERATION_CLUSTER.name, fields))
+        with suppress(Busy):  # A shard that is down learns of it when it returns.
+            await call.until(lambda: _is_confirmed(call.metadata))
+        return {"revision": None}
+
+    @serves(ops.REMOVE_FEDERATION_CLUSTER)
+    async def _remove_cluster(self, call: ServerCall, fields: ops.ClusterRequest) -> ops.Revision:
+        await call.change(command_of(ops.REMOVE_FEDERATION_CLUSTER.name, fields))
+        name, metadata = fields["name"], call.metadata
+        await call.until(
+            lambda: not (metadata.shard_role and metadata.shard_role.map.leaving == name),
+            f"cluster {name!r} is removed once every shard has confirmed that it has no queue "
+            "there; see `raftq federation status`",
+        )
+        if name in metadata.federation[0]:
+            raise QueueNotEmpty(f"cluster {name!r} holds queues of the federation; drain it first")
+        with suppress(Busy):
+            await call.until(lambda: _is_confirmed(metadata))
+        return {"revision": None}
+
+    @serves(ops.PUT_FEDERATION_QUEUE)
+    async def _put_queue(self, call: ServerCall, fields: ops.PutQueue) -> ops.Revision:
+        creator = creator_of(call.request, call.metadata)
+        given = {**fields, "creator": creator} if creator else fields
+        command = command_of(ops.PUT_FEDERATION_QUEUE.name, given)
+        selection: ops.GetRegistry = {"name": fields["name"]}
+        if call.metadata.shard_role is None:
+            return {"revision": cast("int | None", await call.change(command))}
+        page = registry_page(call.metadata, selection)
+        if "elsewhere" not in page:
+            return {"revision": cast("int | None", await call.change(command))}
+        page = await forwarding.locate(self._links, page, selection)
+        owner = forwarding.peers_in(page)[page["shard"]]
+        return await self._links.call(owner, ops.SHARD_COMMAND(command=encode(command)))
+
+    @serves(ops.FEDERATION, check=_check_selection)
+    async def _registry(self, call: ServerCall, fields: ops.GetRegistry) -> ops.Registry:
+        """The accepting node knows the caller, so it filters the leader's response."""
+        [page] = await call.cluster.gather([ops.FEDERATION_PAGE(**fields)])
+        can_follow = "history" in page and not page.get("handovers") and "elsewhere" not in page
+        if "elsewhere" in page:
+            wanted: ops.GetRegistry = {"name": fields.get("name"), "after": fields.get("after")}
+            page = await forwarding.locate(self._links, page, wanted)
+        is_sharded = "map" in page and (page["map"]["shards"] or page["map"]["previous"])
+        if is_sharded and fields.get("name") is None and (after := fields.get("after")) is not None:
+            page, can_follow = await forwarding.gather(self._links, page, after), False
+        user = call.request.principal
+        reply: ops.Registry = {
+            "clusters": page["clusters"],
+            "queues": [queue for queue in page["queues"] if user.sees(queue[0])],
+            "next": page["next"],
+        }
+        if "map" in page:
+            reply["map"] = page["map"]
+        if can_follow:
+            # A change that was hidden from the user is not repeated once they may see the queue.
+            scope: list[object] = [page["history"], sorted(user.grants)]
+            if "map" in page:
+                scope.append(page["map"]["ring_epoch"])
+                reply["shard"] = page["shard"]
+            reply["revision"] = page["version"]
+            reply["scope"] = xxh3_64_intdigest(msgspec.json.encode(scope)) >> 1
+        if "gone" in page:
+            reply["deleted"] = list(filter(user.sees, page["gone"]))
+        return reply
+
+    @serves(ops.FEDERATION_PAGE)
+    async def _page(self, call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
+        page = registry_page(call.metadata, fields)
+        self.lookups += fields.get("name") is not None and "elsewhere" not in page
+        return page
+
+    @serves(ops.SHARD_PAGE)
+    async def _shard_page(self, call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
+        self._links.role()
+        return await self._page(call, fields)
+
+    @serves(ops.SHARD_STATE)
+    async def _state(self, call: ServerCall, _fields: ops.Empty) -> ops.ShardState:
+        metadata = call.metadata
+        return {
+            "records": len(metadata.federation[1]),
+            "lookups": self.lookups,
+            "handovers": [(row.peer, row.phase) for row in metadata.handovers.values()],
+            "unconfirmed": list(metadata.shard_role.unconfirmed) if metadata.shard_role else [],
+            "problem": self._driver.problem,
+        }
