@@ -102,7 +102,8 @@ class _TickSender:
         self._client = client
         self._outside = outside
         self._clock = outside.clock
-        self._started_at = self._log_at = self._clock.monotonic()
+        self._started_at = self._clock.monotonic()
+        self._log_at: int = self._started_at
         self._offset_us = 0
         """How far the cluster's clock is ahead of this machine's."""
         self._awaited: int | None = None
