@@ -6,6 +6,7 @@ from typing import Final
 
 from raftq import levels
 from raftq.client.compat.older_nodes import lacks_operation, too_old
+from raftq.client.transport.retry import once_activated
 from raftq.errors import ClusterMismatch, ConnectionFailed, ProtocolError, RaftqError, Timeout
 from raftq.federation.clusters.health import ShardRow, probe_shards
 from raftq.federation.clusters.layout_notes import has_notes
@@ -48,9 +49,13 @@ class ShardAdministration:
         registry = self._registry
         member = registry.member((await registry.registered(name)).name)
         await member.reach()
-        if not await member.has(levels.REGISTRY_SHARDS):
-            raise too_old(f"{levels.REGISTRY_SHARDS.requirement} on cluster {name!r}")
-        invitation = await self._ask_home(ops.INVITE_SHARD(name=name, home_url=registry.home_url))
+
+        async def invite() -> ops.Invitation:
+            if not await member.has(levels.REGISTRY_SHARDS):
+                raise too_old(f"{levels.REGISTRY_SHARDS.requirement} on cluster {name!r}")
+            return await self._ask_home(ops.INVITE_SHARD(name=name, home_url=registry.home_url))
+
+        invitation = await once_activated(invite)
         if member.record.id != (await self._current_map()).home:
             await member.call(ops.PREPARE_SHARD(**invitation))
         await self._ask_home(ops.ADD_SHARD(name=name))

@@ -10,7 +10,7 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
-from raftq.federation.moves import ending
+from raftq.federation.moves import ending, republishing
 from raftq.metadata import commands, encode
 from raftq.placement.federation import Layout, QueueRecord
 from raftq.server.registry.links import ShardLinks
@@ -446,6 +446,37 @@ def test_a_rebuild_ends_an_exact_move(monkeypatch, has_switched):
         moving.cancel()
 
     interrupted = []
+    simulate(scenario)
+
+
+def test_a_rebuild_reopens_the_source_of_a_move_that_publishes_again(monkeypatch):
+    async def obstacle(*_):
+        return "the test says so"
+
+    async def scenario(world, client):
+        async def close_and_stop(*arguments):
+            await close_part(*arguments)
+            closed.append(True)
+            await asyncio.sleep(1_000)
+
+        await client.add_shard("b")
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(20))
+        monkeypatch.setattr("raftq.federation.admin.obstacle", obstacle)
+        with monkeypatch.context() as patch:
+            patch.setattr(republishing, "close_part", close_and_stop)
+            moving = asyncio.create_task(client.move_queue("q", "c"))
+            await until(lambda: closed)
+        world.power_loss("b")
+        async with world.client(timeout=5) as admin:
+            await admin.remove_shard("b", force=True)
+            await admin.send_many("q", numbered(30, 20))
+            await admin.move_queue("q", "c")
+            assert (await admin.get_queue("q")).clusters == ("c",)
+            assert set(bodies(await take_all(admin))) == set(numbered(30))
+        moving.cancel()
+
+    closed, close_part = [], republishing.close_part
     simulate(scenario)
 
 

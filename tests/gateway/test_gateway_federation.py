@@ -35,3 +35,18 @@ def test_sqs_clients_use_all_parts_of_a_federated_queue(tmp_path):
         assert len({each.clusters for each in client.list_queues()}) == 2
         send(sqs, urls[0], "1", "2", MessageGroupId="g", MessageDeduplicationId="same")
         assert [each["Body"] for each in receive(sqs, urls[0])] == ["1"]
+
+
+@pytest.mark.slow
+def test_a_gateway_starts_from_a_shard_while_the_home_cluster_is_down(tmp_path):
+    with closing(Site(tmp_path / "b")) as b, closing(Site(tmp_path / "a")) as a:
+        with closing(Site(tmp_path / "home")) as home, raftq.FederatedClient(home.url) as client:
+            for name, site in (("a", a), ("b", b)):
+                client.add_cluster(name, site.url)
+                client.add_shard(name)
+        sqs = a.sqs(a.gateway(federation=True))
+        urls = [create(sqs, f"q{number}") for number in range(6)]
+        assert sqs.list_queues()["QueueUrls"] == urls
+        for url in urls:
+            send(sqs, url, url)
+            assert [each["Body"] for each in receive(sqs, url)] == [url]

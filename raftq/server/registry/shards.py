@@ -10,7 +10,7 @@ from raftq.errors import AccessDenied, Busy, InvalidArgument, ProtocolError
 from raftq.metadata import MetadataMachine, commands, encode
 from raftq.metadata.shard_map import no_shards_error
 from raftq.metadata.shard_work import install_command
-from raftq.placement.federation import MAX_QUEUES, ClusterRecord, QueueRecord, unknown_cluster
+from raftq.placement.federation import ClusterRecord, QueueRecord, unknown_cluster
 from raftq.security import scram
 from raftq.server.access.master_keys import MasterKeys
 from raftq.server.registry.links import ShardLinks, peers_of
@@ -20,6 +20,8 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.tasks import together
 from raftq.wire import operations as ops
 
+_REBUILT_MAX: Final = 1 << 32
+"""A rebuild numbers its records. The members may hold more queues than a shard's limit."""
 _BETWEEN_CLUSTERS: Final = (
     commands.InstallShardMap,
     commands.CheckShardSettled,
@@ -134,6 +136,6 @@ class ShardOperations:
         await self._links.propose(heir, install_command(role, call.metadata.federation[0], heir))
         await self._links.propose(heir, commands.ReceiveRecords(ring, lost, records, creators))
         if fields["is_last"]:
-            floor = role.map.rebuilt_revision + MAX_QUEUES
+            floor = role.map.rebuilt_revision + _REBUILT_MAX
             await self._links.propose(heir, commands.ActivateRecords(ring, lost, 0, floor))
         return {}
