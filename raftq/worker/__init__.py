@@ -6,6 +6,7 @@
     handlers   on the application's threads or event loop: calls the function
     hooks      middleware, `on_start` and `on_stop`
     loading    imports a handler or a hook by name
+    flags      parses the text of command-line flags
     logs       escapes the text of exceptions
 
 Recurring messages:

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from queue import SimpleQueue
+from zoneinfo import ZoneInfo
 
 import django
 import pytest
@@ -43,6 +44,9 @@ settings.configure(
     TIME_ZONE="Asia/Tokyo",
 )
 django.setup()
+
+ECHO, FLAKY = f"{__name__}.echo", f"{__name__}.flaky"
+HOURLY = {"task": ECHO, "every": "1h"}
 
 calls = SimpleQueue()
 prefixes = (f"t{number}." for number in itertools.count())
@@ -219,6 +223,25 @@ def test_run_after_defers_a_task(configured, cluster, client, prefix, use_tz):
             assert called()[1].task.run_after == due
 
 
+def test_workers_make_one_task_of_a_tick_in_the_projects_time_zone(configured, client, prefix):
+    tick = datetime.now(ZoneInfo("Asia/Tokyo")).replace(second=0, microsecond=0) - timedelta(days=2)
+    schedule = {"task": FLAKY, "args": (1,), "cron": f"{tick.minute} {tick.hour} {tick.day} * *"}
+    schedule |= {"catch_up": timedelta(days=3), "queue_name": "mail", "priority": 100}
+    queue = f"{prefix}mail"
+    with configured(schedules={"report": schedule}):
+        echo.using(queue_name="mail", priority=50).enqueue("overtaken")
+        assert client.get_queue(queue).options["dedup_window"] > 3 * 86_400 + 300
+        client.pause_queue(queue)
+        with working("--queue=default"), working("--queue=mail"):
+            wait_for(lambda: client.describe_queue(queue).ready == 2)
+            client.resume_queue(queue)
+            (attempt, first), *later = called(), called(), called()
+            later.remove((("overtaken",), {}))
+            wait_for(lambda: client.describe_queue(queue).depth == 0)
+    assert (attempt, first.task.run_after, first.task.priority) == (1, tick, 100)
+    assert [(attempt, result.id) for attempt, result in later] == [(2, first.id)]
+
+
 def test_each_alias_has_its_own_queues_and_worker(configured, client, prefix):
     with configured():
         echo.enqueue("not for this worker")
@@ -332,6 +355,13 @@ def plain_receiver(**_):
         ({"cluster_options": {"a": {}}}, "E001", "federation"),
         ({"queues_allowed": ["a b"]}, "E001", "not a queue name"),
         ({"queues": {"mial": {}}}, "E002", "mial"),
+        ({"schedules": {"s": {"task": ECHO, "evry": 1}}}, "E001", "evry"),
+        ({"schedules": {"s": {"task": ECHO, "cron": "61 * * * *"}}}, "E003", "not valid"),
+        ({"schedules": {"s": {"task": "os.getpid", "every": 1}}}, "E003", "not declared"),
+        ({"schedules": {"s": {"task": FLAKY, "every": 1}}}, "E003", "failures"),
+        ({"schedules": {"s": HOURLY | {"args": [{1}]}}}, "E003", "Unsupported type"),
+        ({"schedules": {"s": HOURLY | {"queue_name": "x"}}}, "E003", "'x' is not valid"),
+        ({"schedules": {"s": HOURLY}, "queue_options": {"dedup_window": "1h"}}, "E003", "3901"),
         ({"url": None}, "W002", "RAFTQ_URL"),
     ],
 )
@@ -366,7 +396,8 @@ def test_bad_settings_stop_an_enqueue(configured):
         ("--queue=default,mial", "does not list ['mial']"),
         ("--concurrency=0", "concurrency is 1 to"),
         ("--backoff=soon", "backoff"),
-        ("--middleware=nothing", "expected MODULE:NAME"),
+        ("--schedule=name=x", "needs a name and a queue"),
+        ("--middleware=nothing", "expected MODULE:FUNCTION"),
     ],
 )
 def test_a_bad_flag_is_refused_before_a_queue_is_made(configured, client, prefix, flag, text):

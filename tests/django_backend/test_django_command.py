@@ -98,7 +98,10 @@ def test_the_guide(tmp_path, raftq_cluster):
     output = tmp_path / "output"
     with (
         output.open("w") as file,
-        running("django", "raftq_worker", env=env, cwd=tmp_path, stdout=file) as worker,
+        running(
+            "django", "raftq_worker", env=env, cwd=tmp_path, stdout=file, stderr=file
+        ) as worker,
     ):
         wait_for(lambda: "receipt for order 17" in output.read_text())
+        wait_for(lambda: "schedule 'digest': next run at" in output.read_text())
         stop(worker)

@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.cli.messages.worker import _schedules
 from raftq.limits import SECOND
+from raftq.worker.flags import parse_schedules
 from raftq.worker.ticks import Ticks
 
 SPRING, AUTUMN = datetime(2027, 3, 27, 23, tzinfo=UTC), datetime(2027, 10, 30, 23, tzinfo=UTC)
@@ -105,12 +105,12 @@ def test_a_worker_sends_and_handles_its_ticks(cluster, client):
 
 
 def test_the_command_line_takes_fields_or_a_name(tmp_path, monkeypatch):
-    [report] = _schedules("""name=r queue=q cron="0 6 * * 1-5" body='{"a": 1}' catch-up=0""")
+    [report] = parse_schedules("""name=r queue=q cron="0 6 * * 1-5" body='{"a": 1}' catch-up=0""")
     assert (report.name, report.body, report.min_dedup_window) == ("r", b'{"a": 1}', 301)
     monkeypatch.syspath_prepend(tmp_path)
     source = "import raftq\nALL = [raftq.Schedule(name, queue='q', every=1) for name in 'ab']"
     (tmp_path / "some_schedules.py").write_text(source)
-    assert [each.name for each in _schedules("some_schedules:ALL")] == ["a", "b"]
+    assert [each.name for each in parse_schedules("some_schedules:ALL")] == ["a", "b"]
 
 
 @pytest.mark.parametrize(

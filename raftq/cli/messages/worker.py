@@ -1,11 +1,9 @@
 """`raftq worker`: call a Python function for each message."""
 
-import os
-import shlex
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import typer
 
@@ -20,9 +18,9 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_text
 from raftq.env.signals import survive_hangup
-from raftq.worker import Schedule, Worker
+from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
-from raftq.worker.loading import NamedHandler
+from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.logs import log_to_stderr
 
 HandlerArgument = Annotated[
@@ -106,13 +104,6 @@ ScheduleOption = Annotated[
     ),
 ]
 
-_SCHEDULE_FIELDS: Final[dict[str, Callable[[str], object]]] = {
-    **dict.fromkeys(("name", "queue", "cron", "every", "timezone", "catch_up"), str),
-    "body": os.fsencode,
-    "key": os.fsencode,
-    "priority": int,
-}
-
 
 def worker(
     handler: HandlerArgument,
@@ -151,7 +142,7 @@ def worker(
     ```
     """
     survive_hangup()
-    function = partial(_function, is_needed_here=processes is None)
+    function = partial(_usage, parse_function, is_needed_here=processes is None)
     running = Worker(
         function(handler),
         [name.strip() for names in queue for name in names.split(",")],
@@ -169,7 +160,7 @@ def worker(
         middleware=[function(name) for name in middleware or ()],
         on_start=None if on_start is None else function(on_start),
         on_stop=None if on_stop is None else function(on_stop),
-        schedules=[each for text in schedule or () for each in _schedules(text)],
+        schedules=[each for text in schedule or () for each in _usage(parse_schedules, text)],
         **client_options(servers),
     )
     log_to_stderr()
@@ -179,40 +170,11 @@ def worker(
         raise typer.Exit(1)
 
 
-def _function(text: str, *, is_needed_here: bool) -> Callable[..., Any]:
-    module, _, function = (part.strip() for part in text.rpartition(":"))
-    if not module or not function:
-        raise typer.BadParameter(f"expected MODULE:FUNCTION, such as tasks:resize, not {text!r}")
-    named = NamedHandler(module, function)
-    return named.load() if is_needed_here else named
-
-
-def _schedules(text: str) -> list[Any]:
-    if "=" not in text:
-        found: object = _function(text, is_needed_here=True)
-        return list(found) if isinstance(found, list | tuple) else [found]
+def _usage(parse: Callable[..., Any], text: str, **options: Any) -> Any:
     try:
-        fields = _schedule_fields(text)
-    except ValueError as error:
-        raise typer.BadParameter(
-            f"""{error}; write it like 'name=report queue=jobs cron="0 6 * * 1-5"'""",
-            param_hint="--schedule",
-        ) from None
-    return [Schedule(**fields)]
-
-
-def _schedule_fields(text: str) -> dict[str, Any]:
-    """Raises: ValueError."""
-    fields = {}
-    for word in shlex.split(text):
-        name, equals, value = word.partition("=")
-        name = name.replace("-", "_")
-        if not equals or name not in _SCHEDULE_FIELDS:
-            raise ValueError(f"{word!r} does not set one of {', '.join(_SCHEDULE_FIELDS)}")
-        fields[name] = _SCHEDULE_FIELDS[name](value)
-    if not {"name", "queue"} <= fields.keys():
-        raise ValueError("a schedule needs a name and a queue")
-    return fields
+        return parse(text, **options)
+    except BadFlag as error:
+        raise typer.BadParameter(str(error)) from None
 
 
 def _print_stats(stats: WorkerStats, *, as_json: bool) -> None:

@@ -5,6 +5,7 @@ options    reads a backend's `OPTIONS`
 queues     the client of a process, which creates queues on first use
 messages   a task as a message, and its priority as a level
 declared   finds the task that a message names, and imports nothing else
+schedules  recurring tasks from the settings
 running    the worker's handler and its middleware
 api        Django's task API, or its backport
 """

@@ -17,6 +17,7 @@ from raftq.contrib.django.api import BaseTaskBackend, InvalidTask, base, signals
 from raftq.contrib.django.messages import Call, to_seconds
 from raftq.contrib.django.options import Options
 from raftq.contrib.django.queues import TaskQueues, shared_queues
+from raftq.contrib.django.schedules import read_schedules
 from raftq.errors import InvalidArgument, InvalidQueueName, RaftqError, Timeout
 
 
@@ -120,6 +121,12 @@ class RaftqBackend(BaseTaskBackend):
         if self.queues and (unknown := sorted(options.queues.keys() - self.queues)):
             problem = f'OPTIONS["queues"] names {unknown}, which QUEUES does not list'
             yield checks.Error(problem, obj=where, id="raftq.E002")
+        try:
+            if options.schedules:
+                declared.import_tasks(options.imports)
+                read_schedules(self.alias, options)
+        except RaftqError as error:
+            yield checks.Error(str(error), obj=where, id="raftq.E003")
         for other in raftq_backends():
             if other.alias < self.alias and (shared := sorted(ours & other.queues_at(options.url))):
                 yield checks.Warning(

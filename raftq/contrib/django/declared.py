@@ -6,12 +6,14 @@ only if its source declares that task.
 
 import ast
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+
+from django.utils.module_loading import autodiscover_modules
 
 from raftq.contrib.django.api import base
 
@@ -28,6 +30,13 @@ def remember(task: Any) -> None:
     known = _validated.get(task.module_path)
     if known is None or known.func is not task.func:
         _validated[task.module_path] = task
+
+
+def import_tasks(modules: Iterable[str]) -> None:
+    """Import the `tasks` module of each app, and these."""
+    autodiscover_modules("tasks")
+    for module in modules:
+        import_module(module)
 
 
 def tasks_of(alias: str) -> list[Any]:

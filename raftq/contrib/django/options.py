@@ -5,11 +5,13 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final, Self
 
 import msgspec
+from django.conf import settings
 
 from raftq.client.api import ClientOptions
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
 from raftq.wire.control import check_queue_name
+from raftq.worker import Schedule
 
 _CLIENT_OPTIONS: Final = tuple(
     name for name in ClientOptions.__annotations__ if name not in {"outside", "dead_letter_queue"}
@@ -18,8 +20,31 @@ _CLIENT_OPTIONS: Final = tuple(
 
 _FEDERATED_QUEUE_OPTIONS: Final = ("clusters", "prefer")
 
-_QUEUE_DEFAULTS: Final = {"priorities": 10, "dedup_window": 86_400.0}
-"""`priorities` cannot be changed later, and a schedule that is added later needs the window."""
+_PRIORITIES: Final = 10
+_DEDUP_SECONDS_MIN: Final = 86_400
+"""Every queue gets a window, for the schedules that are added after it has been created."""
+
+
+class Recurring(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An entry of `schedules`. None means the task's own value, or else the default."""
+
+    task: str
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    queue_name: str | None = None
+    priority: int | None = None
+    cron: Any = None
+    every: Any = None
+    timezone: Any = None
+    catch_up: Any = None
+
+    def schedule(self, name: str, *, queue: str, body: bytes = b"") -> Schedule:
+        """Raises: InvalidArgument."""
+        zone = self.timezone or (None if self.cron is None else settings.TIME_ZONE)
+        more = {} if self.catch_up is None else {"catch_up": self.catch_up}
+        return Schedule(
+            name, queue=queue, body=body, cron=self.cron, every=self.every, timezone=zone, **more
+        )
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -33,6 +58,7 @@ class Options:
     queue_options: dict[str, Any] = field(default_factory=dict)
     queues: dict[str, dict[str, Any]] = field(default_factory=dict)
     imports: list[str] = field(default_factory=list)
+    schedules: dict[str, Recurring] = field(default_factory=dict)
     client: dict[str, Any] = field(default_factory=dict)
     """The options that go to the client as they are."""
 
@@ -66,5 +92,12 @@ class Options:
         return check_queue_name(self.queue_prefix + queue_name if is_text else queue_name)
 
     def new_queue(self, queue_name: str) -> dict[str, Any]:
-        """The options to create one of Django's queues with."""
-        return _QUEUE_DEFAULTS | self.queue_options | self.queues.get(queue_name, {})
+        """The options to create one of Django's queues with. Raises: InvalidArgument.
+
+        The window fits every schedule, since finding out which use this queue would import tasks.
+        """
+        queue = self.queue(queue_name)
+        schedules = (each.schedule(name, queue=queue) for name, each in self.schedules.items())
+        window = max([_DEDUP_SECONDS_MIN, *(each.min_dedup_window for each in schedules)])
+        defaults: dict[str, Any] = {"priorities": _PRIORITIES, "dedup_window": window}
+        return defaults | self.queue_options | self.queues.get(queue_name, {})

@@ -4,6 +4,7 @@ The handler is a plain function for async tasks too. Django gives each of those 
 runs its database calls on the handler's thread, whose connections the middleware looks after.
 """
 
+import hashlib
 import logging
 import os
 import socket
@@ -11,18 +12,16 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from importlib import import_module
 from typing import Any
 
 import django
 from django import db
 from django.apps import apps
 from django.utils import timezone
-from django.utils.module_loading import autodiscover_modules
 
 from raftq.client.blocking.message import BlockingMessage
 from raftq.contrib.django.api import base, normalize_json, signals, task_backends
-from raftq.contrib.django.declared import find_task
+from raftq.contrib.django.declared import find_task, import_tasks
 from raftq.contrib.django.messages import Call, MalformedTask, decode, from_seconds
 
 
@@ -44,9 +43,7 @@ class TaskHandler:
         self.backend = task_backends[alias]
         self._worker_id = f"{socket.gethostname()[:50]}-{os.getpid()}"
         _log_to_stderr()
-        autodiscover_modules("tasks")
-        for module in self.backend.settings.imports:
-            import_module(module)
+        import_tasks(self.backend.settings.imports)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._alias, self._overrides)
@@ -78,18 +75,20 @@ class TaskHandler:
     def _running(self, call: Call, message: BlockingMessage) -> Any:
         """The task's result as it starts. Raises: UnknownTask."""
         task = find_task(call.task)
+        # The timestamp of a schedule's message is the time that it stands for.
+        due = message.timestamp if "raftq-schedule" in message.headers else call.run_after
         variant = {
             "backend": self._alias,
             "queue_name": message.queue.removeprefix(self.backend.settings.queue_prefix),
             "priority": call.priority,
-            "run_after": None if call.run_after is None else from_seconds(call.run_after),
+            "run_after": None if due is None else from_seconds(due),
         }
         if any(getattr(task, name) != value for name, value in variant.items()):
             task = replace(task, **variant)
         now = timezone.now()
         return base.TaskResult(
             task=task,
-            id=call.id or f"{message.partition}-{message.offset}-{message.timestamp}",
+            id=call.id or _derived_id(message),
             status=base.TaskResultStatus.RUNNING,
             enqueued_at=from_seconds(message.timestamp),
             started_at=now,
@@ -102,6 +101,12 @@ class TaskHandler:
             # Django counts attempts by this list. The earlier workers are not known.
             worker_ids=[*["unknown"] * (message.delivery_count - 1), self._worker_id],
         )
+
+
+def _derived_id(message: BlockingMessage) -> str:
+    """A schedule's messages share one body. This id is the same for each attempt."""
+    place = message.queue, message.partition, message.offset, message.timestamp
+    return hashlib.sha256(repr(place).encode()).hexdigest()[:32]
 
 
 def _finish(result: Any, status: Any, value: object) -> None:

@@ -19,17 +19,18 @@ from django.core.management.base import BaseCommand, CommandError
 from raftq.backoff import Backoff
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
 from raftq.contrib.django.declared import tasks_of
+from raftq.contrib.django.messages import level_of
 from raftq.contrib.django.queues import TaskQueues
 from raftq.contrib.django.running import TaskHandler, database_connections
+from raftq.contrib.django.schedules import read_schedules
 from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
-from raftq.worker.loading import NamedHandler
+from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.logs import log
 
 _DURATION: Final = {"metavar": "DURATION"}
-_NAMED: Final = {"metavar": "MODULE:NAME"}
 
 _WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "processes": ("Run tasks in this many child processes. Default: none.", {"type": int}),
@@ -65,10 +66,11 @@ class Command(BaseCommand):
         add("--concurrency", "-c", type=int, default=1, help="Tasks at once in each process.")
         for name, (text, how) in (_WORKER_FLAGS | _OPTION_FLAGS).items():
             add(f"--{name.replace('_', '-')}", help=text, default=None, **how)
-        named: dict[str, Any] = _NAMED
+        named: dict[str, Any] = {"metavar": "MODULE:NAME"}
         add("--middleware", action="append", help="A context manager around each task.", **named)
         add("--on-start", help="Call this in each process before its first task.", **named)
         add("--on-stop", help="Call this in each process after its last task.", **named)
+        add("--schedule", action="append", metavar="FIELDS", help="As for `raftq worker`.")
         add("--json", action="store_true", help="Print the final counts as JSON.")
 
     def handle(self, **flags: Any) -> None:
@@ -77,7 +79,7 @@ class Command(BaseCommand):
                 worker = _prepare(flags)
             db.connections.close_all()  # Tasks run on other threads, with connections of their own.
             worker.run_as_command(partial(self._report, worker.stats, as_json=flags["json"]))
-        except (RaftqError, ImproperlyConfigured) as error:
+        except (RaftqError, ImproperlyConfigured, BadFlag) as error:
             raise CommandError(f"{type(error).__name__}: {error}") from error
         if worker.stats.abandoned:
             sys.exit(1)
@@ -97,7 +99,10 @@ def _prepare(flags: dict[str, Any]) -> Worker:
     if any(task.takes_context for task in tasks_of(backend.alias)):
         # `context.attempt` counts deliveries, and a worker requeues what it has fetched too early.
         arguments.setdefault("prefetch", flags["concurrency"] * (flags["processes"] or 1))
-    hook = partial(_hook, is_needed_here=flags["processes"] is None)
+    recurring = read_schedules(backend.alias, options)
+    schedules = [each for text in flags["schedule"] or () for each in parse_schedules(text)]
+    hook = partial(parse_function, is_needed_here=flags["processes"] is None)
+    arguments |= {name: hook(text) for name, text in _given(flags, ["on_start", "on_stop"]).items()}
     worker = Worker(
         handler,
         [options.queue(name) for name in names],
@@ -106,12 +111,13 @@ def _prepare(flags: dict[str, Any]) -> Worker:
         federation=options.federation,
         cluster_options=options.cluster_options,
         middleware=[database_connections, *map(hook, flags["middleware"] or ())],
-        on_start=hook(flags["on_start"]),
-        on_stop=hook(flags["on_stop"]),
+        schedules=[*(each.schedule for each in recurring), *schedules],
         **arguments,
         **options.client,
     )
-    _create(backend.cluster, names)
+    _create(backend.cluster, [*names, *(each.task.queue_name for each in recurring)])
+    for task, schedule in recurring:
+        schedule.priority = level_of(int(task.priority), backend.cluster.levels(task.queue_name))
     return worker
 
 
@@ -139,16 +145,6 @@ def _queue_names(backend: RaftqBackend, given: list[str] | str | None) -> list[s
     if backend.queues and (unknown := [name for name in names if name not in backend.queues]):
         raise InvalidArgument(f"QUEUES of TASKS[{backend.alias!r}] does not list {unknown}")
     return names
-
-
-def _hook(text: str | None, *, is_needed_here: bool) -> Any:
-    if text is None:
-        return None
-    module, _, function = (part.strip() for part in text.rpartition(":"))
-    if not module or not function:
-        raise InvalidArgument(f"expected MODULE:NAME, such as shop.hooks:report, not {text!r}")
-    named = NamedHandler(module, function)
-    return named.load() if is_needed_here else named
 
 
 def _create(cluster: TaskQueues, names: Iterable[str]) -> None:

@@ -1,0 +1,50 @@
+"""Turns `OPTIONS["schedules"]` into schedules whose messages are tasks."""
+
+from inspect import signature
+from typing import Any, NamedTuple
+
+from raftq.client.options import read_queue_options
+from raftq.contrib.django.api import InvalidTask, normalize_json
+from raftq.contrib.django.declared import UnknownTask, find_task
+from raftq.contrib.django.messages import Call, encode
+from raftq.contrib.django.options import Options
+from raftq.errors import InvalidArgument
+from raftq.worker import Schedule
+
+
+class TaskSchedule(NamedTuple):
+    """The schedule's `priority` is still 0, because it depends on the levels of the task's queue."""
+
+    task: Any
+    schedule: Schedule
+
+
+def read_schedules(alias: str, options: Options) -> list[TaskSchedule]:
+    """Refuse a schedule whose every run would fail. Raises: InvalidArgument."""
+    found = []
+    for name, entry in options.schedules.items():
+        try:
+            task = find_task(entry.task).using(
+                backend=alias, queue_name=entry.queue_name, priority=entry.priority
+            )
+            args, kwargs = normalize_json(entry.args), normalize_json(entry.kwargs)
+            signature(task.func, follow_wrapped=False).bind(
+                *[None] * task.takes_context, *args, **kwargs
+            )
+        except (UnknownTask, InvalidTask, TypeError, ValueError) as error:
+            raise InvalidArgument(f"schedule {name!r}: {error}") from None
+        body = encode(Call(task=entry.task, args=args, kwargs=kwargs, priority=int(task.priority)))
+        schedule = entry.schedule(name, queue=options.queue(task.queue_name), body=body)
+        _check_window(schedule, options.new_queue(task.queue_name)["dedup_window"])
+        found.append(TaskSchedule(task, schedule))
+    return found
+
+
+def _check_window(schedule: Schedule, window: object) -> None:
+    """The worker would refuse it too, but only after the queue has been created."""
+    seconds: Any = read_queue_options({"dedup_window": window})["dedup_window"]
+    if (seconds or 0) < schedule.min_dedup_window:
+        raise InvalidArgument(
+            f"schedule {schedule.name!r} needs a dedup_window of at least "
+            f"{schedule.min_dedup_window} s; remove the one in its queue's options, or lower catch_up"
+        )
