@@ -88,7 +88,7 @@ class Schedule:
         return f"<Schedule {self.name!r} for queue {self.queue!r}>"
 
     def next_tick(self, after: datetime) -> datetime:
-        """The first tick after an aware `datetime`, in the schedule's time zone."""
+        """The first tick that is later than `after`, an aware `datetime`, in the schedule's zone."""
         if not isinstance(after, datetime) or after.utcoffset() is None:
             raise InvalidArgument(f"after is a datetime with a time zone, not {shown(after)}")
         return self.local_time(self.tick_after(_micros(after)))
