@@ -271,6 +271,7 @@ class Kept(NamedTuple):
     audit_bytes: int
     expire_micros: Micros | None
     expire_bytes: int | None
+    released: Offset = Offset(0)
 
 
 class Bound(NamedTuple):
@@ -311,14 +312,14 @@ class Retaining(Protocol):
         """The index and chain hash of the last released entry; initially (0, zeros)."""
         ...
 
-    def kept(self) -> tuple[Kept, ...]:
-        """The retention requirements of each partition.
+    def kept(self) -> Iterator[Kept]:
+        """The retention requirements of each partition. The caller may pause while entries are applied.
 
         Of those that have no messages in the log, one may stand for all with the same requirements.
         """
         ...
 
-    def expiring(self) -> tuple[Kept, ...]:
+    def expiring(self) -> Iterator[Kept]:
         """Those of `kept` with messages and a limit on their age or size."""
         ...
 

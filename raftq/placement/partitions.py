@@ -18,7 +18,8 @@ Among the possible bundles, it prefers one that spreads its queue, then one that
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from heapq import heappop, heappush
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -39,6 +40,8 @@ TRAFFIC_NOISE_PERCENT: Final = 20
 _SCALE: Final = 1 << 40
 _CANDIDATES: Final = 64
 """Bundles compared for one move."""
+_PER_STEP: Final = 100
+"""Bundles or queues, where each takes little work."""
 
 
 class Bundle(NamedTuple):
@@ -119,8 +122,8 @@ class PartitionPlanner:
         yield from self._limit_moves()
         uneven: dict[GroupId, None] = {}
         while True:
-            excess = self._excess()
-            for queue in self._crowded():
+            crowded, excess = yield from self._crowded()
+            for queue in crowded:
                 while self._spread_queue(queue):
                     yield
             if self._moved or any(self._choices({}, is_cautious=True)):
@@ -128,7 +131,7 @@ class PartitionPlanner:
                     self._move(*choice)
                     yield
             # Evening out may have made room for a queue that could not be spread.
-            if not excess or self._excess() == excess:
+            if not excess or (yield from self._crowded())[1] == excess:
                 return
 
     def _weigh(self) -> Iterator[None]:
@@ -137,7 +140,13 @@ class PartitionPlanner:
         partitions = sum(len(each.parts) for each in bundles)
         all_bytes = max(sum(each.stored_bytes for each in bundles), BYTES_MIN * groups)
         all_traffic = max(sum(each.traffic for each in bundles), TRAFFIC_MIN * groups)
-        for bundle in sorted(bundles, key=_shuffled):
+        order: list[tuple[int, Part, Bundle]] = []
+        for number, bundle in enumerate(bundles, 1):
+            heappush(order, (*_shuffled(bundle), bundle))
+            if not number % _PER_STEP:
+                yield
+        while order:
+            bundle = heappop(order)[2]
             of_bytes = _SCALE * bundle.stored_bytes // all_bytes
             of_traffic = 2 * _SCALE * bundle.traffic // all_traffic
             weight = _SCALE // partitions * len(bundle.parts) + of_bytes + of_traffic
@@ -151,8 +160,10 @@ class PartitionPlanner:
         self._mean = self._load.total() // groups
         self._load_max = self._mean * (3 * groups - 1) // (2 * groups)
         self._count_max = max(13 * partitions // (10 * groups), partitions // groups + 1)
-        for queue, counts in self._spread.items():
+        for number, (queue, counts) in enumerate(self._spread.items(), 1):
             self._limit[queue] = -(-counts.total() * (4 + groups) // (4 * groups))
+            if not number % _PER_STEP:
+                yield
 
     def _limit_moves(self) -> Iterator[None]:
         self._budget = self._count.total()
@@ -202,16 +213,16 @@ class PartitionPlanner:
 
     # --- Rule 1 ---------------------------------------------------------------------------------
 
-    def _crowded(self) -> list[QueueId]:
-        return [q for q in sorted(self._spread) if max(self._spread[q].values()) > self._limit[q]]
-
-    def _excess(self) -> int:
-        """Falls when a crowded queue is spread, and never rises."""
-        return sum(
-            max(count - self._limit[queue], 0) ** 2
-            for queue, counts in self._spread.items()
-            for count in counts.values()
-        )
+    def _crowded(self) -> Generator[None, None, tuple[list[QueueId], int]]:
+        """The crowded queues, and a measure that falls when one is spread, and never rises."""
+        crowded, excess = [], 0
+        for number, (queue, counts) in enumerate(self._spread.items(), 1):
+            if max(counts.values()) > (limit := self._limit[queue]):
+                crowded.append(queue)
+                excess += sum(max(count - limit, 0) ** 2 for count in counts.values())
+            if not number % _PER_STEP:
+                yield
+        return sorted(crowded), excess
 
     def _spread_queue(self, queue: QueueId) -> bool:
         """Move one bundle to a group that has fewer of the queue; whether there was one."""

@@ -3,8 +3,8 @@
 The package's docstring has the rules.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Generator, Iterable, Iterator, KeysView, Mapping, Sequence
+from typing import Any, Final, cast
 from weakref import ref
 
 from raftq import levels
@@ -229,7 +229,7 @@ class QueueMachine:
         items, level = state.items(), state.level
         snapshot = IncrementalSnapshot[Item](
             items,
-            capture=lambda item: encoding.capture(item, level).stream(),
+            capture=lambda item: encoding.frames(item, level),
             head=encoding.head(state.level),
             tail=encoding.tail(len(items)),
         )
@@ -278,10 +278,10 @@ class QueueMachine:
     def released(self) -> tuple[Index, bytes]:
         return self._state.shared.released
 
-    def kept(self) -> tuple[Kept, ...]:
+    def kept(self) -> Iterator[Kept]:
         return retention.kept(self._state)
 
-    def expiring(self) -> tuple[Kept, ...]:
+    def expiring(self) -> Iterator[Kept]:
         return retention.expiring(self._state)
 
     def moved(self) -> tuple[Moved, ...]:
@@ -326,9 +326,9 @@ class QueueMachine:
         """Unacknowledged messages that were deleted with subscriptions of the queue, by reason."""
         return self._state.shared.deleted.get(queue, {})
 
-    def capture(self, partition: PartitionState, now: int) -> Iterator[bytes]:
-        """The partition's state for a backup."""
-        return backups.capture(self._state.shared, partition, now)
+    def captures(self) -> backups.Captures:
+        """For the partitions' states in a backup. It costs work for as long as it is referenced."""
+        return backups.Captures(self._state)
 
     def revisions(self, first: int) -> Revisions:
         """Watches for changes while the result is referenced, until a snapshot is restored."""
@@ -350,6 +350,17 @@ class QueueMachine:
                 for each in some.values()
             }
         )
+
+    def queues(self) -> KeysView[QueueId]:
+        """Those with a partition in service here; a live view."""
+        return cast("KeysView[QueueId]", self._state.queues.keys())
+
+    def queues_in_transit(self) -> list[QueueId]:
+        """The queue of each record in `transits`."""
+        return [each.queue for each in self._state.transits.values()]
+
+    def partition_count(self) -> int:
+        return len(self._state.partitions)
 
     def partitions_of(self, queue: QueueId) -> Sequence[PartitionState]:
         """The queue's partitions in this group, for reading only."""

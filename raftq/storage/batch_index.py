@@ -234,8 +234,16 @@ class BatchIndex:
 
     def release(self, segment: int, position: int) -> None:
         """Remove the batches before a position."""
-        for column in self._columns.values():
-            column.drop(0, column.ordinal(segment, position))
+        emptied = []
+        for key, column in self._columns.items():
+            if not column.segments or (column.segments[0][1], column.positions[0]) < (
+                segment,
+                position,
+            ):
+                column.drop(0, column.ordinal(segment, position))
+                emptied += [] if column.bases or key[2] else [key]
+        for key in emptied:
+            del self._columns[key]
 
     def runs_of(self, segment: int) -> list[BatchRun]:
         """The batches in a segment, excluding those in patches."""

@@ -15,7 +15,7 @@ from gateway_support import Site, until
 import raftq
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.restore import _side
-from raftq.gateway.ui import pages
+from raftq.gateway.ui import many_queues, pages
 from raftq.gateway.ui.forms import return_path
 from raftq.gateway.ui.rendering import preview
 from raftq.wire import operations as ops
@@ -356,3 +356,23 @@ def test_the_life_of_a_queue_in_chromium(site, page):
         page.click(f"button:text('{action} queue')")
         page.wait_for_selector(f"text={outcome}")
     assert problems == []
+
+
+@pytest.mark.slow
+def test_many_queues_are_listed_a_page_at_a_time(tmp_path, monkeypatch):
+    def names(path):
+        return [re.findall("<b>(q.)</b>", page) for page in visitor.pages(path)]
+
+    monkeypatch.setattr(many_queues, "FETCHED_MAX", 3)
+    monkeypatch.setattr(pages, "QUEUES_PER_PAGE", 2)
+    with closing(Site(tmp_path)) as site, raftq.Client(site.url) as client:
+        for number in (5, 4, 3, 2, 1):
+            client.create_queue(f"q{number}", partitions=1)
+        client.send("q2", b"x")
+        client.send_many("q4", [b"x"] * 2)
+        visitor = Visitor(site.gateway())
+        assert names("/ui") == [["q5", "q4"], ["q3", "q2"], ["q1"]]
+        assert names("/ui?q=Q3") == [["q3"]]
+        assert names("/ui?sort=depth") == [["q4", "q2"]]
+        assert names(f"/ui?start={10**17}") == [[]]
+        assert "Queues 5" in visitor.read("/ui")

@@ -16,6 +16,7 @@ from raftq.queue.commands.commit import encode_commit
 from raftq.queue.config import QueueConfig
 from raftq.queue.effects import Available
 from raftq.queue.machine import QueueMachine
+from raftq.queue.snapshots.encoding import capture
 from raftq.queue.structures.ranges import RangeSet
 
 NOON = 1_760_000_000_000_000
@@ -238,6 +239,9 @@ def check_invariants(machine):
     resting = [each for alike in state.activity._resting.values() for each in alike]
     assert all(each.can_rest and each.is_untouched for each in resting)
     assert {*resting, *state.activity.active.values()} == set(state.partitions.values())
+    for each in state.partitions.values():
+        if each.saved:  # A change that lacks its `touch` would not reach the next snapshot.
+            assert each.saved == b"".join(capture(each, state.level).stream())
     for queue, partition, _ in machine.partitions():
         stats = machine.describe(queue, partition)
         assert stats.released <= stats.needed_from <= stats.next_offset

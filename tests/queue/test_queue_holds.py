@@ -47,7 +47,7 @@ def test_a_hold_keeps_settled_messages_stored_until_it_moves_or_goes():
     assert page(world)["holds"] == [["mirror", 4, "target"], ["other", 7, "target"]]
     for offset, kept_from in ((0, 4), (9, 7), (None, 7)):
         hold(world, offset)
-        assert world.machine.kept()[0].needed_from == kept_from
+        assert next(world.machine.kept()).needed_from == kept_from
     hold(world, None, "other")
     assert world.release((0, 10)).messages == 6
 
@@ -57,7 +57,7 @@ def test_a_logs_retention_overrides_a_hold():
     hold(world, 0)
     world.publish(10)
     world.expire((0, 6))
-    assert world.machine.kept()[0].needed_from == 6
+    assert next(world.machine.kept()).needed_from == 6
 
 
 def test_holds_are_bounded():

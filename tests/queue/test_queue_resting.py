@@ -1,6 +1,7 @@
 """Idle partitions share their empty structures, and periodic work leaves them out."""
 
 import tracemalloc
+from itertools import islice, pairwise
 
 import pytest
 from queue_world import QUEUE, Client, World, copy_of
@@ -11,6 +12,8 @@ from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import QueueConfig, shared_config
 from raftq.queue.machine import QueueMachine
+from raftq.queue.snapshots import encoding
+from raftq.queue.state import incremental_snapshot
 
 OPTIONS = [
     {},
@@ -75,16 +78,16 @@ def test_one_idle_partition_stands_for_all_with_its_audit_retention():
 
 def test_a_partition_is_active_until_its_messages_are_released():
     world = World(retain_seconds=1)
-    assert world.machine.expiring() == ()
+    assert tuple(world.machine.expiring()) == ()
     world.publish(2)
     client = Client(world)
     client.ack(client.take(2))
     world.expire((0, 2))
     for machine in world.machine, copy_of(world.machine):
-        assert (machine.active_queues(), len(machine.expiring())) == ([QUEUE], 1)
+        assert (machine.active_queues(), len(tuple(machine.expiring()))) == ([QUEUE], 1)
     world.release((0, 2))
     for machine in world.machine, copy_of(world.machine):
-        assert (machine.active_queues(), machine.expiring()) == ([], ())
+        assert (machine.active_queues(), tuple(machine.expiring())) == ([], ())
     world.publish(1)
     assert world.machine.active_queues() == [QUEUE]
 
@@ -105,3 +108,51 @@ def test_a_shared_configuration_is_still_checked():
     assert shared_config({"partitions": 1}).partitions == 1
     with pytest.raises(InvalidArgument):
         shared_config({"partitions": True})
+
+
+def test_a_snapshot_encodes_only_what_has_changed_and_little_at_a_time(monkeypatch):
+    machine, encoded = idle_machine(100), []
+    encode = encoding._partition
+    monkeypatch.setattr(encoding, "_partition", lambda each: encoded.append(each) or encode(each))
+    steps = [(piece, len(encoded)) for piece in machine.snapshot()]
+    assert max(after - before for (_, before), (_, after) in pairwise([(b"", 0), *steps])) == 8
+    assert b"".join(machine.snapshot()) == b"".join(piece for piece, _ in steps)
+    assert len(encoded) == 100
+    config = QueueConfig.from_user({"partitions": 1, "delay": 1})
+    machine.apply(Meta(101, 1, 1, 0), commands.encode_configure(7, 0, 2, config), b"")
+    copy = copy_of(machine)
+    assert [each.queue for each in encoded[100:]] == [7]
+    assert copy.digest() == machine.digest()
+
+
+@pytest.mark.parametrize("slices", range(6))
+def test_a_change_during_a_snapshot_reaches_only_the_next_one(monkeypatch, slices):
+    monkeypatch.setattr(incremental_snapshot, "_SLICE_ITEMS", 1)
+    world = World(partitions=2)
+    world.apply(encode_activate_level(3))
+    before, snapshot = world.machine.digest(), world.machine.snapshot()
+    first = list(islice(snapshot, slices))
+    world.publish(1)
+    earlier = QueueMachine()
+    earlier.restore(iter([*first, *snapshot]))
+    assert earlier.digest() == before
+    assert copy_of(world.machine).digest() == world.machine.digest() != before
+
+
+@pytest.mark.parametrize("options", OPTIONS, ids=str)
+def test_a_cut_keeps_a_partition_that_changes_before_it_is_read(options):
+    world = World(configure=False)
+    world.apply(encode_activate_level(3))
+    world.configure(**options)
+    world.publish(2)
+    [partition] = world.machine.partitions_of(QUEUE)
+    cuts = [world.machine.captures() for _ in range(3)]
+    for cut in cuts:
+        cut.add(partition, 1)
+    at_once = b"".join(cuts[0].stream(partition))
+    world.tick(2)
+    client = Client(world)
+    client.ack(client.take(1))
+    assert b"".join(cuts[1].stream(partition)) == at_once
+    world.apply(commands.encode_drop(QUEUE, 0, force=True))
+    assert b"".join(cuts[2].stream(partition)) == at_once

@@ -44,10 +44,10 @@ def test_a_queue_machine_says_what_it_keeps():
         Kept(QUEUE, 1, 1, 0, AUDIT_BYTES_PER_PARTITION, None, None),
     ]
     world.update(retain_seconds=1.5, retain_bytes=7, audit_retention=None)
-    assert world.machine.expiring() == (
+    assert tuple(world.machine.expiring()) == (
         Kept(QUEUE, 1, 1, 0, AUDIT_BYTES_PER_PARTITION, 1_500_000, 3),
     )
-    assert settled_world(retain="log").machine.kept() == (
+    assert tuple(settled_world(retain="log").machine.kept()) == (
         Kept(QUEUE, 0, 0, DAY, AUDIT_BYTES_PER_PARTITION, None, None),
     )
 
@@ -354,7 +354,7 @@ def test_a_log_that_becomes_a_queue_keeps_what_somebody_needs():
     client.nack(delivery)
     assert world.stats().discarded == 0
     assert world.stats().ready == 6
-    assert world.machine.kept()[0].needed_from == 1
+    assert next(world.machine.kept()).needed_from == 1
 
 
 def batches(machine, count, *, random, lengths=lambda random: [random.randrange(3_000)]):

@@ -57,7 +57,9 @@ def state_with(label):
     machine = Group(PRIMARY).machine
     (partition,) = machine.partitions_of(PRIMARY)
     partition.cursors[label] = 0
-    return b"".join(machine.capture(partition, 1))
+    captures = machine.captures()
+    captures.add(partition, 1)
+    return b"".join(captures.stream(partition))
 
 
 @pytest.fixture

@@ -354,6 +354,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         queue, wire = world.call(use_queues), world.login()
         world.run(2)  # Nodes report their load.
         wire.control(do="status")
+        wire.control(do="queue_stats", in_use=True, search="")
         use_groups(world, wire, queue)
         world.call(use_backups)
         use_moves(world, wire)

@@ -7,9 +7,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raftq.cli.framework.output import escape_controls
+from raftq.cli.framework.output import escape_controls, print_text
 
 PIPE_WIDTH = 1_000
+_FOLDED_ROWS_MAX = 2_000
+"""Rich takes too long to lay out more rows, so their cells are not folded to the terminal's width."""
 
 
 def console() -> Console:
@@ -25,13 +27,26 @@ def error_console() -> Console:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table, with numbers aligned right."""
     body = [[_cell(value) for value in row] for row in rows]
+    numbers = [bool(body) and all(row[at].isdigit() for row in body) for at in range(len(columns))]
+    if len(body) > _FOLDED_ROWS_MAX:
+        _print_unfolded([list(columns), *body], numbers)
+        return
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for position, name in enumerate(columns):
-        numeric = bool(body) and all(row[position].isdigit() for row in body)
+    for name, numeric in zip(columns, numbers, strict=True):
         table.add_column(name, justify="right" if numeric else "left", overflow="fold")
     for row in body:
         table.add_row(*(Text(escape_controls(cell)) for cell in row))
     console().print(table)
+
+
+def _print_unfolded(rows: list[list[str]], numbers: list[bool]) -> None:
+    columns = []
+    for cells, numeric in zip(zip(*rows, strict=True), numbers, strict=True):
+        texts = list(map(escape_controls, cells))
+        width = max(map(len, texts))
+        columns.append([text.rjust(width) if numeric else text.ljust(width) for text in texts])
+    for row in zip(*columns, strict=True):
+        print_text("  ".join(row).rstrip())
 
 
 def _cell(value: object) -> str:

@@ -2,14 +2,15 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any, Final
 
 from raftq.client.administration.stats import QueueStats, SubscriptionStats
 from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
-from raftq.gateway.ui import queue_settings
+from raftq.gateway.ui import many_queues, queue_settings
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
 from raftq.gateway.ui.sampler import Sampler
@@ -59,9 +60,11 @@ def _with_now(points: list[Point], totals: dict[str, Any]) -> list[Point]:
     return [*points, [round(time.time(), 1), *figures]]
 
 
-def _without_lost_targets(visit: Visit, queues: list[QueueStats]) -> list[QueueStats]:
-    """A dead-letter queue that was deleted holds nothing, which differs from an unknown number."""
-    names = {each.name for each in queues}
+def _without_lost_targets(
+    visit: Visit, queues: list[QueueStats], known: list[QueueStats]
+) -> list[QueueStats]:
+    """A dead-letter queue that was deleted or is not in use holds nothing, which differs from an unknown number."""
+    names = {each.name for each in known}
     return [
         replace(each, dead_letter_queue=None)
         if (target := each.dead_letter_queue) and target not in names and visit.user.sees(target)
@@ -81,19 +84,47 @@ async def _lost_target(visit: Visit, queue: QueueStats) -> str | None:
     return None
 
 
-async def _all_stats(visit: Visit, status: Status) -> list[QueueStats] | None:
+async def _within(
+    seconds: float | None, stats: Awaitable[list[QueueStats]]
+) -> list[QueueStats] | None:
     """None if the cluster cannot tell. The page still shows why."""
-    if visit.user is NOBODY:
-        return None
     try:
-        async with asyncio.timeout(_STATS_SECONDS if lacks_leader(status) else None):
-            return _without_lost_targets(visit, await visit.client.queue_stats())
+        async with asyncio.timeout(seconds):
+            return await stats
     except TimeoutError:
         return None
     except RaftqError as error:
         if not error.retriable:
             raise
         return None
+
+
+async def _all_stats(visit: Visit, status: Status) -> list[QueueStats] | None:
+    """Of all queues, or of those in use if there are many."""
+    if visit.user is NOBODY:
+        return None
+    if status["queues"] > many_queues.FETCHED_MAX:
+        stats = await _within(_STATS_SECONDS, many_queues.fetch(visit.client, {"in_use": True}))
+        stats = stats and many_queues.with_depths(sorted(stats, key=attrgetter("name")), stats)
+    else:
+        seconds = _STATS_SECONDS if lacks_leader(status) else None
+        stats = await _within(seconds, visit.client.queue_stats())
+    return stats and _without_lost_targets(visit, stats, stats)
+
+
+async def _by_age(
+    visit: Visit, search: str, after: int, in_use: list[QueueStats] | None
+) -> Context:
+    """One page of many queues, oldest first. Its position is a queue id."""
+    fetch = many_queues.fetch(visit.client, {"search": search, "after": after}, QUEUES_PER_PAGE + 1)
+    if (found := await _within(_STATS_SECONDS, fetch)) is None:
+        return {"count": None, "queues": [], "previous_start": None, "next_start": None}
+    page = many_queues.with_depths(found[:QUEUES_PER_PAGE], in_use or ())
+    return {
+        "queues": page if in_use is None else _without_lost_targets(visit, page, in_use),
+        "previous_start": 0 if after else None,
+        "next_start": page[-1].id if len(found) > len(page) else None,
+    }
 
 
 async def queues(sampler: Sampler, visit: Visit, params: Params) -> Context:
@@ -107,19 +138,23 @@ async def queues(sampler: Sampler, visit: Visit, params: Params) -> Context:
     totals["unavailable"] += stats is None
     sees_all = visit.user.may("audit") and not search
     points = await sampler.read(None if sees_all else found) if sees_all or found else []
-    stop = start + QUEUES_PER_PAGE
-    return {
+    stop, has_many = start + QUEUES_PER_PAGE, status["queues"] > many_queues.FETCHED_MAX
+    context: Context = {
         "status": status,
         "problems": list(problems(status)),
         "search": search,
         "order": order,
-        "count": None if stats is None else len(found),
+        "has_many": has_many,
+        "count": None if stats is None else status["queues"] if has_many else len(found),
         "queues": found[start:stop],
         "previous_start": max(start - QUEUES_PER_PAGE, 0) if start else None,
         "next_start": stop if stop < len(found) else None,
         "totals": totals,
         "points": _with_now(points, totals),
     }
+    if has_many and order == "name":
+        context |= await _by_age(visit, search, min(start, 2**32 - 1), stats)
+    return context
 
 
 async def cluster(visit: Visit, _params: Params) -> Context:

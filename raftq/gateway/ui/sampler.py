@@ -15,6 +15,7 @@ from typing import IO, Final
 from raftq.client.administration.stats import QueueStats
 from raftq.errors import RaftqError
 from raftq.gateway.clients import Clients
+from raftq.gateway.ui import many_queues
 from raftq.gateway.ui.samples import COARSE_SECONDS, FINE_SECONDS, Point, SampleStore
 from raftq.observability.logs import logger
 
@@ -65,17 +66,21 @@ class Sampler:
             await asyncio.sleep(pause + FINE_SECONDS - (time.time() + pause - 0.5) % FINE_SECONDS)
 
     async def _sample(self) -> float:
-        """Returns how many seconds a successful sample took."""
-        queues, started = None, time.monotonic()
+        """Returns how many seconds the sample took."""
+        client, queues, count, started = self._clients.own, None, 0, time.monotonic()
         with suppress(RaftqError, TimeoutError):
             async with asyncio.timeout(_TIMEOUT_SECONDS):
-                queues = await self._clients.own.queue_stats()
+                count = (await client.status())["queues"]
+                if count > many_queues.FETCHED_MAX:
+                    queues = await many_queues.fetch(client, {"in_use": True})
+                else:
+                    queues = await client.queue_stats()
         try:
             await asyncio.to_thread(self._samples.add, time.time(), queues)
         except sqlite3.Error as error:
             _log.warning("cannot store the dashboard's samples", error=str(error))
         # With few queues, a slow sample is a sign of trouble, which deserves full resolution.
-        return time.monotonic() - started if queues and len(queues) > 100 else 0
+        return time.monotonic() - started if count > 100 else 0
 
 
 def _acquire(lock: IO[bytes] | None) -> bool:

@@ -20,14 +20,14 @@ Rules:
 5. The cut of a backup or a standby pauses all three on the leader, unless the disk is full.
 """
 
-import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftq.env import Clock
 from raftq.host.proposals.acks import Propose
 from raftq.host.snapshots.moved import Leftovers
 from raftq.host.snapshots.reclaim import SpaceReclaimer
+from raftq.host.snapshots.releases import ReleasePlan
 from raftq.host.snapshots.truncation import truncate
 from raftq.host.tuning import Tuning
 from raftq.host.view import ReplicaView
@@ -42,6 +42,11 @@ _log = logger("raftq.host")
 
 _WAIT_MICROS: Final = 5_000
 """The minimum pause between two steps of a pass, which leaves the loop and the disk to other work."""
+_PARTITIONS_PER_STEP: Final = 200
+_EXPIRIES_PER_STEP: Final = 50
+"""Each searches the log on disk."""
+
+_Key = tuple[QueueId, Partition]
 
 
 class Retention:
@@ -68,7 +73,8 @@ class Retention:
         self._next_expiry = Micros(now + tuning.expire_micros)
         self._pass: Iterator[int] | None = None
         self._bound = group.log.compaction.bound
-        self._is_proposing = False
+        self._expiry: Iterator[bool] | None = None
+        self._proposing: set[str] = set()
         self.paused_by: dict[object, None] = {}
         """Each must check that it is still listed: a full disk clears them."""
         self._young: dict[Micros, Index | None] = {}
@@ -100,15 +106,17 @@ class Retention:
             self._next_expiry = Micros(now + self._tuning.expire_micros)
             if self._leftovers.refresh():
                 self._next_pass = now
-            if group.leading:
-                self._expire()
+            self._expiry = self._expiry or self._expire()
+        if self._expiry is not None and not (group.leading and next(self._expiry, False)):
+            self._expiry = None
         if self._pass is None and (now >= self._next_pass or self._bound != compaction.bound):
             self._begin(now)
         pause = NEVER if self._pass is None else self._advance()
         if self._leftovers.rounds or self._leftovers.is_early:
             self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
         next_pass = self._next_pass if self._pass is None else NEVER
-        self.deadline = min(next_pass, self._next_expiry, Micros(now + pause))
+        next_expiry = self._next_expiry if self._expiry is None else Micros(now + _WAIT_MICROS)
+        self.deadline = min(next_pass, next_expiry, Micros(now + pause))
 
     def resume(self, owner: object) -> None:
         """Run at the next tick: a standby's next pause may begin before a later deadline."""
@@ -129,7 +137,7 @@ class Retention:
     # --- A pass -------------------------------------------------------------------------------
 
     def _begin(self, now: Micros) -> None:
-        group, log = self._group, self._group.log
+        log = self._group.log
         self._bound = log.compaction.bound
         every = self._reclaimer.interval if log.is_pressed else self._tuning.retention_micros
         self._next_pass = Micros(now + every)
@@ -138,18 +146,32 @@ class Retention:
             return
         log.snapshots.forget_before(self._bound if log.is_pressed else Index(log.first_index - 1))
         self._young.clear()
-        releasable = self._releasable()
+        self._pass = self._steps(now)
+
+    def _steps(self, now: Micros) -> Iterator[int]:
+        """Yields the bytes that each step has rewritten."""
+        machine, group, log = self._machine, self._group, self._group.log
+        assert machine is not None
+        kept: dict[_Key, tuple[Kept, Offset]] = {}
+        releasable, listed_at = self._bound, group.applied_index
+        for each in machine.kept():
+            newest = log.extent.begin_of_newest(each.queue, each.partition, each.audit_bytes)
+            kept[each.queue, each.partition] = each, newest
+            releasable = min(releasable, self._releasable_of(each, newest))
+            if not len(kept) % _PARTITIONS_PER_STEP:
+                yield 0
+                if log.holes:
+                    return
         if group.leading:
-            self._release(releasable)
+            yield from self._release(releasable, (each for each, _ in kept.values()))
         # Skip entries that are about to be released, except on a follower that is short of space:
         # the leader's disk may have room, so the release may not come.
         will_go = releasable if group.leading or not log.is_pressed else Index(0)
-        finder = self._dead_range_finder()
-        self._pass = itertools.chain(
-            self._reclaimer.unblock(finder, now),
-            self._leftovers.unblock(finder, now),
-            log.compaction.passes(finder, after=will_go),
-        )
+        finder = self._dead_range_finder(kept, listed_at)
+        if not log.holes:
+            yield from self._reclaimer.unblock(finder, now)
+            yield from self._leftovers.unblock(finder, now)
+            yield from log.compaction.passes(finder, after=will_go)
 
     def _advance(self) -> Micros:
         """Run one step of the pass, and return the pause before the next."""
@@ -160,25 +182,27 @@ class Retention:
             return NEVER
         return Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_MICROS))
 
-    def _dead_range_finder(self) -> DeadRangeFinder:
-        """A function that returns the offset ranges whose bodies can be dropped now."""
-        machine, log = self._machine, self._group.log
+    def _dead_range_finder(
+        self, kept: dict[_Key, tuple[Kept, Offset]], listed_at: Index
+    ) -> DeadRangeFinder:
+        """A function that returns the offset ranges whose bodies can be dropped now.
+
+        `kept` has the partitions at entry `listed_at`, each with the start of its newest `audit_bytes`.
+        """
+        machine, is_pressed = self._machine, self._group.log.is_pressed
         assert machine is not None
-        kept = {(each.queue, each.partition): each for each in machine.kept()}
-        is_pressed = log.is_pressed
-        newest = {
-            key: log.extent.begin_of_newest(*key, each.audit_bytes) for key, each in kept.items()
-        }
 
         def dead(
             queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
         ) -> list[tuple[int, int]]:
             found = kept.get((queue, partition))
+            if found is None and last > listed_at and not is_pressed:
+                return []  # Its audit retention is not known.
             if found is not None and not is_pressed:
-                young = self._first_young(found.audit_micros)
+                young = self._first_young(found[0].audit_micros)
                 if young is None or last >= young:
                     # Before asking the state machine: only parts that are returned count towards a step.
-                    stop = Offset(min(stop, newest[queue, partition]))
+                    stop = Offset(min(stop, found[1]))
             return machine.settled(queue, partition, start, stop) if start < stop else []
 
         return dead
@@ -196,28 +220,41 @@ class Retention:
 
     # --- The leader's proposals -----------------------------------------------------------------
 
-    def _releasable(self) -> Index:
-        """The last entry up to which no partition needs anything and all retention has passed."""
-        assert self._machine is not None
-        return min([self._bound, *map(self._releasable_of, self._machine.kept())])
-
-    def _release(self, through: Index) -> None:
-        """Propose to release the entries up to `through`."""
-        machine, log = self._machine, self._group.log
+    def _release(self, through: Index, kept: Iterable[Kept]) -> Iterator[int]:
+        """Propose to release the entries up to `through`. Applying it checks that nothing has become needed."""
+        machine, group, log = self._machine, self._group, self._group.log
         assert machine is not None
-        if through <= max(log.compaction.base.index, machine.released[0]) or self._is_proposing:
+        previous, term = machine.released[0], group.raft.term
+        after = max(log.compaction.base.index, previous)
+        if through <= after or "release" in self._proposing:
             return
-        chain = log.chain(through)
-        if chain is None:
-            return
-        bounds = []
-        for each in machine.kept():
-            first = log.extent.first_offset_after(each.queue, each.partition, through)
+        plan, extent = ReleasePlan(after, through), log.extent
+        for visited, each in enumerate(kept, 1):
+            key = each.queue, each.partition
+            first = extent.first_offset_after(*key, through)
             lowest = each.needed_from if first is None else min(first, each.needed_from)
-            bounds.append(Bound(each.queue, each.partition, lowest))
-        self._propose(machine.release_command(through, chain, tuple(bounds)), "release")
+            # Naming an empty partition lets it rest.
+            if lowest > each.released or (first is None and lowest == each.released):
+                oldest = extent.first_offset_after(*key, after)
+                index = None if oldest is None else extent.index_of(*key, oldest)
+                plan.add(Bound(*key, lowest), index)
+            if not visited % _PARTITIONS_PER_STEP:
+                yield 0
+                if log.holes:
+                    return
+        for last, bounds in plan.commands():
+            while "release" in self._proposing:
+                yield 0
+            is_current = group.leading and (group.raft.term, machine.released[0]) == (
+                term,
+                previous,
+            )
+            if not is_current or log.holes or (chain := log.chain(last)) is None:
+                return
+            self._propose(machine.release_command(last, chain, bounds), "release")
+            previous = last
 
-    def _releasable_of(self, kept: Kept) -> Index:
+    def _releasable_of(self, kept: Kept, newest: Offset) -> Index:
         """The last entry up to which a partition needs nothing and has kept enough."""
         extent, log = self._group.log.extent, self._group.log
         nothing = Index(0)
@@ -226,17 +263,16 @@ class Retention:
         if log.is_pressed or free <= log.compaction.base.index:
             return free
         old = self._first_young(kept.audit_micros)
-        newest = extent.begin_of_newest(kept.queue, kept.partition, kept.audit_bytes)
         many = extent.index_of(kept.queue, kept.partition, newest) if newest else None
         limits = [Index(index - 1) for index in (old, many) if index is not None]
         return min(free, max(limits, default=nothing))
 
-    def _expire(self) -> None:
+    def _expire(self) -> Iterator[bool]:
         """Propose new lower bounds for log queues' partitions that exceed their age or size limit."""
         machine, log = self._machine, self._group.log
         assert machine is not None
-        bounds = []
-        for each in machine.expiring():
+        bounds: list[Bound] = []
+        for visited, each in enumerate(machine.expiring(), 1):
             lowest = Offset(0)
             if each.expire_micros is not None:
                 timestamp = Micros(self._log_time() - each.expire_micros)
@@ -249,14 +285,24 @@ class Retention:
                 lowest = max(lowest, newest)
             if lowest > each.needed_from:
                 bounds.append(Bound(each.queue, each.partition, lowest))
-        if bounds and not self._is_proposing:
-            self._propose(machine.expire_command(tuple(bounds)), "expire")
+            if not visited % _EXPIRIES_PER_STEP:
+                self._propose_expiry(bounds)
+                yield True
+                while "expire" in self._proposing:
+                    yield True
+        self._propose_expiry(bounds)
+
+    def _propose_expiry(self, bounds: list[Bound]) -> None:
+        assert self._machine is not None
+        if bounds and "expire" not in self._proposing:
+            self._propose(self._machine.expire_command(tuple(bounds)), "expire")
+        bounds.clear()
 
     def _propose(self, command: bytes, what: str) -> None:
-        self._is_proposing = True
+        self._proposing.add(what)
 
         def done(reply: object, _position: object) -> None:
-            self._is_proposing = False
+            self._proposing.discard(what)
             if isinstance(reply, Exception):
                 _log.info(f"{what} refused", group=self._group.group, reason=str(reply))
 

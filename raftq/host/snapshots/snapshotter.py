@@ -5,7 +5,7 @@ multiples of `snapshot_entries`, and after `snapshot_bytes` of entries, or entri
 to replay, since the last such index. An index is skipped if the previous snapshot is still being written.
 While the state is large, only every second, fourth, eighth or sixteenth multiple counts, for digests too.
 
-The state machine yields its state at that index in slices. One slice (about 5 ms) is written per event
+The state machine yields its state at that index in slices. One slice (up to 5 ms) is written per event
 loop pass. A snapshot counts only once it is durable; until then the previous one and the log after it
 are kept. A snapshot that fails (a full disk, or a bug in the state machine) is discarded, counted and
 logged, and the next is taken at the next such index. The replica keeps running: no guarantee depends

@@ -16,6 +16,8 @@ Rules:
    postpones their removal from disk: delivery, limits and new subscriptions do not see it.
 """
 
+import itertools
+from collections.abc import Iterator
 from typing import Final
 
 from raftq import levels
@@ -59,18 +61,17 @@ def _held_from(partition: Partition, limit: int) -> int:
     return min(max(lowest, partition.floor, partition.released), limit)
 
 
-def kept(state: State) -> tuple[Kept, ...]:
+def kept(state: State) -> Iterator[Kept]:
     moving = [each for each in state.transits.values() if each.phase != GONE or each.audit_us]
-    return (
-        *map(_kept, state.activity.active.values()),
-        *map(_kept, state.activity.resting_samples()),
-        *(_kept_in_transit(state, each) for each in moving),
+    partitions = [*state.activity.active.values(), *state.activity.resting_samples()]
+    return itertools.chain(
+        map(_kept, partitions), [_kept_in_transit(state, each) for each in moving]
     )
 
 
-def expiring(state: State) -> tuple[Kept, ...]:
+def expiring(state: State) -> Iterator[Kept]:
     logs = [each for each in state.activity.active.values() if each.log_start is not None]
-    return tuple(
+    return (
         _kept(each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes
     )
 
@@ -118,6 +119,7 @@ def _kept(partition: Partition) -> Kept:
         AUDIT_BYTES_PER_PARTITION,
         Micros(config.retain_seconds_us) or None,
         config.retained_bytes_share(partition.number) or None,
+        Offset(partition.released),
     )
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator
 from itertools import chain
 from typing import Final
+from weakref import ref
 
 from raftq import levels
 from raftq.errors import RaftqError
@@ -13,7 +14,7 @@ from raftq.queue.administration.operations import forward
 from raftq.queue.commands.forward import Forward
 from raftq.queue.consuming.settle import RELEASED, Ending, Held, requeue, time_out
 from raftq.queue.moving import loading, source, state_stream
-from raftq.queue.state.group import Shared, State
+from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import VERIFIED, Export, Transit
@@ -22,11 +23,29 @@ from raftq.queue.structures.ranges import RangeSet
 _ALL: Final = 1 << 62
 
 
-def capture(shared: Shared, partition: Partition, now: int) -> Iterator[bytes]:
-    """The stream of the state at this call, however the partition changes while it is read."""
-    export = Export(partition, [], {}, shared.next_delivery, b"", {}, now, shared.unfinished_tick)
-    stream = state_stream.encode(export)
-    return chain((next(stream),), stream)
+class Captures:
+    """The partitions of one cut. Each is encoded only when it is read or about to change, so a cut is short."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._unchanged: dict[object, tuple[int, int, int]] = {}
+        self._streams: dict[object, Iterator[bytes]] = {}
+        state.open_snapshots.append(ref(self, state.open_snapshots.remove))
+
+    def add(self, partition: Partition, now: int) -> None:
+        shared = self._state.shared
+        self._unchanged[partition] = shared.next_delivery, now, shared.unfinished_tick
+
+    def keep(self, item: object) -> None:
+        """The item is about to change."""
+        if isinstance(item, Partition) and (found := self._unchanged.pop(item, None)):
+            stream = state_stream.encode(Export(item, [], {}, found[0], b"", {}, *found[1:]))
+            self._streams[item] = chain((next(stream),), stream)
+
+    def stream(self, partition: Partition) -> Iterator[bytes]:
+        """Once for each `add`: the state at that call, however the partition has changed since."""
+        self.keep(partition)
+        yield from self._streams.pop(partition)
 
 
 def importable(

@@ -29,7 +29,7 @@ def rebase(
         yield from _hand_over(subscription.in_flight, sessions)
     if shift:
         yield from Shift(shift).partition(partition)
-    partition.digest = b""
+    partition.digest = partition.saved = b""
     return partition
 
 

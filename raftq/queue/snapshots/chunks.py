@@ -163,9 +163,9 @@ def read_item(reader: SliceReader, kind: int, length: int) -> Generator[None, No
     """
     parts: dict[int, list[bytes]] = {}
 
-    def structure(*arguments: Any) -> Chunks:
+    def structure(first: Any, second: Any) -> Chunks:
         # cbor2 5 and 6 pass the tag in different positions.
-        tag = next(each for each in arguments if isinstance(each, cbor2.CBORTag))
+        tag = first if type(first) is cbor2.CBORTag else second
         return Chunks(parts.setdefault(tag.value, []))
 
     version, *rest = cbor2.loads(_payload(reader, kind, length), tag_hook=structure)

@@ -17,7 +17,7 @@ Rules:
 4. Storage checksums protect a snapshot, but a malformed one still raises `Corrupted`.
 """
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
 from functools import cache
 from typing import Any, Final
 
@@ -50,6 +50,7 @@ from raftq.queue.structures.spans import ROWS_PER_SPAN
 _MAGIC: Final = b"rqqs"
 _BYTES_PER_SPAN: Final = 4_096
 _ROW_BYTES: Final = 24
+_SAVED_BYTES_MAX: Final = 1_024
 _END, _SHARED, _PARTITION, _SESSION = range(4)
 _TRANSIT: Final = 5
 _TRANSIT_NUMBERS: Final = (
@@ -78,6 +79,7 @@ DERIVED: Final[dict[type, set[str]]] = {
         "is_untouched",
         "journal",
         "limits",
+        "saved",
         "unevictable",
     },
     Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
@@ -108,6 +110,27 @@ def capture(item: Item, level: int) -> Captured:
     if isinstance(item, Transit):
         return Captured(_TRANSIT, _transit(item), level)
     return Captured(_SHARED, _shared(item), level)
+
+
+def frames(item: Item, level: int) -> bytes | Iterator[bytes]:
+    """The item as it is now: at once if the last snapshot has left its bytes, or else in pieces."""
+    if not isinstance(item, Partition) or not levels.CHUNKED_SNAPSHOTS.at(level):
+        return capture(item, level).stream()
+    if item.saved:
+        return bytes(item.saved)
+    item.saved = marker = bytearray()
+    return _saving(item, marker, capture(item, level).stream())
+
+
+def _saving(partition: Partition, marker: bytearray, pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Keep a small partition's frames, unless a change has removed the marker meanwhile."""
+    whole = b""
+    for piece in pieces:
+        if len(whole) <= _SAVED_BYTES_MAX:
+            whole += piece[: _SAVED_BYTES_MAX + 1]
+        yield piece
+    if partition.saved is marker:
+        partition.saved = whole if len(whole) <= _SAVED_BYTES_MAX else b""
 
 
 def cost(partition: Partition) -> int:

@@ -21,7 +21,7 @@ class SliceReader:
 
     def read(self, size: int) -> bytes:
         """Raises: Corrupted if fewer bytes are left."""
-        found = self.peek(size)
+        found = bytes(self._buffer[:size]) if size <= len(self._buffer) else self.peek(size)
         if len(found) < size:
             raise Corrupted("a snapshot of a queue machine is cut short")
         del self._buffer[:size]

@@ -11,7 +11,7 @@ from bisect import insort
 from collections.abc import Iterator
 from heapq import merge
 from operator import attrgetter
-from typing import Final
+from typing import Final, Protocol
 from weakref import ref
 
 from raftq import levels
@@ -24,11 +24,8 @@ from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.state.activity import Activity
 from raftq.queue.state.in_flight import InFlight
-from raftq.queue.state.incremental_digest import IncrementalDigest
-from raftq.queue.state.incremental_snapshot import IncrementalSnapshot
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Producer, idle_us
-from raftq.queue.state.revisions import Revisions
 from raftq.queue.state.sessions import Session
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import Transit
@@ -97,6 +94,12 @@ Item = Shared | Partition | Session | Transit
 """The unit in which the state is encoded and digested."""
 
 
+class Watcher(Protocol):
+    """Is told before each change."""
+
+    def keep(self, item: Item, /) -> None: ...
+
+
 class State:
     """The partitions, sessions and shared state of one group."""
 
@@ -155,9 +158,7 @@ class State:
         """`Releasing.before` by session; derived."""
         self.crowded: dict[Subscription, None] = {}
         """The subscriptions for `compact_deliveries`. Empty between commands."""
-        self.open_snapshots: list[
-            ref[IncrementalSnapshot[Item] | IncrementalDigest[Item] | Revisions]
-        ] = []
+        self.open_snapshots: list[ref[Watcher]] = []
         """Snapshots and digests in progress. The references are weak, so that an abandoned one stops costing work."""
 
     @property
@@ -185,6 +186,7 @@ class State:
                 snapshot.keep(item)
         item.digest = b""
         if type(item) is Partition:
+            item.saved = b""
             if item.is_untouched:
                 item.is_untouched = False
                 item.unshare()
@@ -205,7 +207,7 @@ class State:
         key = (partition.queue, partition.number)
         self.partitions[key] = partition
         self.activity.add(key, partition)
-        partition.journal = self.journal
+        partition.saved, partition.journal = b"", self.journal
         partition.traits.is_stepped = self.has(levels.BACKLOGS_IN_STEPS)
         insort(self.queues.setdefault(partition.queue, []), partition, key=_number)
 
@@ -560,7 +562,7 @@ class State:
         for partition in self.partitions.values():
             yield
             self.rest(partition)
-            for producers in batches(partition.producers.items()):
+            for producers in batches(partition.producers.items()) if partition.producers else ():
                 for number, producer in producers:
                     self._count(partition, number, 1)
                     self.watch_producer(partition, number, producer)
@@ -581,7 +583,8 @@ class State:
             self.watch_deliveries(partition, subscription)
             self.watch_unsorted(partition, subscription)
             self.watch_limits(partition, subscription)
-            holders.append(self._holders(partition, subscription))
+            if len(subscription.in_flight):
+                holders.append(self._holders(partition, subscription))
             yield
 
     def _restore_held(self, holders: list[Iterator[tuple[int, int, int]]]) -> Steps:

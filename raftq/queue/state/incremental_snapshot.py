@@ -12,28 +12,34 @@ ItemType = TypeVar("ItemType")
 
 _SLICE_BYTES: Final = 128 * 1024
 _SLICE_ITEMS: Final = 500
-"""A slice ends at either limit; each takes at most about 5 ms."""
+"""A slice ends at either limit."""
+_ENCODED_PER_STEP: Final = 8
+"""Encoding this many small items takes about 1 ms. An empty slice then lets other work run."""
+
+Frames = bytes | Iterator[bytes]
 
 
 class IncrementalSnapshot(Generic[ItemType]):
     """An iterator over a snapshot's slices, some of which may be empty. To cancel it, drop it.
 
-    `capture(item)` returns the item's bytes in pieces, where an empty piece asks for a pause.
+    `capture(item)` returns the item's bytes if it has them, or else pieces, where an empty one asks for a pause.
     """
 
     def __init__(
         self,
         items: Sequence[ItemType],
         *,
-        capture: Callable[[ItemType], Iterator[bytes]],
+        capture: Callable[[ItemType], Frames],
         head: bytes,
         tail: bytes,
     ) -> None:
         self._items = iter(items)
-        self._remaining: dict[ItemType, Iterator[bytes] | None] = dict.fromkeys(items)
+        self._remaining: dict[ItemType, Frames | None] = dict.fromkeys(items)
         """Items not yet emitted, with their captured state if they have changed since the start."""
         self._capture = capture
         self._pieces = iter((head,))
+        self._parts: list[bytes] = []
+        """The start of the next slice."""
         self._tail: bytes | None = tail
 
     def keep(self, item: ItemType) -> None:
@@ -47,8 +53,8 @@ class IncrementalSnapshot(Generic[ItemType]):
     def __next__(self) -> bytes:
         if self._tail is None:
             raise StopIteration
-        parts: list[bytes] = []
-        size = 0
+        parts, encoded = self._parts, 0
+        size = sum(map(len, parts))
         while size < _SLICE_BYTES and len(parts) < _SLICE_ITEMS:
             piece = next(self._pieces, None)
             if piece:
@@ -56,10 +62,15 @@ class IncrementalSnapshot(Generic[ItemType]):
                 size += len(piece)
             elif piece is not None:
                 break
+            elif encoded == _ENCODED_PER_STEP:
+                return b""
             elif (item := next(self._items, None)) is not None:
-                self._pieces = self._remaining.pop(item) or self._capture(item)
+                found = self._remaining.pop(item) or self._capture(item)
+                encoded += not isinstance(found, bytes)
+                self._pieces = iter((found,)) if isinstance(found, bytes) else found
             else:
                 parts.append(self._tail)
                 self._tail = None
                 break
+        self._parts = []
         return b"".join(parts)

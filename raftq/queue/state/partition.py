@@ -80,6 +80,7 @@ class Partition:
         "queue",
         "released",
         "retention_us",
+        "saved",
         "scheduled",
         "sealed",
         "sizes",
@@ -148,9 +149,8 @@ class Partition:
 
         A message that expires in flight is ended when it is requeued.
         """
-        # With overflow it is filled without a `touch`.
         self.unevictable = empties.RANGES if shares and not self.skips_retries else RangeSet()
-        """Some of the messages that wait for a retry or no longer count, which overflow can skip; derived."""
+        """Some of the messages that wait for a retry or no longer count, which overflow can skip; derived, without a `touch`."""
         self.dedup = empties.DEDUP if shares else DedupIndex()
         self.cursors: dict[str, int] = {}
         """The offsets of readers' cursors, by name."""
@@ -168,6 +168,8 @@ class Partition:
         """The effects of a publish: one for each subscription."""
         self.digest = b""
         """The cached digest of the encoded state; empty after a change."""
+        self.saved: bytes | bytearray = b""
+        """Its frames in the last snapshot, if they are few bytes; empty after a change."""
         self.journal: list[Change] | None = None
 
     def unshare(self) -> None:
@@ -495,8 +497,9 @@ class Partition:
     def restore_unevictable(self) -> Steps:
         """Note the retries that another subscription may have ready, so that no publish has to find them all."""
         subscriptions, end = self.subscriptions.values(), self.next_offset
-        retrying = [each for each in subscriptions if each.delayed]
-        if not (retrying and self.skips_retries and len(subscriptions) > 1):
+        if len(subscriptions) < 2 or not self.skips_retries:
+            return
+        if not (retrying := [each for each in subscriptions if each.delayed]):
             return
         oldest = [each.ready_queue.oldest() for each in subscriptions]
         start = min([offset for offset in oldest if offset is not None], default=end)

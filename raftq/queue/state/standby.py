@@ -7,7 +7,7 @@ from raftq.queue.state.partition import Partition
 
 
 class Generation:
-    """The primary's partition at one cut, as `backups.capture` encodes it."""
+    """The primary's partition at one cut, as `backups.Captures` encodes it."""
 
     __slots__ = ("arrived", "loaded", "loading", "number", "parts", "shift")
 

@@ -13,6 +13,8 @@ PAGE_SUBSCRIPTIONS: Final = 4_000
 
 PAGE_CURSOR_PARTITIONS: Final = 128
 PAGE_GROUPS: Final = 500
+DEAD_GROUP_QUEUES: Final = 10_000
+"""The most queues that the status names for one dead group."""
 
 SLICE_QUEUES: Final = 500
 """Work that visits all queues lets other work run after this many."""

@@ -9,7 +9,7 @@ from typing import Final, cast
 import msgspec
 
 from raftq import levels
-from raftq.errors import Busy
+from raftq.errors import Busy, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.metadata import Queue
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
@@ -39,7 +39,7 @@ class QueueStatsOperation:
     @serves(ops.QUEUE_STATS)
     async def _queue_stats(self, call: ServerCall, fields: ops.GetStats) -> ops.Stats:
         for tries_left in reversed(range(_OUTDATED_TRIES + 1)):
-            page, has_more = await _page(call, fields)
+            page, cursor = await _page(call, fields)
             parts = _parts(call, page)
             replies = await call.cluster.each(parts)
             if not any(isinstance(reply, dict) and reply.get("outdated") for reply in replies):
@@ -57,9 +57,10 @@ class QueueStatsOperation:
             for number, sample in zip(ids, found, strict=False):
                 samples[number].add(sample)
             if len(found) < len(ids):
-                page, has_more = [each for each in page if each.queue < ids[len(found)]], True
+                page = [each for each in page if each.queue < ids[len(found)]]
+                cursor = page[-1].queue
         kept = take_page(page, lambda q: len(samples[q.queue].subscriptions), PAGE_SUBSCRIPTIONS)
-        cursor = kept[-1].queue if has_more or len(kept) < len(page) else None
+        cursor = kept[-1].queue if len(kept) < len(page) else cursor
         return {"queues": self._rows(call, kept, samples, silent), "next": cursor}
 
     def _rows(
@@ -118,20 +119,51 @@ class QueueStatsOperation:
         reply = ops.Samples(queues=msgspec.to_builtins(samples))
         return reply | {"outdated": True} if is_outdated else reply
 
+    @serves(ops.GROUP_IN_USE)
+    async def _group_in_use(self, call: ServerCall, fields: ops.GetInUse) -> ops.InUse:
+        machine, after = call.machine, fields["after"]
+        queues = await self.stats.in_use.of(call.group.group, machine)
+        queues |= machine.queues() & self.stats.counts.queues()
+        later = sorted([each for each in queues if each > after])
+        return {"queues": later[:PAGE_PARTITIONS], "has_more": len(later) > PAGE_PARTITIONS}
 
-async def _page(call: ServerCall, fields: ops.GetStats) -> tuple[list[Queue], bool]:
-    """The requested queues, and whether more follow."""
+
+async def _page(call: ServerCall, fields: ops.GetStats) -> tuple[list[Queue], int | None]:
+    """The requested queues, and the id after which more may follow."""
     if (name := fields.get("name")) is not None:
-        return [call.queue(name)], False
+        return [call.queue(name)], None
     page: list[Queue] = []
-    partitions, after = 0, fields.get("after") or 0
-    async with aclosing(visible_after(call, after)) as queues:
+    partitions, after, search = 0, fields.get("after") or 0, fields.get("search", "").lower()
+    among, cursor = await _in_use(call, after) if fields.get("in_use") else (None, None)
+    async with aclosing(visible_after(call, after, among, search)) as queues:
         async for queue in queues:
             if partitions >= PAGE_PARTITIONS:
-                return page, True
+                return page, page[-1].queue
             page.append(queue)
             partitions += len(queue.groups)
-    return page, False
+    return page, cursor
+
+
+async def _in_use(call: ServerCall, after: int) -> tuple[list[Queue], int | None]:
+    """The next queues in use, and the id up to which those are all, unless that is the end.
+
+    Raises: UnsupportedVersion, Busy.
+    """
+    if not levels.MANY_QUEUES.at(call.context.host.identity.level):
+        raise UnsupportedVersion(
+            f"`in_use` needs feature level {levels.MANY_QUEUES.level}; upgrade every node"
+        )
+    groups = [each.group for each in call.metadata.groups() if each.group != METADATA_GROUP]
+    replies = await call.cluster.each([ops.GROUP_IN_USE(group=g, after=after) for g in groups])
+    ids, ends = set[QueueId](), []
+    for group, reply in zip(groups, replies, strict=True):
+        if not isinstance(reply, dict):
+            raise Busy(f"group {group} did not report its queues; see `raftq cluster status`")
+        ids.update(reply["queues"])
+        ends += reply["queues"][-1:] if reply["has_more"] else []
+    end = min(ends, default=None)
+    found = (call.metadata.queue_by_id(each) for each in sorted(ids) if end is None or each <= end)
+    return [each for each in found if each is not None], end
 
 
 def _parts(call: ServerCall, page: list[Queue]) -> list[ops.Call[ops.Samples]]:

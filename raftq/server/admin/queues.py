@@ -17,7 +17,6 @@ from raftq.metadata import (
     Command,
     CreateQueue,
     DeleteQueue,
-    MetadataMachine,
     Queue,
     QueueReply,
     UpdateQueue,
@@ -52,7 +51,7 @@ class QueueOperations:
     async def _list_queues(self, call: ServerCall, fields: ops.PageRequest) -> ops.Queues:
         row, after = partial(shown_queue, call.context), fields.get("after")
         if after is None:
-            return {"queues": list(map(row, visible_queues(call.metadata, call.request)))}
+            return {"queues": [row(each) async for each in visible_after(call, 0)]}
         page: list[ops.QueueDefinition] = []
         size = 0
         async with aclosing(visible_after(call, after)) as queues:
@@ -222,22 +221,23 @@ async def _once_active(call: ServerCall, name: str, reply: QueueReply) -> ops.Qu
     return shown_queue(call.context, queue)
 
 
-def visible_queues(machine: MetadataMachine, request: Request) -> list[Queue]:
-    """The queues to list for the caller. System queues are found only by name."""
-    return [each for each in machine.queues() if _is_listed(each, request)]
+async def visible_after(
+    call: ServerCall, after: int, among: list[Queue] | None = None, search: str = ""
+) -> AsyncGenerator[Queue, None]:
+    """The caller's queues with a higher id, or `among` these, whose lower-case names contain `search`.
 
-
-async def visible_after(call: ServerCall, after: int) -> AsyncGenerator[Queue, None]:
-    """Those with a higher id. It lets other work run, because the caller may see few of many."""
-    for visited, queue in enumerate(call.metadata.queues_after(after), 1):
-        if _is_listed(queue, call.request):
+    It lets other work run, because few of many may match.
+    """
+    queues = call.metadata.queues_after(after) if among is None else among
+    for visited, queue in enumerate(queues, 1):
+        if search in queue.name.lower() and _is_listed(queue, call.request):
             yield queue
         if not visited % SLICE_QUEUES:
             await asyncio.sleep(0)
 
 
 async def count_visible(call: ServerCall) -> int:
-    """The number of `visible_queues`."""
+    """The number of queues that the caller may see."""
     metadata = call.metadata
     if call.request.principal.may("audit"):
         system = filter(None, map(metadata.queue_by_name, SYSTEM_QUEUES))

@@ -12,9 +12,9 @@ from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
-from raftq.server.admin.paging import PAGE_GROUPS
+from raftq.server.admin.paging import DEAD_GROUP_QUEUES, PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
-from raftq.server.admin.queues import count_visible, shown_queue, visible_queues
+from raftq.server.admin.queues import count_visible, shown_queue, visible_after
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.replicas.manifest import moved_aside
@@ -129,16 +129,20 @@ class StatusOperations:
         }
         return route | {"dead": True} if self._health.dead(group) else route
 
-    def _dead_groups(self, request: Request, page: range) -> list[ops.DeadGroup]:
-        machine = self._context.metadata.machine
-        dead = [each for each in self._health.dead_groups() if each.group in page]
-        queues = visible_queues(machine, request) if dead and machine is not None else []
+    async def _dead_groups(self, call: ServerCall, after: int | None) -> list[ops.DeadGroup]:
+        dead = self._health.dead_groups()
+        dead = [each for each in dead if after is None or 0 < each.group - after <= PAGE_GROUPS]
+        names: dict[GroupId, list[str]] = {each.group: [] for each in dead}
+        if dead and self._context.metadata.machine is not None:
+            async for queue in visible_after(call, 0):
+                for group in names.keys() & queue.groups:
+                    names[group].append(queue.name)
         return [
             {
                 "group": each.group,
                 "reason": each.explain(),
                 "cannot_vote": each.cannot_vote(),
-                "queues": [queue.name for queue in queues if each.group in queue.groups],
+                "queues": names[each.group][:DEAD_GROUP_QUEUES],
             }
             for each in dead
         ]
@@ -175,6 +179,8 @@ class StatusOperations:
     async def _status(self, call: ServerCall, fields: ops.PageRequest) -> ops.Status:
         context, request = self._context, call.request
         queues = await count_visible(call) if context.metadata.machine is not None else 0
+        after = fields.get("after")
+        dead_groups = await self._dead_groups(call, after)
         machine = context.metadata.machine
         identity = context.host.identity
         up = {*context.host.links.up(), identity.name}
@@ -183,7 +189,6 @@ class StatusOperations:
         loads, busiest = self._stats.overview(up)
         records = machine.groups() if machine else ()
         end = max([*context.host.groups, *(each.group for each in records)], default=0) + 1
-        after = fields.get("after")
         page = range(end) if after is None else range(after + 1, after + 1 + PAGE_GROUPS)
         status: ops.Status = {
             "cluster": f"{identity.cluster:032x}" if identity.cluster else "",
@@ -208,7 +213,7 @@ class StatusOperations:
             "changing": [
                 each for each in (changing(machine) if machine else ()) if each["group"] in page
             ],
-            "dead_groups": self._dead_groups(request, page),
+            "dead_groups": dead_groups,
             "lost": sorted(self._replicas.lost),
             "void": sorted({*self._replicas.void, *self._replicas.voided}),
             "moved_aside": moved_aside(context.environment.disk),

@@ -1,6 +1,7 @@
 """The backup operations that read or change the metadata."""
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from typing import Any, Final
 
@@ -10,11 +11,12 @@ from msgspec.structs import asdict
 
 from raftq.errors import InvalidArgument
 from raftq.limits import KIB
-from raftq.metadata import MetadataMachine, commands
-from raftq.metadata.records import OUTSIDE, Settings
+from raftq.metadata import MetadataMachine, Queue, commands
+from raftq.metadata.records import OUTSIDE, Settings, TransactionUse
 from raftq.security import scram
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.server.access.master_keys import MasterKeys
+from raftq.server.admin.paging import SLICE_QUEUES
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -22,6 +24,7 @@ from raftq.wire import operations as ops
 
 _PAGE_BYTES: Final = 512 * KIB
 _VERSIONS_MAX: Final = 8
+_RESTORING: Final = f"label:{ops.RESTORE_LABEL}"
 
 
 class _User(Struct):
@@ -40,7 +43,7 @@ class BackupCatalog:
     def __init__(self, context: NodeContext, master_keys: MasterKeys) -> None:
         self._context = context
         self._master_keys = master_keys
-        self._versions: dict[bytes, bytes] = {}
+        self._versions: dict[bytes, bytearray] = {}
         """By digest, what is being read in pages. A large catalog may change faster than it is read."""
 
     @serves(ops.BACKUP_LEASE)
@@ -50,17 +53,25 @@ class BackupCatalog:
         await call.change(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))
         return {}
 
-    def _page(self, current: Callable[[], object], fields: ops.GetCatalog) -> ops.CatalogPage:
-        data = self._versions.pop(fields.get("digest") or b"", b"") or msgspec.json.encode(
-            current()
-        )
-        digest, stop = sha256(data).digest(), fields["position"] + _PAGE_BYTES
+    async def _page(
+        self, current: Callable[[], Iterable[bytes]], fields: ops.GetCatalog
+    ) -> ops.CatalogPage:
+        """Other work runs between the pieces of `current`."""
+        digest, stop = fields.get("digest") or b"", fields["position"] + _PAGE_BYTES
+        if (data := self._versions.pop(digest, None)) is None:
+            data, hasher = bytearray(), sha256()
+            for number, piece in enumerate(current()):
+                data += piece
+                hasher.update(piece)
+                if number:
+                    await asyncio.sleep(0)
+            digest = hasher.digest()
         if stop < len(data):
             self._versions[digest] = data
             if len(self._versions) > _VERSIONS_MAX:
                 del self._versions[next(iter(self._versions))]
         return {
-            "data": data[fields["position"] : stop],
+            "data": bytes(data[fields["position"] : stop]),
             "size": len(data),
             "digest": digest,
             "now": self._context.environment.clock.wall(),
@@ -69,7 +80,7 @@ class BackupCatalog:
     @serves(ops.BACKUP_CATALOG)
     async def _catalog(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:
         metadata, cluster = call.metadata, self._context.host.identity.cluster
-        return self._page(lambda: _catalog_of(metadata, cluster), fields)
+        return await self._page(lambda: _catalog_of(metadata, cluster), fields)
 
     @serves(ops.BACKUP_USERS)
     async def _users(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:
@@ -92,7 +103,8 @@ class BackupCatalog:
             for subject, row in sorted(directory.quotas.items())
             if subject.startswith("queue:")
         }
-        return self._page(lambda: {"users": users, "queue_quotas": quotas}, fields)
+        document = {"users": users, "queue_quotas": quotas}
+        return await self._page(lambda: [msgspec.json.encode(document)], fields)
 
     @serves(ops.RESTORE_USER)
     async def _restore_user(self, call: ServerCall, fields: ops.RestoreUser) -> ops.Empty:
@@ -112,57 +124,79 @@ class BackupCatalog:
         return {}
 
 
-def _catalog_of(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
-    """Without the queues that are standbys, are being deleted or imported, or have left for another cluster."""
-    obstacle, importing = "", {row.queue for row in metadata.standbys.values() if not row.move}
+def _catalog_of(metadata: MetadataMachine, cluster: int) -> Iterator[bytes]:
+    """The JSON of an `ops.Catalog`, in pieces. It is the catalog at the first piece.
+
+    Without the queues that are standbys, are being deleted or imported, or have left for another cluster.
+    """
+    catalog = _empty_catalog(metadata, cluster)
+    importing = {row.queue for row in metadata.standbys.values() if not row.move}
     left_out = {row.queue for row in metadata.departures.values() if row.has_left and row.move}
+    imported = set()
     for row in metadata.partition_moves():
         if row.phase == "copying" and row.parts[0].source == OUTSIDE:
             importing.add(row.parts[0].queue)
         elif not row.is_finished:
-            obstacle = f"move {row.move} has not finished; see `raftq queue moves`"
-    queues: list[ops.CatalogQueue] = []
-    incomplete = []
-    for each in metadata.queues():
-        if each.state == "deleting" or each.queue in left_out:
-            continue
-        if each.queue in importing or f"label:{ops.RESTORE_LABEL}" in each.config:
-            incomplete.append(each.name)
-        if each.queue not in importing:
-            use = metadata.transaction_use.get(each.queue)
-            queues.append(
-                {
-                    "id": each.queue,
-                    "name": each.name,
-                    "config": each.config,
-                    "groups": list(each.groups),
-                    "family": use.family if use else 0,
-                    "reach": use.reach if use else 0,
-                }
-            )
-            if each.adding:
-                obstacle = f"queue {each.name!r} is growing"
-    imported = {
-        row.parts[0].queue
-        for row in metadata.partition_moves()
-        if row.phase == "switched" and row.parts[0].source == OUTSIDE
-    }
-    deleting = [each for each in metadata.queues() if each.state == "deleting"]
+            catalog["obstacle"] = f"move {row.move} has not finished; see `raftq queue moves`"
+        if row.phase == "switched" and row.parts[0].source == OUTSIDE:
+            imported.add(row.parts[0].queue)
+    uses, queues = dict(metadata.transaction_use), metadata.queues()
+    pending, separator = b'{"queues":[', b""
+    for start in range(0, len(queues), SLICE_QUEUES):
+        if start:
+            yield pending
+            pending = b""
+        rows: list[ops.CatalogQueue] = []
+        for each in queues[start : start + SLICE_QUEUES]:
+            _note_state(catalog, each)
+            if each.state == "deleting" or each.queue in left_out:
+                continue
+            if each.queue in importing or _RESTORING in each.config:
+                catalog["incomplete"].append(each.name)
+            if each.queue not in importing:
+                rows.append(_row(each, uses.get(each.queue)))
+                catalog["imported"] += [each.name] if each.queue in imported else []
+                if each.adding:
+                    catalog["obstacle"] = f"queue {each.name!r} is growing"
+        if rows:
+            pending += separator + msgspec.json.encode(rows)[1:-1]
+            separator = b","
+    rest = {name: value for name, value in catalog.items() if name != "queues"}
+    yield pending + b"]," + msgspec.json.encode(rest)[1:]
+
+
+def _empty_catalog(metadata: MetadataMachine, cluster: int) -> ops.Catalog:
     defaults = asdict(Settings())
     return {
         "cluster": f"{cluster:032x}",
         "is_secured": metadata.is_secured,
-        "obstacle": obstacle,
-        "queues": queues,
-        "incomplete": incomplete,
-        "imported": [each["name"] for each in queues if each["id"] in imported],
-        "deleting": [each.queue for each in deleting],
-        "forwarding": [
-            (each.queue, target)
-            for each in deleting
-            if each.force and (target := each.config.get("dead_letter_queue"))
-        ],
-        "creating": [each.queue for each in metadata.queues() if each.state == "creating"],
+        "obstacle": "",
+        "queues": [],
+        "incomplete": [],
+        "imported": [],
+        "deleting": [],
+        "forwarding": [],
+        "creating": [],
         "next_queue": metadata.next_queue,
         "settings": {k: v for k, v in asdict(metadata.settings).items() if v != defaults[k]},
+    }
+
+
+def _note_state(catalog: ops.Catalog, queue: Queue) -> None:
+    if queue.state == "creating":
+        catalog["creating"].append(queue.queue)
+    elif queue.state == "deleting":
+        catalog["deleting"].append(queue.queue)
+        if queue.force and (target := queue.config.get("dead_letter_queue")):
+            catalog["forwarding"].append((queue.queue, target))
+
+
+def _row(queue: Queue, use: TransactionUse | None) -> ops.CatalogQueue:
+    return {
+        "id": queue.queue,
+        "name": queue.name,
+        "config": queue.config,
+        "groups": list(queue.groups),
+        "family": use.family if use else 0,
+        "reach": use.reach if use else 0,
     }

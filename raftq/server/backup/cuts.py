@@ -10,6 +10,7 @@ from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.queue.commands import layout
 from raftq.queue.moving import pieces
+from raftq.queue.moving.backups import Captures
 from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.revisions import Revisions
@@ -44,10 +45,11 @@ _PASSING: Final = frozenset(
 class _Captured:
     """One partition at the cut."""
 
-    def __init__(self, group: Group, partition: PartitionState, now: int) -> None:
+    def __init__(self, captures: Captures, partition: PartitionState, now: int) -> None:
+        captures.add(partition, now)
         self.partition = partition
         self.released, self.end = partition.released, partition.next_offset
-        self._reader = StateReader(machine_of(group).capture(partition, now))
+        self._reader = StateReader(captures.stream(partition))
         self._last: tuple[bytes, bool] = (b"", False)
 
     def read(self, position: int) -> tuple[bytes, bool]:
@@ -68,6 +70,7 @@ class _Cut:
         self._cuts, cuts[number] = cuts, self
         self.group, self.number, self._term = group, number, group.raft.term
         self.captured: dict[tuple[int, int], _Captured] = {}
+        self.states = machine_of(group).captures()
         self._is_released = False
         group.held.begin(self, _PASSING)
         group.retention.paused_by[self] = None
@@ -185,7 +188,7 @@ class BackupCuts:
         revisions = [self._revision(group, each) if is_followed else 0 for each in found]
         for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
             if revisions[at] != known.get(at):
-                cut.captured[key] = _Captured(group, partition, now)
+                cut.captured[key] = _Captured(cut.states, partition, now)
         producers = [found[at].producers.get(number) for at, number in fields["producers"]]
         return {
             "bounds": [(each.released, each.next_offset) for each in found],

@@ -39,7 +39,9 @@ class PartitionTies:
         self._colocations = _Classes()
         self._colocated: set[str] = set()
         self._families: dict[QueueId, list[Queue]] = {}
-        for queue in self._queues:
+        for queue in [
+            q for q in self._queues if "colocate_with" in q.config or q.queue in self._use
+        ]:
             if base := queue.config.get("colocate_with"):
                 self._colocations.join(queue.name, base)
                 self._colocated |= {queue.name, base}
@@ -58,8 +60,11 @@ class PartitionTies:
 
     def bundles(self) -> Iterator[tuple[GroupId, tuple[Part, ...]]]:
         """Every partition once, with those that move with it."""
+        return self._bundles(self._queues)
+
+    def _bundles(self, queues: Sequence[Queue]) -> Iterator[tuple[GroupId, tuple[Part, ...]]]:
         classes, tied = _Classes(), []
-        for queue in self._queues:
+        for queue in queues:
             row, base = self._use.get(queue.queue), queue.config.get("colocate_with")
             for number, group in enumerate(queue.groups):
                 part = (queue.queue, Partition(number))
@@ -78,7 +83,8 @@ class PartitionTies:
         yield from ((group, tuple(parts)) for (group, _), parts in found.items())
 
     def bundle_of(self, part: Part) -> tuple[Part, ...]:
-        return next((parts for _, parts in self.bundles() if part in parts), (part,))
+        tied = [q for q in self._queues if q.queue in self._use or q.name in self._colocated]
+        return next((parts for _, parts in self._bundles(tied) if part in parts), (part,))
 
     def notes(self) -> Iterator[str]:
         """What transactions keep together, beyond what `colocate_with` does."""

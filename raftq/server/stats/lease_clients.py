@@ -7,7 +7,7 @@ receive (`consumers.py`). Between polls they leave no trace, except the time of 
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from raftq.ids import Micros, QueueId
@@ -38,6 +38,10 @@ class LeaseActivity:
     def is_recent(self, queue: QueueId, subscription: str) -> bool:
         last = self._last.get((queue, subscription))
         return last is not None and self._now() - last < RECENT_MICROS
+
+    def recent_queues(self) -> list[QueueId]:
+        since, last = self._now() - RECENT_MICROS, self._last
+        return [queue for queue, _ in takewhile(lambda key: last[key] > since, reversed(last))]
 
 
 def busy_clients(partitions: Iterable[Partition], name: str) -> int:

@@ -31,6 +31,7 @@ from raftq.server.context import NodeContext
 from raftq.server.stats import consumers
 from raftq.server.stats.elastic import ElasticPartitions
 from raftq.server.stats.lease_clients import LeaseActivity
+from raftq.server.stats.queues_in_use import QueuesInUse
 from raftq.server.stats.rates import RateCounters
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
@@ -64,6 +65,7 @@ class NodeStats:
         prepare()
         self.counts = RateCounters(context.now)
         self.lease_activity = LeaseActivity(context.now)
+        self.in_use = QueuesInUse()
         self.elastic = ElasticPartitions(context, self.total)
         self._context = context
         self._replica: StatusReplica | None = None

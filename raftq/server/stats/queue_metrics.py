@@ -2,13 +2,15 @@
 
 A node reports gauges for the partitions it leads and counters for the work it did, so sums over
 nodes count nothing twice. Each group counts its discarded messages, and its leader reports them.
-The page is built in slices that yield to the event loop, which prometheus_client cannot do. Queue
-and subscription names contain nothing that needs escaping.
+The page is built in slices that yield to the event loop, which prometheus_client cannot do. Of the
+queues without labels, it visits only those in use.
+Queue and subscription names contain nothing that needs escaping.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from raftq.host import Group
@@ -92,35 +94,57 @@ class QueueMetrics:
     async def render(self) -> bytes:
         """The oldest queues get labels of their own, so all nodes choose the same ones."""
         context = self._context
-        queues = context.metadata.machine.queues() if context.metadata.machine else ()
-        limit = context.config.tuning.metrics_max_queues
+        metadata, limit = context.metadata.machine, context.config.tuning.metrics_max_queues
+        labelled = list(islice(metadata.queues_after(0), limit)) if metadata else []
         up = {context.config.name, *context.host.links.up()}
         consumers = ConsumerCounts(self._stats.rows(), up)
         recent = self._stats.counts.take_totals()
-        self._totals = {each.queue: self._totals.get(each.queue, {}) for each in queues[:limit]}
+        self._totals = {each.queue: self._totals.get(each.queue, {}) for each in labelled}
         page, other, other_discards = _Page(), QueueSample(), _Discards()
-        for queue in queues:
+        for queue in labelled:
             sample, discards = await self._sample(queue, consumers)
-            totals, new = self._totals.get(queue.queue), recent.pop(queue.queue, {})
-            if totals is None:
-                _fold(sample, [])
-                other.add(sample)
-                other_discards.update(_folded(discards, []))
-                _accumulate(self._other_totals, new, [])
-            else:
-                # A node that no longer leads keeps its counters, so that their sum does not drop.
-                known = list(sample.subscriptions) or list(totals | new)
-                names = [name for name in known if name not in ("", OTHER)][:SUBSCRIPTIONS_MAX]
-                _fold(sample, names)
-                _accumulate(totals, new, names)
-                page.add(queue.name, sample, totals)
-                page.add_discards(queue.name, _folded(discards, names))
+            totals, new = self._totals[queue.queue], recent.pop(queue.queue, {})
+            # A node that no longer leads keeps its counters, so that their sum does not drop.
+            known = list(sample.subscriptions) or list(totals | new)
+            names = [name for name in known if name not in ("", OTHER)][:SUBSCRIPTIONS_MAX]
+            _fold(sample, names)
+            _accumulate(totals, new, names)
+            page.add(queue.name, sample, totals)
+            page.add_discards(queue.name, _folded(discards, names))
+        if metadata and len(metadata.queue_rows) > len(labelled) == limit:
+            in_use, other = await self._in_use([*recent, *consumers.queues()])
+            for number in sorted(in_use):
+                if number not in self._totals and (found := metadata.queue_by_id(number)):
+                    _accumulate(self._other_totals, recent.get(number, {}), [])
+                    sample, discards = await self._sample(found, consumers)
+                    _fold(sample, [])
+                    other.add(sample)
+                    other_discards.update(_folded(discards, []))
         page.add(OTHER, other, self._other_totals)
         page.add_discards(OTHER, other_discards)
         for group in context.host.groups.values():
             if group.leading:
                 page.add_discards("", _discards(group, DELETED_QUEUES, []))
         return page.encode()
+
+    async def _in_use(self, busy: list[QueueId]) -> tuple[set[QueueId], QueueSample]:
+        """The queues to sample, and one sample for all the rest, whose figures are zero."""
+        machines = {
+            number: group.machine
+            for number, group in self._context.host.groups.items()
+            if group.leading and isinstance(group.machine, QueueMachine)
+        }
+        queues = {*self._totals, *busy, *self._stats.lease_activity.recent_queues()}
+        for number, machine in machines.items():
+            queues |= await self._stats.in_use.of(number, machine)
+        rest = 0
+        for machine in machines.values():
+            sampled = map(machine.partitions_of, machine.queues() & queues)
+            rest += machine.partition_count() - sum(map(len, sampled))
+            await asyncio.sleep(0)
+        return queues, QueueSample(
+            rest, subscriptions={OTHER: SubscriptionSample()} if rest else {}
+        )
 
     async def _sample(
         self, queue: Queue, consumers: ConsumerCounts

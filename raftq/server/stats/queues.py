@@ -142,6 +142,11 @@ class ConsumerCounts:
                     subscription = name.split("/", 2)[-1]
                     self._counts[subscription] = max(self._counts.get(subscription, 0), value[0])
 
+    def queues(self) -> list[QueueId]:
+        """Those with consumers."""
+        ids = (each.partition("/")[0] for each in self._counts)
+        return [QueueId(int(each)) for each in ids if each.isdecimal()]
+
     def fill(self, queue: QueueId, sample: QueueSample) -> None:
         for name, subscription in sample.subscriptions.items():
             known = subscription.consumers + self._counts.get(f"{queue}/{name}", 0)

@@ -80,6 +80,10 @@ class RateCounters:
             for key in keys
         )
 
+    def queues(self) -> set[QueueId]:
+        """Those with traffic in the window."""
+        return {key[0] for second in self._seconds for key in second}
+
     def by_partition(self) -> dict[tuple[QueueId, Partition], Rates]:
         """The rates of each active partition, summed over its subscriptions."""
         found: dict[tuple[QueueId, Partition], list[Iterable[float]]] = {}

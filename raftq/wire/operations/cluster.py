@@ -146,7 +146,7 @@ class ReplicaChange(TypedDict):
 
 
 class DeadGroup(TypedDict):
-    """A group that cannot elect a leader. `cannot_vote` has the reasons by node."""
+    """A group that cannot elect a leader. `cannot_vote` has the reasons by node, and `queues` the first 10,000."""
 
     group: GroupId
     reason: str

@@ -128,6 +128,11 @@ GROUP_STATS = Operation("group_stats", GetSamples, Samples, "node", "group leade
 """One group's part of `queue_stats`. It may cover only the first of the queues. From feature level 3,
 `partitions` lists those to count for each queue, and `outdated` says that one has left the group."""
 
+GetInUse = TypedDict("GetInUse", {"group": GroupId, "after": int})
+InUse = TypedDict("InUse", {"queues": list[QueueId], "has_more": bool})
+GROUP_IN_USE = Operation("group_in_use", GetInUse, InUse, "node", "group leader")
+"""The lowest ids above `after` of the group's queues with messages or traffic. From feature level 4."""
+
 
 class Subscribed(TypedDict):
     subscriptions: list[Annotated[tuple[str, int], "name, expires_after"]]

@@ -218,10 +218,18 @@ class NamedSample(QueueSample, StandbyLag):
     restoring_from: NotRequired[str]
 
 
-GetStats = TypedDict("GetStats", {"name": QueueName | None, "after": U32 | None}, total=False)
+class GetStats(TypedDict, total=False):
+    name: QueueName | None
+    after: U32 | None
+    search: str
+    in_use: bool
+
+
 Stats = TypedDict("Stats", {"queues": list[NamedSample], "next": int | None})
 QUEUE_STATS = Operation("queue_stats", GetStats, Stats, "authenticated", "all group leaders")
-"""One queue, or one page of all. Unless `next` is null, pass it as `after` for the next page."""
+"""One queue, or one page of all. Unless `next` is null, pass it as `after` for the next page.
+`search` keeps the queues whose names contain it, in any case. `in_use` leaves out queues without messages or
+traffic; it needs feature level 4, and fails while a group has no leader."""
 
 Rates = TypedDict("Rates", {"published": float, "delivered": float, "settled": float})
 LimitRow = Annotated[tuple[int, str, int], "partition, option, ready"]

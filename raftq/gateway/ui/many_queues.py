@@ -1,0 +1,30 @@
+"""Statistics for a cluster whose queues are too many to fetch for every page and every sample."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.client.administration.stats import QueueStats, queue_stats_of, with_dead_letter_depth
+from raftq.client.client import AsyncClient
+from raftq.wire import operations as ops
+
+FETCHED_MAX: Final = 10_000
+"""A cluster with more queues is at feature level 4, so its nodes accept `search` and `in_use`."""
+
+
+async def fetch(
+    client: AsyncClient, fields: ops.GetStats, enough: int | None = None
+) -> list[QueueStats]:
+    """The matching queues by id: all, or at least `enough`. Raises: RaftqError."""
+    found: list[QueueStats] = []
+    while True:
+        reply = await client._call(ops.QUEUE_STATS(**fields))  # noqa: SLF001
+        found += map(queue_stats_of, reply["queues"])
+        if reply["next"] is None or (enough is not None and len(found) >= enough):
+            return found
+        fields = fields | {"after": reply["next"]}
+
+
+def with_depths(queues: Sequence[QueueStats], in_use: Sequence[QueueStats]) -> list[QueueStats]:
+    """Add the depths of the dead-letter queues that are in use."""
+    known = {each.name: each for each in in_use}
+    return [with_dead_letter_depth(each, known) for each in queues]

@@ -1,0 +1,27 @@
+"""A release that is split among commands."""
+
+import random
+
+import pytest
+
+from raftq.host.snapshots import releases
+from raftq.machine import Bound
+
+
+@pytest.mark.parametrize("through", [11, 13, 200])
+@pytest.mark.parametrize("count", [0, 3, 60])
+def test_each_partition_is_named_once_and_before_its_batches_go(monkeypatch, through, count):
+    monkeypatch.setattr(releases, "BOUNDS_PER_COMMAND", 4)
+    draw = random.Random(count)
+    firsts = {Bound(n, 0, 1): draw.choice([None, draw.randint(11, 220)]) for n in range(count)}
+    plan = releases.ReleasePlan(10, through)
+    for each in firsts.items():
+        plan.add(*each)
+    named, previous = [], 10
+    for last, bounds in plan.commands():
+        named += bounds
+        assert previous < last <= through
+        assert {bound for bound, first in firsts.items() if first and first <= last} <= set(named)
+        assert len(bounds) <= 10 or through < 200
+        previous = last
+    assert (previous, sorted(named)) == (through, list(firsts))
