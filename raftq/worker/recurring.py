@@ -13,16 +13,18 @@ from typing import Any, Final
 
 from raftq.backoff import Backoff
 from raftq.client.api import ClientOptions
-from raftq.client.client import AsyncClient
+from raftq.client.client import AsyncClient, BaseClient
+from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.consuming.reconnect import Reconnect
 from raftq.client.ports import SECOND_US, Outside, real_outside
 from raftq.client.results import QueueSummary
 from raftq.env.clock import mocked_offset
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.queues import FederatedQueue
 from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.security.permissions import UNRESTRICTED
 from raftq.tasks import together
 from raftq.wire import operations as ops
 from raftq.worker.logs import escape, log
@@ -45,9 +47,8 @@ class _Client(AsyncClient):
         """Unlike `describe_queue`, the reply has the cluster's time."""
         return await self._call(ops.DESCRIBE_QUEUE(name=queue))
 
-    async def check_keys(self, queue: str) -> None:
-        """Raises: AccessDenied if the queue is encrypted and its key is missing."""
-        await self.producer(queue).open()
+    async def check_parts(self, schedule: Schedule) -> None:
+        await _check_access(self, schedule.queue)
 
 
 class _FederatedClient(AsyncFederatedClient):
@@ -55,8 +56,30 @@ class _FederatedClient(AsyncFederatedClient):
         request = ops.DESCRIBE_QUEUE(name=queue)
         return (await self._on_any(queue, lambda member: member.call(request)))[1]
 
-    async def check_keys(self, queue: str) -> None:
-        await self._on_any(queue, lambda member: member.producer(queue).open())
+    async def check_parts(self, schedule: Schedule) -> None:
+        """Each cluster has its own users and options, and a tick may go to any part."""
+
+        async def check(member: BaseClient[Any]) -> None:
+            _check_fit(schedule, await member.get_queue(schedule.queue))
+            await _check_access(member, schedule.queue)
+
+        await self._on_available((await self.get_queue(schedule.queue)).clusters, check)
+
+
+async def _check_access(client: BaseClient[Any], queue: str) -> None:
+    """Raises: AccessDenied if the user may not send, or the queue's encryption key is missing."""
+    try:
+        user = await client.whoami()
+    except RaftqError as error:
+        if not lacks_operation(error):
+            raise
+        user = UNRESTRICTED  # Such a node has no users.
+    if not user.may("send", queue):
+        raise AccessDenied(
+            f"user {user.name!r} may not send to queue {queue!r}; an administrator can run "
+            f"`raftq user grant {user.name} send --queues {queue}`"
+        )
+    await client.producer(queue).open()
 
 
 class ScheduleSender:
@@ -106,12 +129,14 @@ class _TickSender:
         self._log_at: int = self._started_at
         self._offset_us = 0
         """How far the cluster's clock is ahead of this machine's."""
+        self._highest_us: int | None = None
+        """The most that the cluster's clock has been ahead of the monotonic one."""
         self._awaited: int | None = None
 
     async def open(self) -> None:
         async def check() -> None:
             await self._check_queue()
-            await self._client.check_keys(self._schedule.queue)
+            await self._client.check_parts(self._schedule)
 
         try:
             await Reconnect(self._outside, self._schedule.queue, enabled=True).run(check)
@@ -144,16 +169,21 @@ class _TickSender:
     async def _check_queue(self) -> int:
         """Return its `dedup_window` in microseconds."""
         queue = await self._client.get_queue(self._schedule.queue)
-        if problem := _problem(self._schedule, queue):
-            raise InvalidArgument(f"queue {queue.name!r} {problem}")
+        _check_fit(self._schedule, queue)
         return queue.config["dedup_window_us"]
 
     def _check_age(self, tick: int, window_us: int) -> None:
-        """A cluster's time can be behind too, if one node's clock is slow and another node is down."""
-        if self._clock.wall() - tick > window_us - 2 * _SEND_SECONDS * SECOND_US:
+        """The window runs on log time, which does not follow the cluster's clock when that falls back.
+
+        If this machine's clock has fallen back too, the step was a correction, and its ticks are new.
+        """
+        now = self._clock.wall()
+        if self._highest_us is not None:
+            now = min(now, self._clock.monotonic() + self._highest_us)
+        if now - tick > window_us - 2 * _SEND_SECONDS * SECOND_US:
             raise InvalidArgument(
-                f"this machine's clock is {-self._offset_us / SECOND_US:.0f} s ahead of the "
-                "cluster's, which is too much for the dedup_window; correct the one that is wrong"
+                f"the cluster's clock has fallen back by {(now - self._now()) / SECOND_US:.0f} s, "
+                "which is too much for the dedup_window; correct the clocks of its nodes"
             )
 
     async def _read_clock(self) -> None:
@@ -162,6 +192,8 @@ class _TickSender:
         statuses = (await self._client.described(self._schedule.queue))["outlooks"].values()
         if (time := max((each["now"] for each in statuses), default=None)) is not None:
             self._offset_us = min(max(previous, time - self._clock.wall()), time - before)
+            ahead_us = time - self._clock.monotonic()
+            self._highest_us = max(ahead_us, self._highest_us or ahead_us)
         if min(abs(self._offset_us), abs(self._offset_us - previous)) > _WRONG_CLOCK_US:
             log.warning(
                 "this machine's clock differs from the cluster's by %+.0f s; schedule %r follows the cluster's",
@@ -206,6 +238,11 @@ class _TickSender:
             dedup_id=f"{schedule.name}@{time.astimezone(UTC).isoformat()}",
             acks="quorum",
         )
+
+
+def _check_fit(schedule: Schedule, queue: QueueSummary) -> None:
+    if problem := _problem(schedule, queue):
+        raise InvalidArgument(f"queue {queue.name!r} {problem}")
 
 
 def _problem(schedule: Schedule, queue: QueueSummary) -> str | None:

@@ -70,7 +70,6 @@ class Schedule:
         if not isinstance(name, str) or not name or not name.isprintable():
             raise InvalidArgument(f"a schedule's name is printable text, not {shown(name)}")
         self.name, self.queue, self.body, self.key, self.priority = name, queue, body, key, priority
-        self._cron = cron
         try:
             check_queue_name(queue)
             self.headers = _message_headers(body, key, headers, priority)
@@ -78,8 +77,7 @@ class Schedule:
             self._zone = _zone(timezone)
             longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND_US
             self.catch_up_us = duration_us(catch_up, "catch_up", high_us=longest_us)
-            if cron is not None:
-                _check_cron(cron)
+            self._cron, self._seconds_us = (None, []) if cron is None else _read_cron(cron)
         except InvalidArgument as error:
             raise type(error)(f"schedule {name!r}: {error}") from None
         self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
@@ -97,8 +95,10 @@ class Schedule:
         """Internal: `next_tick` in microseconds since 1970."""
         if self._cron is None:
             return (time_us // self._every_us + 1) * self._every_us
+        # Only with five fields does cronsim keep a fixed time through daylight saving time.
+        minutes = CronSim(self._cron, self.local_time(time_us - 60 * SECOND_US))
+        ticks = (start + each for start in map(_micros, minutes) for each in self._seconds_us)
         # Within an hour that repeats, cronsim starts with the ticks of its first pass.
-        ticks = map(_micros, CronSim(self._cron, self.local_time(time_us)))
         return next(tick for tick in ticks if tick > time_us)
 
     def local_time(self, time_us: int) -> datetime:
@@ -158,12 +158,14 @@ def _zone(timezone: str | tzinfo | None) -> tzinfo:
         ) from None
 
 
-def _check_cron(cron: str) -> None:
+def _read_cron(cron: str) -> tuple[str, list[int]]:
+    """The five fields that select minutes, and the times within each of those."""
     try:
-        next(CronSim(cron, _EPOCH))
+        next(parsed := CronSim(cron, _EPOCH))
     except Exception as error:
         reason = "it matches no date" if isinstance(error, StopIteration) else str(error).lower()
         raise InvalidArgument(
             f"cron {shown(cron)} is not valid: {reason}. Give the minute, hour, day of the month, "
             'month and day of the week, such as "0 6 * * 1-5"'
         ) from None
+    return " ".join(cron.split()[-5:]), [each * SECOND_US for each in sorted(parsed.seconds)]

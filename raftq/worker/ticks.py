@@ -24,12 +24,12 @@ class Ticks:
         """The first and last tick of each range, in order."""
         recent = range(now - schedule.catch_up_us, now + 1)
         latest = bisect_left(recent, True, key=lambda time: self._after(time) > now)
-        self._start = recent[latest - 1] if latest else now
-        """Only later ticks are sent."""
+        self._start = self._origin = recent[latest - 1] if latest else now
+        """Only later ticks are sent. It is before the origin while a clock that stepped back is."""
 
     def next(self, now: int) -> int:
         """The oldest unsent tick whose id the queue would still know. It may be in the future."""
-        self._start = min(self._start, now)
+        self._start = min(self._start, now) if now < self._origin else self._origin
         tick = self._after(max(self._start, now - self._age_max))
         for first, last in self._sent:
             if first <= tick <= last:

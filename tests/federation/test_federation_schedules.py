@@ -135,17 +135,53 @@ def test_wrong_clocks_neither_repeat_nor_skip_a_tick(caplog):
     assert "clock differs from the cluster's by -7" in caplog.text
 
 
-def test_a_worker_that_is_ahead_by_more_than_the_window_sends_nothing(caplog):
+def test_a_worker_that_is_ahead_by_more_than_the_window_sends_each_tick_on_time():
     async def scenario(world, _):
         async with world.direct("a") as client:
             await client.create_queue("q", dedup_window="2h")
-            clock(world, "fast").jump_wall(3 * HOUR)
-            start(world, "fast", every(1))
-            await asyncio.sleep(5)
-            assert await stored(client) == []
+            await until_phase(world, 5, 1)
+            began = now(world)
+            clock(world, "fast").jump_wall(48 * HOUR)
+            start(world, "fast", every(5))
+            for tick in ticks(5, began - 5, began + 15):
+                [message] = await client.receive("q", wait=6)
+                await message.ack()
+                assert tick == message.timestamp <= now(world) < max(tick, began) + 0.5
 
     simulate(scenario, members="")
-    assert "correct the one that is wrong" in caplog.text
+
+
+def test_ticks_wait_while_the_clusters_clock_is_back_by_more_than_the_window(caplog):
+    async def scenario(world, _):
+        async with world.direct("a") as client:
+            await client.create_queue("q", dedup_window="2h")
+            await until_phase(world, 10, 5)
+            began = now(world)
+            start(world, "x", every(10))
+            await asyncio.sleep(1)
+            world.machines["a"].clock.jump_wall(-3 * HOUR)
+            await asyncio.sleep(70)
+            world.machines["a"].clock.jump_wall(3 * HOUR)
+            await asyncio.sleep(60)
+            assert await stored(client) == ticks(10, began - 10, began + 131)
+
+    simulate(scenario, members="")
+    assert "the cluster's clock has fallen back" in caplog.text
+
+
+@pytest.mark.parametrize("overflow", ["drop_oldest", "dead_letter"])
+def test_a_repeated_tick_evicts_nothing_from_a_full_queue(overflow):
+    async def scenario(world, _):
+        async with world.direct("a") as client:
+            await client.create_queue("q", dedup_window="2h", max_messages=1, overflow=overflow)
+            await until_phase(world, 10, 1)
+            tick = round(now(world) - 1)
+            for host in "xyz":
+                start(world, host, every(10))
+                await asyncio.sleep(1)
+            assert await stored(client) == [tick]
+
+    simulate(scenario, members="")
 
 
 @pytest.mark.parametrize("is_sending", [pytest.param(False, marks=pytest.mark.soak), True])
@@ -297,3 +333,42 @@ def test_a_queue_that_is_not_fit_is_refused_at_the_start(queue, schedule, error)
             await sending.close()
 
     simulate(scenario, members="a")
+
+
+@pytest.mark.parametrize("cluster", ["b", "federation"])
+def test_a_user_who_may_not_send_to_every_part_is_refused_at_the_start(cluster):
+    admin, user = ({"user": name, "password": f"{name}-password"} for name in ("admin", "shop"))
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"], dedup_window="2h")
+        for name in ("home", "a", "b"):
+            async with world.direct(name) as direct:
+                await direct.create_user(*admin.values())
+            async with world.direct(name, **admin) as direct:
+                await direct.create_user(*user.values())
+                await direct.grant("shop", ["receive" if name == "b" else "send"], queues="q")
+        sending = sender(world, "app", every(1), cluster, **user)
+        with pytest.raises(AccessDenied, match=r"schedule 'tick': .*grant shop send"):
+            await sending.open()
+        async with world.direct("b", **admin) as direct:
+            await direct.grant("shop", ["send"], queues="q")
+        await sending.open()
+        await sending.close()
+
+    simulate(scenario, members="ab")
+
+
+def test_a_short_window_in_any_part_is_refused_but_a_part_that_is_down_is_not_awaited():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"], dedup_window="2h")
+        async with world.direct("b") as direct:
+            await direct.update_queue("q", dedup_window=1)
+        sending = sender(world, "app", every(1), "federation")
+        with pytest.raises(InvalidArgument, match="dedup_window of 1 s"):
+            await sending.open()
+        world.power_loss("b")
+        async with asyncio.timeout(15):
+            await sending.open()
+        await sending.close()
+
+    simulate(scenario, members="ab")

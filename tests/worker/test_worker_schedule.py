@@ -26,6 +26,8 @@ def schedule(**options):
         ("30 2 * * *", SPRING, ["28 03:00+0200", "29 02:30+0200"]),
         ("0,30 2,3 * * *", SPRING, ["28 03:00+0200", "28 03:30+0200", "29 02:00+0200"]),
         ("30 * * * *", SPRING, ["28 00:30+0100", "28 01:30+0100", "28 03:30+0200"]),
+        ("20 30 2 * * *", SPRING, ["28 03:00+0200", "29 02:30+0200"]),
+        ("20 30 2 * * *", AUTUMN, ["31 02:30+0200", "01 02:30+0100"]),
         ("30 2 * * *", AUTUMN, ["31 02:30+0200", "01 02:30+0100"]),
         ("30 * * * *", AUTUMN, ["31 01:30+0200", "31 02:30+0200", "31 02:30+0100"]),
     ],
@@ -46,6 +48,13 @@ def test_workers_agree_on_the_ticks_around_a_change_of_daylight_saving_time(cron
             assert Ticks(paris, now).next(now) > now
 
 
+def test_a_sixth_field_selects_seconds():
+    paris, found = schedule(cron="*/20 */2 * * * *", timezone="Europe/Paris"), [SPRING]
+    while len(found) < 6:
+        found.append(paris.next_tick(found[-1]))
+    assert [(each - SPRING).seconds for each in found] == [0, 20, 40, 120, 140, 160]
+
+
 def test_every_is_aligned_to_the_epoch_and_a_schedule_can_be_pickled():
     weekly = pickle.loads(pickle.dumps(schedule(every="7d")))
     assert weekly.next_tick(SPRING) == datetime(2027, 4, 1, tzinfo=UTC)  # A Thursday.
@@ -59,6 +68,11 @@ def test_steps_of_the_clusters_clock_repeat_nothing_and_stall_nothing():
             ticks.sent(tick)
             sent.append(tick // SECOND)
     assert sent == [30, 60, 90, 270, 300, 120, 150, 330]
+
+
+def test_a_step_back_that_is_undone_sends_no_tick_from_before_the_start():
+    ticks = Ticks(schedule(every=30), 9_010 * SECOND)
+    assert [ticks.next(now * SECOND) // SECOND for now in (9_010, 10, 9_011)] == [9_000, 30, 9_000]
 
 
 @pytest.mark.parametrize(
