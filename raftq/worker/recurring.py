@@ -177,7 +177,7 @@ class _TickSender:
 
         If this machine's clock has fallen back too, the step was a correction, and its ticks are new.
         """
-        now = self._clock.wall()
+        now: int = self._clock.wall()
         if self._highest_us is not None:
             now = min(now, self._clock.monotonic() + self._highest_us)
         if now - tick > window_us - 2 * _SEND_SECONDS * SECOND_US:

@@ -77,7 +77,10 @@ class Schedule:
             self._zone = _zone(timezone)
             longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND_US
             self.catch_up_us = duration_us(catch_up, "catch_up", high_us=longest_us)
-            self._cron, self._seconds_us = (None, []) if cron is None else _read_cron(cron)
+            self._cron: str | None = None
+            self._seconds_us: list[int] = []
+            if cron is not None:
+                self._cron, self._seconds_us = _read_cron(cron)
         except InvalidArgument as error:
             raise type(error)(f"schedule {name!r}: {error}") from None
         self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
