@@ -11,7 +11,7 @@ A case is a named workload. It runs on a cluster from `clusters`, through a driv
     shared, features            runs them on raftq alone: on one cluster, or each on a new one
     moves, backups, standby,    cases for features that only raftq has
     fairness, recorded
-    many_queues                 the cost of a number of queues (`raftq bench queues`)
+    many_queues, shards         the cost of a number of queues (`raftq bench queues`)
     results, metering, disk     a row: client figures, node costs, and the disk's own throughput
     summary, histogram, plots   statistics and charts over several rounds
     warm_up                     waits for a JVM broker's JIT compiler

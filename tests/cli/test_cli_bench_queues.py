@@ -140,3 +140,14 @@ def test_real_nodes_give_every_figure_with_and_without_users(run, monkeypatch):
     for row in rows:
         assert [name for name in row if row[name] is None] == list(many_queues.REASONS)
         assert row["page_queues"] == 20
+
+
+@pytest.mark.cluster
+def test_shards_count_every_lookup_once(run, monkeypatch):
+    monkeypatch.setattr(compare, "Raftq", Counting)
+    arguments = ("--counts", 30, "--seconds", 0.2, "--no-users", "--shards", 2, "--json")
+    result = run("bench", "queues", *arguments)
+    assert result.exit_code == 0, result.stderr
+    row = json.loads(result.stdout.splitlines()[-1])
+    assert (row["shards"], row["queues"], row["lookups"]) == (2, 30, 30)
+    assert row["smallest_share"] + row["largest_share"] == pytest.approx(1, abs=0.002)

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.bench import many_queues
+from raftq.bench import shards as sharded
 from raftq.bench.brokers.driver import Driver
 from raftq.bench.brokers.nats import Nats
 from raftq.bench.brokers.ours import Raftq
@@ -122,6 +123,12 @@ def queues(
     seconds: Annotated[
         float, typer.Option(**DURATION, help="How long each timed measurement runs.")
     ] = 5.0,
+    shards: Annotated[
+        int,
+        typer.Option(
+            min=0, max=8, help="Also measure how this many registry shards share the lookups."
+        ),
+    ] = 0,
     install: Install = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -133,7 +140,7 @@ def queues(
 
     ```
     raftq bench queues
-    raftq bench queues --counts 100,1000 --no-users --json
+    raftq bench queues --counts 100,1000 --no-users --shards 4 --json
     raftq bench queues --peers rabbitmq-new,nats-new --time-limit 2m
     ```
     """
@@ -150,10 +157,13 @@ def queues(
     if users:
         runs.append((Raftq, True))
     runs += [(broker, False) for broker in chosen]
-    with reporting(len(runs) * len(plan.counts), as_json=as_json) as reporter:
+    with reporting(len(runs) * len(plan.counts) + bool(shards), as_json=as_json) as reporter:
         for broker, has_users in runs:
             for row in many_queues.rows(broker, plan, reporter.begin, users=has_users):
                 reporter.add(row)
+        if shards:
+            reporter.begin(f"{shards} shards")
+            reporter.add(loop.run(sharded.measure(shards, plan.counts[-1])))
 
 
 def _counts(text: str) -> list[int]:

@@ -103,7 +103,9 @@ _NOTES: Final = {
 def print_results(rows: Sequence[Row]) -> None:
     """Print the rows of one command."""
     if rows[0].get("case") == many_queues.CASE:
-        _print_counts(rows)
+        _print_counts([row for row in rows if row["case"] == many_queues.CASE])
+        if rows[-1]["case"] != many_queues.CASE:
+            print_results(rows[-1:])
     elif "broker" in rows[0]:
         _print_comparison(rows)
     elif "round" in rows[0]:
