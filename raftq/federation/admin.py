@@ -148,7 +148,7 @@ class FederationAdministration:
         try:
             queues = await registry.list_queues(seconds=ATTEMPT_SECONDS if is_down else 0)
         except RaftqError as problem:
-            if not is_down:
+            if not (is_down or (shards and isinstance(problem, Busy))):
                 raise
             error = f"the queues cannot be listed: {problem}"
         return {

@@ -7,6 +7,7 @@ from typing import Final
 from raftq import levels
 from raftq.client.compat.older_nodes import lacks_operation, too_old
 from raftq.client.transport.retry import once_activated
+from raftq.client.transport.url import parse_url
 from raftq.errors import ClusterMismatch, ConnectionFailed, ProtocolError, RaftqError, Timeout
 from raftq.federation.clusters.health import ShardRow, probe_shards
 from raftq.federation.clusters.layout_notes import has_notes
@@ -30,7 +31,9 @@ class ShardAdministration:
 
     _registry: Registry
 
-    async def add_shard(self, name: str, *, progress: Progress | None = None) -> list[ShardRow]:
+    async def add_shard(
+        self, name: str, *, home_url: str | None = None, progress: Progress | None = None
+    ) -> list[ShardRow]:
         """Make a member a shard of the registry, and wait until it holds its share. Returns the shards.
 
         The first shard takes every record from the home cluster. Once begun, the change finishes
@@ -38,6 +41,8 @@ class ShardAdministration:
 
         Args:
             name: The cluster, on which the user must be an administrator too.
+            home_url: Where the shards and their clients reach a home cluster that is no member. By
+                default the URL that they have, or for the first shard this client's.
             progress: Called with a description, the records on that cluster, and None.
 
         Raises:
@@ -49,11 +54,14 @@ class ShardAdministration:
         registry = self._registry
         member = registry.member((await registry.registered(name)).name)
         await member.reach()
+        known = registry.shards
+        usual = known.home_url if known and known.shards else registry.home_url
+        url = usual if home_url is None else parse_url(home_url).public_url
 
         async def invite() -> ops.Invitation:
             if not await member.has(levels.REGISTRY_SHARDS):
                 raise too_old(f"{levels.REGISTRY_SHARDS.requirement} on cluster {name!r}")
-            return await self._ask_home(ops.INVITE_SHARD(name=name, home_url=registry.home_url))
+            return await self._ask_home(ops.INVITE_SHARD(name=name, home_url=url))
 
         invitation = await once_activated(invite)
         if member.record.id != (await self._current_map()).home:

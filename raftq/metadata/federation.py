@@ -30,6 +30,8 @@ class Route(NamedTuple):
 def route(tables: Tables, name: str) -> Route:
     if (role := tables.shard_role) is None:
         return Route()
+    if role.own in role.map.lost:
+        return Route(role.map.home)
     before, after = role.map.previous_owner(name), role.map.owner(name)
     if role.own == after:
         return Route(before if before in tables.handovers else None)

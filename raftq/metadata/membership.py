@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 from raftq.ids import METADATA_GROUP
 from raftq.limits import MAX_NODES
-from raftq.metadata import groups, rebalance
+from raftq.metadata import groups, rebalance, shard_map
 from raftq.metadata.commands import (
     ConfigureCluster,
     DrainNode,
@@ -64,6 +64,7 @@ def relocate(tables: Tables, command: RelocateCluster) -> Changed:
         for name, host, port in command.addresses:
             if (node := tables.nodes.get(name)) and node.is_member:
                 tables.put_node(replace(node, peer_host=host, peer_port=port, host="", port=0))
+        shard_map.relocate(tables)
         tables.put_relocation(Relocation(0, command.cluster))
     return Changed(tables.version)
 

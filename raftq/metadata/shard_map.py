@@ -32,7 +32,9 @@ def add_shard(tables: Tables, command: commands.AddShard) -> None:
     """The member must have accepted an `InstallShardMap`, which shows that it can be a shard."""
     role, cluster = _home_role(tables), _registered(tables, command.name)
     if cluster.id in role.map.lost:
-        raise InvalidArgument(f"cluster {cluster.name!r} was given up as lost; choose another")
+        raise InvalidArgument(
+            f"cluster {cluster.name!r} was given up as lost; remove it from the federation, and add it again"
+        )
     if cluster.id in role.map.shards:
         return
     if len(role.map.shards) >= MAX_SHARDS:
@@ -148,7 +150,9 @@ def check_home(tables: Tables) -> None:
 def install(tables: Tables, command: commands.InstallShardMap) -> None:
     """Raises: ClusterMismatch; QueueNotEmpty if a record here involves the leaving cluster."""
     known, new = tables.shard_role, command.map
-    if known is None and (tables.federation_clusters or command.to == new.home):
+    if known and _is_free(tables, known, command):
+        known = None
+    elif known is None and (tables.federation_clusters or command.to == new.home):
         raise ClusterMismatch("this cluster is the home cluster of a federation; choose another")
     if known and (known.own, known.map.home) != (command.to, new.home):
         raise ClusterMismatch("this cluster has the registry of another federation; choose another")
@@ -156,17 +160,50 @@ def install(tables: Tables, command: commands.InstallShardMap) -> None:
         return
     role = known or ShardRole(command.to, ShardMap(new.home, new.home_url))
     missed = new.ring_epoch - role.map.ring_epoch
-    if new.previous:
-        is_intact = role.own not in new.previous or missed <= 1
-    else:
-        is_intact = role.own not in new.holders or missed == 0
-    if not is_intact or (missed and tables.handovers):
+    if is_off_the_ring(role, new):
+        _drop_records(tables)
+    elif missed > bool(new.previous) or (missed and tables.handovers):
         raise ClusterMismatch("this shard has missed a change of the ring, so it lacks records")
     check_unused(tables, new.leaving)
+    tables.shard_roles.clear()
     clusters = {each.name: each for each in command.clusters}
     for name in sorted({*clusters, *tables.federation_clusters}):
         put_cluster_row(tables, name, clusters.get(name))
     _adopt(tables, role, replace(role, map=new))
+
+
+def _is_free(tables: Tables, known: ShardRole, command: commands.InstallShardMap) -> bool:
+    """Whether the cluster may forget its map: it is a shard's relocated copy, or has left another registry."""
+    if known.is_home:
+        return False
+    is_copy = known.own != command.to == tables.relocation
+    has_left = (
+        known.own == command.to and known.own not in known.map.holders and not tables.handovers
+    )
+    return is_copy or (has_left and known.map.home != command.map.home)
+
+
+def is_off_the_ring(role: ShardRole, new: ShardMap) -> bool:
+    """Whether a newer map shows that no record in this cluster is valid.
+
+    A shard that has left in order has none by then. One that was given up may have missed any number of
+    maps, and may even be joining again.
+    """
+    is_joining = new.ring_epoch > role.map.ring_epoch and new.previous
+    return role.own not in new.participants or bool(is_joining and role.own not in new.previous)
+
+
+def _drop_records(tables: Tables) -> None:
+    tables.handovers.clear()
+    for name in list(tables.federation_queues):
+        tables.remove_federated_queue(name)
+
+
+def relocate(tables: Tables) -> None:
+    """A copy of a home cluster that holds the whole registry keeps it, as if it had never had shards."""
+    role = tables.shard_role
+    if role and role.is_home and not (role.map.shards or role.map.previous):
+        tables.shard_roles.clear()
 
 
 def check_settled(tables: Tables, command: commands.CheckShardSettled) -> None:
@@ -178,7 +215,7 @@ def check_settled(tables: Tables, command: commands.CheckShardSettled) -> None:
 
 def _adopt(tables: Tables, old: ShardRole, new: ShardRole) -> None:
     tables.put_shard_role(new)
-    if new.map.ring_epoch != old.map.ring_epoch:
+    if new.map.ring_epoch != old.map.ring_epoch and new.own not in new.map.lost:
         for loser, gainer in new.map.handovers():
             if loser == new.own:
                 tables.put_handover(Handover(gainer, "serving"))

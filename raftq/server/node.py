@@ -91,6 +91,7 @@ from raftq.server.handlers.transaction import TransactionHandler
 from raftq.server.listener import ClientListener
 from raftq.server.metadata_view import MetadataView
 from raftq.server.registry.driver import ShardDriver
+from raftq.server.registry.fence import ShardFence
 from raftq.server.registry.links import Dial, ShardLinks
 from raftq.server.registry.records import RegistryOperations
 from raftq.server.registry.shards import ShardOperations
@@ -274,7 +275,8 @@ class Node:
     def _build_registry(self, context: NodeContext, dial: Dial | None) -> None:
         links = ShardLinks(context, self.calls, self.access.master_keys, dial)
         driver = ShardDriver(context, self.router, self.calls, links)
-        self.registry = self.dispatcher.add(RegistryOperations(links, driver))
+        fence = ShardFence(context, self.router, self.calls, links)
+        self.registry = self.dispatcher.add(RegistryOperations(links, driver, fence))
         self.dispatcher.add(ShardOperations(links, self.access.master_keys))
 
     @property

@@ -56,3 +56,11 @@ def test_a_released_client_follows_the_shards(tree_of, tmp_path):
         assert "shard remove b" in command(home.url, "remove b", status=1)
         assert len(command(home.url, "shard remove a --json")["shards"]) == 1
         assert ask("receive") == 12
+
+
+def test_status_fails_while_a_shard_is_down(tmp_path):
+    with Node(data=tmp_path / "home") as home:
+        with Node(data=tmp_path / "a") as shard:
+            command(home.url, f"add a {shard.url}")
+            command(home.url, "shard add a")
+        assert "unreachable" in command(home.url, "status --timeout 2", status=1)

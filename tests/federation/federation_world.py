@@ -44,11 +44,12 @@ class World:
             self.machines[host].clock.jump_wall(skew.get(host, 0))
             self.start(host)
 
-    def start(self, host):
+    def start(self, host, prepare=lambda _environment: None):
         peers = next(hosts for hosts in self.hosts.values() if host in hosts)
         members = tuple(Member(each, each, 7500) for each in peers)
 
         async def serve(environment):
+            prepare(environment)
             config = NodeConfig(host, Address(host, 7400), members, groups=1, **self.config)
             self.nodes[host] = Node(
                 environment, config, on_failure=fail, dial=partial(dial, outside=environment)

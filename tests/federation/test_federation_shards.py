@@ -13,6 +13,7 @@ import raftq
 from raftq.federation.moves import ending, republishing
 from raftq.metadata import commands, encode
 from raftq.placement.federation import Layout, QueueRecord
+from raftq.server.registry.fence import ShardFence
 from raftq.server.registry.links import ShardLinks
 from raftq.wire import operations as ops
 
@@ -374,6 +375,75 @@ async def test_a_lost_shard_is_rebuilt_from_the_members(world, client):
         await admin.remove_cluster("b", force=True)
         await admin.add_shard("c")
     assert sorted(bodies(await take_all(client, moved))) == sorted(numbered(20))
+
+
+async def give_up_b(world, client):
+    """`b` is rebuilt without these records, which have no queues. Returns the names of two."""
+    await register(client)
+    await add_shards(client, "ab")
+    names = owned_by(client, "b")[:2]
+    world.fabric.partition(["b"], ["h0", "a", "c", "admin"])
+    async with world.client("admin", timeout=5) as admin:
+        await admin.remove_shard("b", force=True)
+        await admin._registry.write(names[0], 0, layout(7))
+    return names
+
+
+@pytest.mark.parametrize("way", ["cut off", "stopped", "stopped, home down", "stopped, removed"])
+def test_a_lost_shard_that_returns_forwards(way):
+    async def scenario(world, client):
+        changed, gone = await give_up_b(world, client)
+        if "stopped" in way:
+            world.power_loss("b")
+        if "removed" in way:
+            await client.remove_cluster("b", force=True)
+        if "home down" in way:
+            world.power_loss("h0")
+        await asyncio.sleep(1)
+        world.fabric.heal()
+        if "stopped" in way:
+            world.start("b")
+        else:
+            await asyncio.sleep(5)
+        async with world.direct("b") as direct:
+            [(_, revision, found)] = (await direct.call(ops.FEDERATION(name=changed)))["queues"]
+            assert (found["parts"], stored(world, "b")) == ({"a": 7}, {})
+            began = world.loop.now
+            for _ in range(10):
+                assert (await direct.call(ops.FEDERATION(name=gone)))["queues"] == []
+            assert world.loop.now - began < 1_000_000
+            await direct.call(ops.PUT_FEDERATION_QUEUE(name=changed, revision=revision))
+        assert changed not in stored(world, "a")
+
+    simulate(scenario)
+
+
+@simulated
+async def test_a_lost_shard_joins_again_without_its_records(world, client):
+    _, gone = await give_up_b(world, client)
+    await client.remove_cluster("b", force=True)
+    before = await listed(client)
+    assert gone in stored(world, "b")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ShardFence, "_learn", lambda *_: asyncio.sleep(0))
+        world.fabric.heal()
+        await client.add_cluster("b", world.url("b"))
+        await client.add_shard("b")
+    assert await listed(client) == before
+
+
+@simulated
+async def test_the_url_of_the_home_cluster_changes_only_on_request(world, client):
+    await client.add_shard("a")
+    longer = world.url("home") + ",only-here:7400"
+    for url, name in ((longer, "b"), (world.url("b"), "c")):
+        async with raftq.AsyncFederatedClient(url, outside=client._registry.outside) as other:
+            await other.add_shard(name)
+            assert other._registry.shards.home_url == world.url("home")
+    with pytest.raises(raftq.InvalidArgument, match="cannot log in"):
+        await client.add_shard("a", home_url=world.url("c"))
+    await client.add_shard("a", home_url=longer)
+    assert world.nodes["c"].metadata.machine.shard_role.map.home_url == longer
 
 
 @pytest.mark.parametrize(

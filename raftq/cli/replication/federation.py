@@ -22,7 +22,7 @@ from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
 from raftq.federation.client import AsyncFederatedClient
-from raftq.federation.clusters.health import ShardRow
+from raftq.federation.clusters.health import FederationStatus, ShardRow
 
 Result = TypeVar("Result")
 
@@ -102,15 +102,23 @@ def status(
 ) -> None:
     """Show each cluster's health and utilization, each shard and its share, and where the queues are.
 
+    Exits with 1 if the queues cannot be listed, because a shard is unavailable.
+
     ```
     raftq federation status
     ```
     """
     found = _run(servers, AsyncFederatedClient.status)
-    clusters, numbers = found["clusters"], ("nodes", "queues", "messages", "utilization", "url")
     if as_json:
         print_json(found)
-        return
+    else:
+        _print_status(found)
+    if found["error"]:
+        raise typer.Exit(1)
+
+
+def _print_status(found: FederationStatus) -> None:
+    clusters, numbers = found["clusters"], ("nodes", "queues", "messages", "utilization", "url")
     if not clusters:
         print_text("no clusters; add one with `raftq federation add NAME CLUSTER_URL`")
         return
@@ -153,7 +161,16 @@ def _print_shards(shards: list[ShardRow]) -> None:
 
 @shard.command("add")
 def add_shard(
-    name: _Name, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
+    name: _Name,
+    home_url: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL",
+            help="Where shards reach the home cluster. Default: unchanged, or at first --url.",
+        ),
+    ] = None,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
 ) -> None:
     """Let a member hold a share of the registry. The first one takes all from the home cluster.
 
@@ -164,8 +181,11 @@ def add_shard(
     ```
     """
     with ProgressBar() as progress:
-        report = None if as_json else steps(progress)
-        shards = _run(servers, lambda client: client.add_shard(name, progress=report))
+        how: dict[str, Any] = {
+            "home_url": home_url,
+            "progress": None if as_json else steps(progress),
+        }
+        shards = _run(servers, lambda client: client.add_shard(name, **how))
     print_result(as_json, f"added shard {name}", name=name, shards=shards)
     if not as_json:
         _print_shards(shards)
@@ -183,7 +203,7 @@ def remove_shard(
 ) -> None:
     """Hand a shard's records to the other shards, or the last one's to the home cluster.
 
-    The cluster stays a member. Use --force only for a cluster that will never run again: its records
+    The cluster stays a member. Use --force for a cluster that is lost: its records
     are then rebuilt from the queues that the other members hold.
 
     ```

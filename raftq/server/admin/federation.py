@@ -43,9 +43,10 @@ def registry_page(metadata: MetadataMachine, fields: ops.GetRegistry) -> ops.Reg
 
 def _elsewhere(metadata: MetadataMachine, role: ShardRole, name: str | None) -> list[str]:
     """The clusters to ask instead of this one, in order."""
-    if not (role.is_home or role.own in role.map.holders or metadata.handovers):
-        # A former or future shard gets no new maps.
-        return [role.map.home, *(each for each in role.map.holders if each != role.map.home)]
+    is_holder = role.own in role.map.holders and role.own not in role.map.lost
+    if not (role.is_home or is_holder or metadata.handovers):
+        # A former, future or lost shard gets no new maps.
+        return [role.map.home, *(each for each in role.map.participants if each != role.map.home)]
     if name is None or not metadata.route(name).elsewhere:
         return []
     return [each for each in role.map.candidates(name) if each != role.own]

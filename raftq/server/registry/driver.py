@@ -44,7 +44,7 @@ class ShardDriver:
 
     def _start_jobs(self) -> None:
         machine = self._context.metadata.machine
-        if machine is None or machine.shard_role is None:
+        if machine is None or machine.shard_role is None or self._links.is_copy:
             return
         jobs = machine.shard_jobs() if self._router.leading(METADATA_GROUP) else []
         wanted = {(job.is_handover, job.peer): job for job in jobs}

@@ -43,8 +43,9 @@ async def locate(
             problem = _lost_error()
         waiting[:0] = map(peers_in(page).__getitem__, others)
         while True:
-            if (peer := next((each for each in waiting if each.id not in asked), None)) is None:
+            if not (left := [each for each in waiting if each.id not in asked]):
                 raise problem
+            peer = min(left, key=lambda each: links.has_failed(each.id))
             asked.add(peer.id)
             try:
                 page = await links.call(peer, ops.SHARD_PAGE(**fields))

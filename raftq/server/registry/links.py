@@ -29,6 +29,7 @@ from raftq.wire import operations as ops
 
 _CALL_SECONDS: Final = 2.0
 _IDLE_MICROS: Final = 60 * SECOND
+_AVOID_MICROS: Final = 30 * SECOND
 _REVIEW_MICROS: Final = 5 * SECOND
 _UNAVAILABLE: Final = (AuthenticationFailed, ClusterMismatch, ConnectionFailed, NoQuorum, Timeout)
 
@@ -78,6 +79,7 @@ class ShardLinks:
         self._dial = dial
         self._open: dict[Peer, tuple[Connections, asyncio.Task[None]]] = {}
         self._used_at: dict[Peer, Micros] = {}
+        self._avoided_until: dict[str, int] = {}
         self._review_at = 0
         context.events.tick.listen(self._tick)
 
@@ -86,15 +88,29 @@ class ShardLinks:
         """This cluster's id."""
         return f"{self._context.host.identity.cluster:032x}"
 
-    def role(self) -> ShardRole:
-        """Raises: Busy; InvalidArgument in a relocated copy, which must leave the original's shards alone."""
+    @property
+    def is_copy(self) -> bool:
+        """Whether this is a relocated copy of a cluster with the map."""
         machine = self._context.metadata.machine
-        if machine is None or (role := machine.shard_role) is None:
-            raise Busy("this node has not learned of the registry's shards yet; retry")
-        if role.own != self.own:
+        return bool(machine and (role := machine.shard_role) and role.own != self.own)
+
+    def check_original(self) -> None:
+        """Raises: InvalidArgument in a copy, whose map would lead even its clients to the original."""
+        if self.is_copy:
             raise InvalidArgument(
                 "this cluster is a relocated copy, and no part of the original's sharded registry"
             )
+
+    def has_failed(self, cluster: str) -> bool:
+        """Whether it was unavailable for the last request, a short time ago."""
+        return self._context.now() < self._avoided_until.get(cluster, 0)
+
+    def role(self) -> ShardRole:
+        """Raises: Busy; InvalidArgument in a relocated copy."""
+        machine = self._context.metadata.machine
+        if machine is None or (role := machine.shard_role) is None:
+            raise Busy("this node has not learned of the registry's shards yet; retry")
+        self.check_original()
         return role
 
     def peer(self, cluster: str) -> Peer:
@@ -119,7 +135,14 @@ class ShardLinks:
             if peer not in self._open:  # Otherwise `opened` is dropped before it has a socket.
                 self._open[peer] = opened, self._calls.spawn(_close_when_cancelled(opened))
         self._used_at[peer] = self._context.now()
-        return await _call(self._open[peer][0], peer, request)
+        try:
+            reply = await _call(self._open[peer][0], peer, request)
+        except Busy as error:
+            if isinstance(error.__cause__, _UNAVAILABLE):
+                self._avoided_until[peer.id] = self._context.now() + _AVOID_MICROS
+            raise
+        self._avoided_until.pop(peer.id, None)
+        return reply
 
     async def check_reachable(self, peer: Peer, token: str) -> None:
         """Raises: InvalidArgument, which says what to do."""

@@ -13,6 +13,7 @@ from raftq.server.admin.federation import registry_page
 from raftq.server.admin.tenants import creator_of
 from raftq.server.registry import forwarding
 from raftq.server.registry.driver import ShardDriver
+from raftq.server.registry.fence import ShardFence
 from raftq.server.registry.links import ShardLinks
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -40,14 +41,16 @@ def _is_confirmed(metadata: MetadataMachine) -> bool:
 class RegistryOperations:
     """The accepting cluster checks the user's permission, also for a request that it forwards."""
 
-    def __init__(self, links: ShardLinks, driver: ShardDriver) -> None:
+    def __init__(self, links: ShardLinks, driver: ShardDriver, fence: ShardFence) -> None:
         self._links = links
         self._driver = driver
+        self._fence = fence
         self.lookups = 0
         """Those by name that this node has served from its own tables."""
 
     @serves(ops.PUT_FEDERATION_CLUSTER)
     async def _put_cluster(self, call: ServerCall, fields: ops.PutCluster) -> ops.Revision:
+        self._links.check_original()
         await call.change(command_of(ops.PUT_FEDERATION_CLUSTER.name, fields))
         with suppress(Busy):  # A shard that is down learns of it when it returns.
             await call.until(lambda: _is_confirmed(call.metadata))
@@ -55,6 +58,7 @@ class RegistryOperations:
 
     @serves(ops.REMOVE_FEDERATION_CLUSTER)
     async def _remove_cluster(self, call: ServerCall, fields: ops.ClusterRequest) -> ops.Revision:
+        self._links.check_original()
         await call.change(command_of(ops.REMOVE_FEDERATION_CLUSTER.name, fields))
         name, metadata = fields["name"], call.metadata
         await call.until(
@@ -76,7 +80,7 @@ class RegistryOperations:
         selection: ops.GetRegistry = {"name": fields["name"]}
         if call.metadata.shard_role is None:
             return {"revision": cast("int | None", await call.change(command))}
-        page = registry_page(call.metadata, selection)
+        page = self._own_page(call, selection)
         if "elsewhere" not in page:
             return {"revision": cast("int | None", await call.change(command))}
         page = await forwarding.locate(self._links, page, selection)
@@ -114,9 +118,16 @@ class RegistryOperations:
             reply["deleted"] = list(filter(user.sees, page["gone"]))
         return reply
 
+    def _own_page(self, call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
+        self._links.check_original()
+        # The map alone is always served, because shards that start together ask each other for it.
+        if fields.get("name") or fields.get("after") or fields.get("since") is not None:
+            self._fence.check()
+        return registry_page(call.metadata, fields)
+
     @serves(ops.FEDERATION_PAGE)
     async def _page(self, call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
-        page = registry_page(call.metadata, fields)
+        page = self._own_page(call, fields)
         self.lookups += fields.get("name") is not None and "elsewhere" not in page
         return page
 
@@ -127,6 +138,7 @@ class RegistryOperations:
 
     @serves(ops.SHARD_STATE)
     async def _state(self, call: ServerCall, _fields: ops.Empty) -> ops.ShardState:
+        self._links.check_original()
         metadata = call.metadata
         return {
             "records": len(metadata.federation[1]),

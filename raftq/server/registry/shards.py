@@ -13,7 +13,7 @@ from raftq.metadata.shard_work import install_command
 from raftq.placement.federation import ClusterRecord, QueueRecord, unknown_cluster
 from raftq.security import scram
 from raftq.server.access.master_keys import MasterKeys
-from raftq.server.registry.links import ShardLinks, peers_of
+from raftq.server.registry.links import Peer, ShardLinks, peers_of
 from raftq.server.registry.records import command_of
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -54,8 +54,12 @@ class ShardOperations:
 
     @serves(ops.INVITE_SHARD)
     async def _invite(self, call: ServerCall, fields: ops.InviteShard) -> ops.Invitation:
+        self._links.check_original()
         member = _member(call.metadata, fields["name"])
         if role := call.metadata.shard_role:
+            if role.map.shards and fields["home_url"] != role.map.home_url:
+                moved = Peer(role.map.home, fields["home_url"], "the home cluster")
+                await self._links.check_reachable(moved, await self._keys.token(role.map.token))
             token_id, verifier = role.map.token, role.map.verifier
         else:
             token_id = f"rqt_{secure_bytes(8).hex()}"
@@ -94,6 +98,7 @@ class ShardOperations:
 
     @serves(ops.ADD_SHARD)
     async def _add(self, call: ServerCall, fields: ops.ClusterRequest) -> ops.Empty:
+        self._links.check_original()
         member, role = _member(call.metadata, fields["name"]), call.metadata.shard_role
         if role and member.id != role.own:
             token = await self._keys.token(role.map.token)
@@ -104,6 +109,7 @@ class ShardOperations:
     @serves(ops.REMOVE_SHARD)
     async def _remove(self, call: ServerCall, fields: ops.ClusterRequest) -> ops.Empty:
         await call.read()
+        self._links.check_original()
         if call.metadata.shard_role is None:  # Its log may not be at the command's level either.
             raise no_shards_error()
         await call.change(command_of(ops.REMOVE_SHARD.name, fields))
