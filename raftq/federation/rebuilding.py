@@ -1,22 +1,23 @@
 """Rebuilds the records of a lost shard from the queues that the members hold.
 
-Every queue whose name the shard owned becomes a part, except standbys, unfinished copies, and mirrors of a
-queue with the same name. An exact move whose source has switched is finished, and any other is cancelled.
+A queue whose name the shard owned becomes a part if it has a note, or a move has marked it. The operator
+decides about the others, unless the notes of their name leave no room for them. An exact move whose source has switched is finished, and any other is cancelled.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple, TypedDict
 
 import msgspec
 
 from raftq.client.results import QueueSummary
-from raftq.errors import AccessDenied, ConnectionFailed
-from raftq.federation.clusters.layout_notes import read_notes
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, RaftqError
+from raftq.federation.clusters.layout_notes import Note, are_complete, noted_layout, read_notes
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import DepartureStatus, MemberClient
 from raftq.federation.mirrors.lineage import CURSOR_PREFIX
 from raftq.federation.moves import compat, ending
-from raftq.federation.moves.republishing import adopt_copy
+from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
 from raftq.placement.federation import MOVE_LABEL, Layout, Move, QueueRecord
 from raftq.placement.shards import ShardMap, pages
 from raftq.security.permissions import SYSTEM_QUEUES
@@ -24,6 +25,17 @@ from raftq.tasks import at_most, together
 from raftq.wire import operations as ops
 
 _AT_ONCE: Final = 32
+_NAMES_SHOWN: Final = 20
+
+Unnoted = Literal["refuse", "adopt", "skip"]
+
+
+class RebuiltQueue(TypedDict):
+    """The `clusters` of a rebuilt record's parts, and those whose queue of that name was `skipped`."""
+
+    name: str
+    clusters: list[str]
+    skipped: list[str]
 
 
 class _Held(NamedTuple):
@@ -33,6 +45,9 @@ class _Held(NamedTuple):
     queue: QueueSummary
     departure: DepartureStatus
     cursors: list[str]
+    notes: list[Note]
+    is_federated: bool
+    """It has a note, or is the source or the copy of a move."""
 
     @property
     def is_copy(self) -> bool:
@@ -48,22 +63,28 @@ class _Held(NamedTuple):
         return bool(self.departure.has_left and destination and destination.queue)
 
 
-async def rebuild(registry: Registry, shards: ShardMap, report: Callable[[int], None]) -> None:
+async def rebuild(
+    registry: Registry, shards: ShardMap, unnoted: Unnoted, report: Callable[[int], None]
+) -> list[RebuiltQueue]:
     """Finish the handovers from lost shards. `report` gets the number of records so far."""
     pairs = [pair for pair in shards.handovers() if pair[0] in shards.lost]
     found: dict[tuple[str, str], list[QueueRecord]] = {
         pair: [] for pair in pairs if pair[1] not in shards.lost
     }
     if not found:
-        return
+        return []
 
     def pair_of(name: str) -> tuple[str, str]:
         return shards.previous_owner(name), shards.owner(name)
 
-    held = await _survey(registry, shards, lambda name: pair_of(name) in found)
+    surveyed = await _survey(registry, shards, lambda name: pair_of(name) in found)
+    held, rows = _choose(surveyed, unnoted), list[RebuiltQueue]()
     for at, name in enumerate(sorted(held)):
         if layout := _layout(held[name]):
             found[pair_of(name)].append(QueueRecord(name, shards.rebuilt_revision + at, layout))
+        skipped = _clusters(surveyed[name]) - _clusters(held[name])
+        parts = sorted(layout.parts if layout else ())
+        rows.append({"name": name, "clusters": parts, "skipped": sorted(skipped)})
     count = 0
     for (lost, heir), records in found.items():
         for page in pages(records):
@@ -75,6 +96,51 @@ async def rebuild(registry: Registry, shards: ShardMap, report: Callable[[int], 
     for record in (record for records in found.values() for record in records):
         if any(each.departure.destination or each.is_copy for each in held[record.name]):
             await _end_move(registry, record, held[record.name])
+    with suppress(
+        RaftqError
+    ):  # For the next rebuild. The lost shard may have handed true records over.
+        changed = {name for name, some in held.items() if not _is_noted(some)}
+        queues = (
+            [each for each in await registry.list_queues() if each.name in changed]
+            if changed
+            else []
+        )
+        await at_most(_AT_ONCE, (registry.note(each.name, each.layout) for each in queues))
+    return rows
+
+
+def _clusters(held: list[_Held]) -> set[str]:
+    return {each.member.name for each in held}
+
+
+def _is_noted(held: list[_Held]) -> bool:
+    return all(each.notes for each in held) and are_complete(_notes(held))
+
+
+def _notes(held: list[_Held]) -> list[Note]:
+    return [note for each in held for note in each.notes]
+
+
+def _choose(surveyed: dict[str, list[_Held]], unnoted: Unnoted) -> dict[str, list[_Held]]:
+    """The queues that belong to the federation. Raises: InvalidArgument if only the operator can tell."""
+    chosen, doubtful = {}, list[str]()
+    for name, held in sorted(surveyed.items()):
+        targets = {(to.cluster, to.queue) for each in held if (to := each.departure.destination)}
+        sure = [e for e in held if e.is_federated or (e.member.name, e.queue.id) in targets]
+        others = [each for each in held if each.member.name not in _clusters(sure)]
+        if sure or not all(each.is_mirror for each in others):
+            others = [each for each in others if not each.is_mirror]
+        if are_complete(_notes(sure)):
+            others = []
+        doubtful += sorted(f"{name} on {each.member.name}" for each in others)
+        chosen[name] = sure + others if unnoted == "adopt" else sure
+    if doubtful and unnoted == "refuse":
+        more = f" and {len(doubtful) - _NAMES_SHOWN:,} more" * (len(doubtful) > _NAMES_SHOWN)
+        raise InvalidArgument(
+            f"nothing shows whether these queues were federated: {', '.join(doubtful[:_NAMES_SHOWN])}"
+            f"{more}; repeat the command with `--unnoted skip` or `--unnoted adopt`"
+        )
+    return chosen
 
 
 async def _restore(
@@ -98,9 +164,12 @@ async def _survey(
         if departure.move and not departure.has_left:  # A fenced queue does not list its cursors.
             await ending.end_move(member, departure.move, switch=False)
             departure = await member.departure(queue.name, queue.id)
-        found = _Held(member, queue, departure, [])
+        found = _Held(member, queue, departure, [], [], is_federated=True)
         if not (found.is_copy or found.has_switched):
             found.cursors.extend(await member.cursors(queue.name))
+            found.notes.extend(read_notes(shards.home, member, queue.id, found.cursors))
+            if not (found.notes or departure.destination):
+                found = found._replace(is_federated=await is_unfinished_copy(member, queue.name))
         held.setdefault(queue.name, []).append(found)
 
     async def survey(member: MemberClient) -> None:
@@ -134,10 +203,10 @@ def _layout(held: list[_Held]) -> Layout | None:
         if to and each.has_switched and (target := by_id.get((to.cluster, to.queue))):
             chosen = [each, *(other for other in chosen if other is not target)]
             switched = each.member.name, to.cluster, to.queue
-    if not (chosen := [each for each in chosen if not each.is_mirror] or chosen):
+    if not chosen:
         return None
     parts = {each.member.name: each.queue.id for each in chosen}
-    layout = read_notes(parts, {each.member.name: each.cursors for each in chosen})
+    layout = noted_layout(parts, {each.member.name: each.notes for each in chosen})
     if switched is None:
         return layout
     move = Move(switched[0], switched[1], "switching")

@@ -1,8 +1,9 @@
 """Adding and removing the shards of the registry."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, get_args
 
 from raftq import levels
 from raftq.client.compat.older_nodes import lacks_operation, too_old
@@ -10,10 +11,10 @@ from raftq.client.transport.retry import once_activated
 from raftq.client.transport.url import parse_url
 from raftq.errors import ClusterMismatch, ConnectionFailed, ProtocolError, RaftqError, Timeout
 from raftq.federation.clusters.health import ShardRow, probe_shards
-from raftq.federation.clusters.layout_notes import has_notes
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.moves.republishing import Progress
-from raftq.federation.rebuilding import rebuild
+from raftq.federation.rebuilding import RebuiltQueue, Unnoted, rebuild
+from raftq.parsing import parse_choice
 from raftq.placement.shards import ShardMap
 from raftq.tasks import at_most
 from raftq.wire import operations as ops
@@ -69,12 +70,26 @@ class ShardAdministration:
         await self._ask_home(ops.ADD_SHARD(name=name))
         shards = await self._await_change(name, progress or _ignore)
         with suppress(RaftqError):  # The notes only improve a rebuild.
-            queues = [each for each in await registry.list_queues() if has_notes(each.layout)]
-            await at_most(_NOTES_AT_ONCE, (registry.note(q.name, q.layout) for q in queues))
+            await self._note_all(progress or _ignore)
         return shards
 
+    async def _note_all(self, progress: Progress) -> None:
+        queues = await self._registry.list_queues()
+
+        async def note(at: int) -> None:
+            progress("noting layouts", at, len(queues))
+            await self._registry.note(queues[at].name, queues[at].layout)
+
+        await at_most(_NOTES_AT_ONCE, map(note, range(len(queues))))
+
     async def remove_shard(
-        self, name: str, *, force: bool = False, progress: Progress | None = None
+        self,
+        name: str,
+        *,
+        force: bool = False,
+        unnoted: Unnoted = "refuse",
+        rebuilt: Callable[[RebuiltQueue], None] | None = None,
+        progress: Progress | None = None,
     ) -> list[ShardRow]:
         """Hand a shard's records to the others, or the last one's to the home cluster. Returns the shards.
 
@@ -84,14 +99,19 @@ class ShardAdministration:
             name: The cluster.
             force: If it is unreachable, give it up for good, and rebuild its records from the other
                 members' queues. That needs an administrator of all; repeat the call after an error.
+            unnoted: What a rebuild does with queues that show no sign of being federated: "refuse" to
+                go on and name them, "adopt" them, or "skip" them.
+            rebuilt: Called for each name that a rebuild has found.
             progress: As for `add_shard`.
 
         Raises:
             UnsupportedVersion: The home cluster is below feature level 4.
-            InvalidArgument: The cluster is unknown, or the registry has never had a shard.
+            InvalidArgument: The cluster is unknown, the registry has never had a shard, or a
+                rebuild needs a choice of `unnoted`.
             ConnectionFailed: It is unreachable, or a member that a rebuild needs.
             Timeout: The change has begun, and waits for a cluster.
         """
+        parse_choice(unnoted, get_args(Unnoted), "unnoted")
         registry, progress = self._registry, progress or _ignore
         member = registry.member((await registry.registered(name)).name)
         shards = registry.shards
@@ -105,17 +125,24 @@ class ShardAdministration:
                     raise ConnectionFailed(f"{error}; {advice}") from error
                 await self._ask_home(ops.MARK_CLUSTER_LOST(name=name))
         if shards:
-            await self._replace_lost(progress)
+            await self._replace_lost(unnoted, rebuilt, progress)
         await self._ask_home(ops.REMOVE_SHARD(name=name))
         return await self._await_change(name, progress)
 
-    async def _replace_lost(self, progress: Progress) -> None:
+    async def _replace_lost(
+        self, unnoted: Unnoted, rebuilt: Callable[[RebuiltQueue], None] | None, progress: Progress
+    ) -> None:
         """Finish the current change of the ring without the lost shards, and then take each off it."""
         registry = self._registry
         while (shards := await self._current_map()).unrebuilt:
             lost = registry.name_of(shards.unrebuilt[0])
             if shards.previous:
-                await rebuild(registry, shards, lambda done: progress("rebuilding", done, None))
+                rows = await rebuild(
+                    registry, shards, unnoted, lambda done: progress("rebuilding", done, None)
+                )
+                if rebuilt:
+                    for row in rows:
+                        rebuilt(row)
                 await self._await_change(lost, _ignore)
             else:
                 await self._ask_home(ops.REMOVE_SHARD(name=lost))

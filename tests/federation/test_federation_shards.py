@@ -365,7 +365,10 @@ async def test_a_lost_shard_is_rebuilt_from_the_members(world, client):
 
     world.power_loss("b")
     async with world.client(timeout=5) as admin:
-        assert [row["name"] for row in await admin.remove_shard("b", force=True)] == ["a"]
+        with pytest.raises(raftq.InvalidArgument, match=f"federated: {local} on c; repeat"):
+            await admin.remove_shard("b", force=True)
+        shards = await admin.remove_shard("b", force=True, unnoted="adopt")
+        assert [row["name"] for row in shards] == ["a"]
         after = await listed(admin)
         assert after.keys() == before.keys() - {gone} | {local}
         for name in (plain, split, moved, mirrored):
@@ -375,6 +378,35 @@ async def test_a_lost_shard_is_rebuilt_from_the_members(world, client):
         await admin.remove_cluster("b", force=True)
         await admin.add_shard("c")
     assert sorted(bodies(await take_all(client, moved))) == sorted(numbered(20))
+
+
+@simulated
+async def test_a_rebuild_takes_only_queues_with_their_own_notes(world, client):
+    await client.create_queue("q", clusters=["a"])
+    await client.add_shard("b")
+    await client.create_queue("later", clusters=["c"])
+    before, rows = await listed(client), []
+    async with world.direct("a") as a, world.direct("c") as c:
+        [note] = await a.cursors("q")
+        for direct, name in ((c, "q"), (a, "restored"), (a, "local"), (c, "local")):
+            await direct.create_queue(name)
+            if name != "local":  # As a restore does.
+                await direct.call(ops.COMMIT_CURSOR(name=name, cursor=note, partition=0, offset=0))
+    world.power_loss("b")
+    async with world.client(timeout=5) as admin:
+        with pytest.raises(raftq.InvalidArgument, match=": local on a, local on c, restored on a;"):
+            await admin.remove_shard("b", force=True)
+        with pytest.raises(raftq.Busy):
+            await admin.get_queue("q")
+        await admin.remove_shard("b", force=True, unnoted="skip", rebuilt=rows.append)
+        after = await listed(admin)
+    assert [each.layout for each in after.values()] == [each.layout for each in before.values()]
+    assert [tuple(row.values()) for row in rows] == [
+        ("later", ["c"], []),
+        ("local", [], ["a", "c"]),
+        ("q", ["a"], ["c"]),
+        ("restored", [], ["a"]),
+    ]
 
 
 async def give_up_b(world, client):

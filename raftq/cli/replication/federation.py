@@ -23,6 +23,7 @@ from raftq.client.transport.url import parse_url
 from raftq.env import loop
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.health import FederationStatus, ShardRow
+from raftq.federation.rebuilding import RebuiltQueue
 
 Result = TypeVar("Result")
 
@@ -198,6 +199,13 @@ def remove_shard(
         bool,
         typer.Option("--force", help="If it is unreachable, give it up and rebuild its records."),
     ] = False,
+    unnoted: Annotated[
+        str,
+        typer.Option(
+            **choice(("refuse", "adopt", "skip")),
+            help="What a rebuild does with queues that show no sign of being federated.",
+        ),
+    ] = "refuse",
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -210,10 +218,17 @@ def remove_shard(
     raftq federation shard remove east
     ```
     """
+    rebuilt: list[RebuiltQueue] = []
     with ProgressBar() as progress:
-        how: dict[str, Any] = {"force": force, "progress": None if as_json else steps(progress)}
+        how: dict[str, Any] = {"force": force, "unnoted": unnoted, "rebuilt": rebuilt.append}
+        how["progress"] = None if as_json else steps(progress)
         shards = _run(servers, lambda client: client.remove_shard(name, **how))
-    print_result(as_json, f"removed shard {name}", name=name, removed=True, shards=shards)
+    if rebuilt and not as_json:
+        rows = [(q["name"], ", ".join(q["clusters"]), ", ".join(q["skipped"])) for q in rebuilt]
+        print_table(("queue", "rebuilt on", "skipped on"), rows)
+    print_result(
+        as_json, f"removed shard {name}", name=name, removed=True, shards=shards, rebuilt=rebuilt
+    )
     if shards and not as_json:
         _print_shards(shards)
 

@@ -1,59 +1,74 @@
-"""Each part of a queue notes its slots and `prefer`, from which a lost record is rebuilt.
+"""Each part of a queue notes that it is one, with its slots and `prefer`. A lost record is rebuilt from that.
 
-The notes are cursors, which exist at every feature level, are no part of the configuration, and move with
-their part. The usual layout needs none: a slot for each part in the order of their names, and "order".
+The notes are cursors, which exist at every feature level and are no part of the configuration. Backups,
+standbys and moves copy cursors, so a note ends with a seal that fits only the part it was written for.
 """
 
 import re
-from collections.abc import Collection, Iterable, Mapping
-from typing import Final, cast
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, cast
 
-from raftq.federation.member import ClusterClient
+from xxhash import xxh3_64_hexdigest
+
+from raftq.federation.member import MemberClient
 from raftq.placement.federation import MAX_CLUSTERS, Layout, Preference
 from raftq.wire import operations as ops
 
-_NOTE: Final = re.compile(r"raftq-slot-([0-9]{1,3})-of-([0-9]{1,3})-(order|availability)")
+_NOTE: Final = re.compile(
+    r"raftq-slot-([0-9]{1,3}|none)-of-([1-9][0-9]{0,2})-(order|availability)-([0-9a-f]{16})"
+)
 
 
-def _usual(parts: Mapping[str, int]) -> Layout:
-    return Layout(dict(parts), tuple(sorted(parts)))
+class Note(NamedTuple):
+    """`slot` is None for a part without one, such as one that only takes its cluster's dead letters."""
+
+    slot: int | None
+    slots: int
+    prefer: Preference
 
 
-def has_notes(layout: Layout) -> bool:
-    """Whether its parts need notes, or may have outdated ones."""
-    return layout.move is None and (len(layout.parts) > 1 or layout != _usual(layout.parts))
+def _seal(home: str, member: MemberClient, part: int) -> str:
+    return xxh3_64_hexdigest(f"{home}/{member.record.id}/{part}".encode())
 
 
-async def write_notes(client: ClusterClient, cluster: str, name: str, layout: Layout) -> None:
-    """Bring the notes of the part on `cluster` up to date."""
-    slots = () if layout == _usual(layout.parts) else layout.slots
-    wanted = {
-        f"raftq-slot-{at}-of-{len(slots)}-{layout.prefer}"
-        for at, owner in enumerate(slots)
-        if owner == cluster
-    }
-    present = set(filter(_NOTE.fullmatch, await client.cursors(name)))
+async def write_notes(home: str, member: MemberClient, name: str, layout: Layout) -> None:
+    """Bring the notes of the member's part up to date. `home` is the id of the home cluster."""
+    own = [str(at) for at, owner in enumerate(layout.slots) if owner == member.name]
+    rest = f"{len(layout.slots)}-{layout.prefer}-{_seal(home, member, layout.parts[member.name])}"
+    wanted = {f"raftq-slot-{at}-of-{rest}" for at in own or ["none"]}
+    present = set(filter(_NOTE.fullmatch, await member.cursors(name)))
     for cursor in sorted(wanted - present):
-        await client.call(ops.COMMIT_CURSOR(name=name, cursor=cursor, partition=0, offset=0))
+        await member.call(ops.COMMIT_CURSOR(name=name, cursor=cursor, partition=0, offset=0))
     for cursor in sorted(present - wanted):
-        await client.call(ops.DROP_CURSOR(name=name, cursor=cursor))
+        await member.call(ops.DROP_CURSOR(name=name, cursor=cursor))
 
 
-def read_notes(parts: Mapping[str, int], cursors: Mapping[str, Collection[str]]) -> Layout:
-    """The layout of these parts, given their cursors by cluster.
+def read_notes(home: str, member: MemberClient, part: int, cursors: Iterable[str]) -> list[Note]:
+    """Those among a queue's cursors that were written for it."""
+    seal = _seal(home, member, part)
+    notes = (
+        Note(None if each[1] == "none" else int(each[1]), int(each[2]), cast("Preference", each[3]))
+        for each in map(_NOTE.fullmatch, sorted(cursors))
+        if each and each[4] == seal
+    )
+    return [note for note in notes if (note.slot or 0) < note.slots <= MAX_CLUSTERS]
+
+
+def are_complete(notes: Sequence[Note]) -> bool:
+    """Whether these notes of a queue's parts account for all its slots."""
+    return bool(notes) and {note.slot for note in notes} >= set(range(notes[0].slots))
+
+
+def noted_layout(parts: Mapping[str, int], notes: Mapping[str, Sequence[Note]]) -> Layout:
+    """The layout of these parts, given their notes by cluster.
 
     A slot without a note, such as a lost part's, goes to a part without one, or else to any.
     """
-    notes = [(cluster, note) for cluster in sorted(parts) for note in _notes(cursors[cluster])]
-    if not notes:
-        return _usual(parts)
-    count, prefer = int(notes[0][1][2]), cast("Preference", notes[0][1][3])
-    owners = {int(note[1]): cluster for cluster, note in notes}
-    others = sorted(parts.keys() - owners.values()) or sorted(parts)
+    found = [(cluster, note) for cluster in sorted(parts) for note in notes[cluster]]
+    if not found:
+        return Layout(dict(parts), tuple(sorted(parts)))
+    _, count, prefer = found[0][1]
+    owners = {note.slot: cluster for cluster, note in found}
+    others = [each for each in sorted(parts) if not notes[each]] or sorted(parts)
     slots = tuple(owners.get(at, others[at % len(others)]) for at in range(count))
     return Layout(dict(parts), slots, prefer)
-
-
-def _notes(cursors: Iterable[str]) -> list[re.Match[str]]:
-    found = filter(None, map(_NOTE.fullmatch, sorted(cursors)))
-    return [note for note in found if int(note[1]) < int(note[2]) <= MAX_CLUSTERS]

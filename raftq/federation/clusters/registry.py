@@ -23,12 +23,13 @@ from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
     Busy,
+    ClusterMismatch,
     InvalidArgument,
     QueueNotFound,
     RaftqError,
 )
 from raftq.federation.clusters.changes import ChangeCursor
-from raftq.federation.clusters.layout_notes import has_notes, write_notes
+from raftq.federation.clusters.layout_notes import write_notes
 from raftq.federation.clusters.requeueing import requeue_moved
 from raftq.federation.clusters.shards import ATTEMPT_SECONDS, ShardRoutes
 from raftq.federation.member import ClusterClient, MemberClient, log
@@ -240,6 +241,10 @@ class Registry:
 
     def _learn_clusters(self, reply: ops.Registry) -> list[QueueRecord]:
         """Returns the response's queues."""
+        if self.shards and "map" in reply and reply["map"]["home"] != self.shards.home:
+            raise ClusterMismatch(
+                "a former shard now belongs to another federation; use another URL"
+            )
         for cluster in msgspec.convert(reply["clusters"], list[ClusterRecord]):
             self.learn_cluster(cluster)
         if "map" in reply and self._routes.learn(reply["map"]):
@@ -412,16 +417,18 @@ class Registry:
         self._forget(name)
         if layout is not None:
             self._queues[name] = QueueRecord(name, new, layout), self.now()
-            if self.shards and has_notes(layout):
-                await self.note(name, layout)
+            await self.note(name, layout)
         return new
 
     async def note(self, name: str, layout: Layout) -> None:
-        """Let the parts note their slots, as far as they are available and the user may."""
+        """With shards, let the parts note their slots, as far as they are available and the user may."""
+        if self.shards is None or not self.shards.shards or layout.move:
+            return
+        home = self.shards.home
 
         async def note_on(member: MemberClient) -> None:
             try:
-                await member.run(write_notes(member, member.name, name, layout))
+                await member.run(write_notes(home, member, name, layout))
             except RaftqError as error:
                 log.info(
                     "%r has not noted the layout of %r: %s", member.name, name, printable(error)

@@ -60,6 +60,10 @@ async def adopt_copy(target: MemberClient, name: str) -> int:
     return queue.id
 
 
+async def is_unfinished_copy(target: MemberClient, name: str) -> bool:
+    return _GUARD in (await target.describe_queue(name)).subscriptions
+
+
 async def close_part(
     source: MemberClient, name: str, queue: int, destination: Destination | None
 ) -> None:
