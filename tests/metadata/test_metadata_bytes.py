@@ -376,3 +376,9 @@ def test_the_order_of_keys_is_forgotten():
     other = plain.decode(plain.encode({"a": [], "b": {"x": 2, "y": 1}}), 9)
     assert plain.encode(one) == plain.encode(other)
     assert list(one) == ["a", "b"]
+
+
+def test_decoding_does_not_analyse_the_union_of_all_commands(monkeypatch):
+    header = encode(DeleteQueue("orders", force=True))
+    monkeypatch.setattr(commands, "ANY_COMMAND", None)
+    assert commands.decode(header, b"") == DeleteQueue("orders", force=True)
