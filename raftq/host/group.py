@@ -268,6 +268,8 @@ class Group:
         self.deadline: Micros = self._clock.monotonic()
 
     def _start_snapshots(self, loop: AbstractEventLoop, tuning: Tuning) -> None:
+        # A starting node must not serve older metadata than before, such as that of an unsecured cluster.
+        self._replays_through = self.log.state.commit_index if self.group == METADATA_GROUP else 0
         stepper = Stepper(loop, self._clock)
         self._loader: SnapshotLoader = SnapshotLoader(self, stepper)
         self.restore()
@@ -684,8 +686,7 @@ class Group:
                 return
 
     def _should_yield(self, entries: int) -> bool:
-        # A starting node relies on its metadata being complete after one iteration.
-        return self.group != METADATA_GROUP and (
+        return self.applied_index >= self._replays_through and (
             entries >= _APPLY_ENTRIES or self._clock.monotonic() - self.raft.now >= _APPLY_MICROS
         )
 
@@ -786,7 +787,7 @@ class Group:
             took = self._clock.monotonic() - proposed_at
             self.commit_durations.observe(took)
             self.delays.record(self.delays.commits, took)
-        self.snapshotter.applied(entry)
+        self.snapshotter.applied(entry, len(replies))
         if self._hooks is not None:
             self._hooks.applied(self, entry, replies)
 

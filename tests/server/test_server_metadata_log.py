@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from server_world import CLIENT_PORT, SECOND, read_bodies
+from server_world import CLIENT_PORT, SECOND, World, read_bodies
 from test_server_log_pieces import whats, written
 from test_server_recover import Offline, lose_all_but
 from test_server_replace import ask as ask_to_replace
@@ -14,13 +14,17 @@ from test_server_space import SMALL
 
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound
+from raftq.host import Group
 from raftq.past.catalog import read_catalog
 from raftq.past.files import Files
 from raftq.past.inventory import data_directories, local_nodes, scan
 from raftq.past.lives import history
 from raftq.past.states import queue_at
 from raftq.past.verify import verify
+from raftq.storage import old_snapshots
 from raftq.storage.group_log import Condition
+from raftq.wire import cbor
+from raftq.wire.frames import FrameKind
 
 pytestmark = pytest.mark.sampled
 
@@ -290,3 +294,59 @@ def test_queues_deleted_before_an_upgrade_are_kept_and_then_forgotten(tmp_path):
         world.unpin()
         world.churn(25)
         assert not set(range(2, 23)) & world.remembered()
+
+
+def create_at_once(world, names):
+    """The commands share a few entries."""
+    wire = world.connect(world.leader(0))
+    requests = [{"do": "create_queue", "name": name, "config": {"partitions": 1}} for name in names]
+    for heard in [wire.ask(FrameKind.CONTROL, cbor.encode(each)) for each in requests]:
+        wire.reply(heard)
+
+
+def test_few_entries_with_many_commands_are_not_replayed(alone):
+    create_at_once(alone, [f"q{number}" for number in range(60)])
+    alone.run(0.5)
+    group = alone.group("n1", 0)
+    assert 0 < group.log.snapshot.index <= group.applied_index < TINY.snapshot_entries
+
+
+@pytest.mark.slow
+def test_the_log_is_truncated_although_only_the_newest_snapshots_are_kept(alone, monkeypatch):
+    monkeypatch.setattr(old_snapshots, "OLD_SNAPSHOTS_BYTES", 0)
+    for turn in range(25):
+        create_at_once(alone, [f"q{turn}-{number}" for number in range(12)])
+    alone.run(1.5)
+    assert alone.base("n1") >= alone.group("n1", 0).applied_index - 2 * TINY.snapshot_entries > 0
+    alone.restart()
+    assert len(alone.queue_names("n1")) == 300
+
+
+def test_a_replica_catches_up_in_steps_but_replays_its_own_log_at_once(monkeypatch):
+    def most_entries_per_iteration():
+        applied.clear()
+        world.start("n3")
+        world.run(2)
+        return max(applied)
+
+    def counted(group):
+        before = group.applied_index
+        iterate(group)
+        if group.group == 0 and group.nodes[group.replica] == "n3":
+            applied.append(group.applied_index - before)
+
+    applied, iterate = [], Group.iterate
+    monkeypatch.setattr(Group, "iterate", counted)
+    monkeypatch.setattr("raftq.host.group._APPLY_ENTRIES", 4)
+    with World(groups=1) as world:
+        world.leader(1)
+        world.run(2)
+        world.kill("n3")
+        world.run(2)
+        wire = world.connect(world.leader(0))
+        for number in range(20):
+            wire.create(f"q{number}", partitions=1)
+        before = world.group(world.leader(0), 0).applied_index - 40
+        assert most_entries_per_iteration() <= before
+        world.kill("n3")
+        assert most_entries_per_iteration() >= 40

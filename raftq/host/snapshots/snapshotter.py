@@ -2,7 +2,8 @@
 
 Replicas take snapshots at the same indexes, so that a new leader can resume a snapshot transfer: at
 multiples of `snapshot_entries`, and after `snapshot_bytes` of entries, or entries that would be slow
-to replay, since the last such index. An index is skipped if the previous snapshot is still being written.
+to replay, since the last such index. The metadata group also counts commands, because one entry may hold
+hundreds. An index is skipped if the previous snapshot is still being written.
 While the state is large, only every second, fourth, eighth or sixteenth multiple counts, for digests too.
 
 The state machine yields its state at that index in slices. One slice (up to 5 ms) is written per event
@@ -48,17 +49,19 @@ class Snapshotter:
         self._group = group
         self._tuning = tuning
         self._loop = loop
-        self._bytes_since = self._cost_since = 0
+        self._bytes_since = self._cost_since = self._commands_since = 0
         self._costed = group.machine if isinstance(group.machine, Costed) else None
+        self._self_contained = group.machine if isinstance(group.machine, SelfContained) else None
         self._is_wanted = False
         self._slices: Iterator[bytes] | None = None
         self._writer: SnapshotWriter | None = None
         self.failures = 0
         """Snapshots that failed since the node started."""
 
-    def applied(self, entry: Entry) -> None:
-        """The state machine has just applied `entry`."""
+    def applied(self, entry: Entry, commands: int) -> None:
+        """The state machine has just applied `entry`, which has this many commands."""
         self._bytes_since += entry.size
+        self._commands_since += commands
         checkpoints, snapshots = self._tuning.checkpoint_entries, self._tuning.snapshot_entries
         if entry.index % checkpoints == 0 and self._counts(entry.index // checkpoints):
             self._checkpoint(entry.index)
@@ -66,15 +69,25 @@ class Snapshotter:
             self._is_worth_its_cost()
             or (entry.index % snapshots == 0 and self._counts(entry.index // snapshots))
             or self._bytes_since >= self._tuning.snapshot_bytes
+            or self._has_many_commands()
         )
         if is_due:
-            self._bytes_since = self._cost_since = 0
+            self._bytes_since = self._cost_since = self._commands_since = 0
         if self._slices is None and (is_due or self._is_wanted):
             self._begin(entry)
 
+    def _has_many_commands(self) -> bool:
+        """Bounds the replay of the metadata, which a node finishes before it serves anyone."""
+        machine = self._self_contained
+        return (
+            machine is not None
+            and machine.is_self_contained
+            and self._commands_since > self._tuning.snapshot_entries * machine.snapshot_spacing
+        )
+
     def _counts(self, multiple: int) -> bool:
         """Powers of two, so that replicas whose sizes differ still share most indexes."""
-        if isinstance(machine := self._group.machine, SelfContained):
+        if (machine := self._self_contained) is not None:
             # Truncating its log relies on the same indexes on every replica.
             return multiple % machine.snapshot_spacing == 0
         if self._costed is None:

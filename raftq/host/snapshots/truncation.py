@@ -1,7 +1,7 @@
 """Truncates a log whose entries are not needed once a snapshot covers them: the metadata group's.
 
 Each replica decides by itself, so truncation adds nothing to the log. It stops at the second newest
-multiple of the snapshot interval. Every replica takes those two snapshots, so one that has lost an
+multiple of the snapshot interval. Every replica has two snapshots from there on, so one that has lost an
 entry can either still fetch it from a peer or truncate past it too.
 """
 
@@ -17,7 +17,12 @@ def truncate(group: ReplicaView, machine: SelfContained, snapshot_entries: int) 
         return
     base = log.compaction.base.index
     interval = snapshot_entries * machine.snapshot_spacing
-    limit = min(log.snapshots.bound, (group.applied_index // interval - 1) * interval)
-    if covering := [meta for meta in log.snapshots.good if base < meta.index <= limit]:
-        log.compaction.release(covering[-1].index, covering[-1].chain)
+    limit = Index(min(log.snapshots.bound, (group.applied_index // interval - 1) * interval))
+    if limit > base:
+        covering = next(meta for meta in log.snapshots.good if meta.index >= limit)
+        # Of many large snapshots, the one at the limit may not have been kept.
+        if covering.index > limit and (chain := log.chain(limit)) is not None:
+            log.compaction.release(limit, chain)
+        else:
+            log.compaction.release(covering.index, covering.chain)
     log.snapshots.forget_before(Index(base))
