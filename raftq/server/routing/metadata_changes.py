@@ -92,8 +92,9 @@ class ChangeFilter:
         activation = encode(ActivateLevel(level=agreed))
         if not (draft.attempt(activation).is_change and draft.attempt(header).is_change):
             return False
-        # If this proposal fails, so does the command behind it, which reports the error.
-        leader.propose(activation, b"", lambda _reply, _position: None, reserve=True)
+        if self._draft is None or self._draft.level < agreed:  # Otherwise one is in flight.
+            # If this proposal fails, so does the command behind it, which reports the error.
+            leader.propose(activation, b"", lambda _reply, _position: None, reserve=True)
         return True
 
 
