@@ -324,8 +324,8 @@ class Tables:
         self.version += 1
 
     def remove_queue(self, queue: Queue) -> None:
-        del self.queues[queue.queue]
-        self.queue_changes.append((queue, None))
+        """`queue` is its last row, which may differ from the stored one in its reports."""
+        self.queue_changes += (self.queues.pop(queue.queue), queue), (queue, None)
         del self.names[queue.name]
         self.transaction_use.pop(queue.queue, None)
         self.standbys.pop(queue.queue, None)

@@ -135,6 +135,7 @@ def test_indexes_and_the_view_equal_those_of_a_restored_machine(seed):
         rebuilt.attach(restored)
         view.refresh()
         assert shown(view) == shown(rebuilt)
+        assert vars(machine._index) == vars(restored._index)
         assert view.placements == {q.queue: q.placement for q in machine.queues() if q.placement}
         check_against_rows(machine)
         check_against_rows(restored)

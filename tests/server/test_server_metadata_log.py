@@ -350,3 +350,20 @@ def test_a_replica_catches_up_in_steps_but_replays_its_own_log_at_once(monkeypat
         assert most_entries_per_iteration() <= before
         world.kill("n3")
         assert most_entries_per_iteration() >= 40
+
+
+def test_a_deleted_queue_leaves_nothing_in_the_index_of_work(alone):
+    alone.churn(3)
+    assert alone.nodes["n1"].metadata.machine._index.waiting_for(1) == []
+
+
+def test_many_commands_that_need_level_4_activate_it_once(monkeypatch):
+    monkeypatch.setattr("raftq.metadata.queues.FORMER_MAX_QUEUES", 1)
+    with Churning(level=4) as world:
+        world.run(2)
+        create_at_once(world, ["first"])
+        group = world.group(world.leader(0), 0)
+        before = group.applied_index
+        create_at_once(world, [f"q{number}" for number in range(12)])
+        assert group.machine.level == 4
+        assert group.applied_index - before < 10
