@@ -388,6 +388,10 @@ class Partition:
         With `sorts_later`, a queue ordered by timestamp leaves them to `ByTime.sort_some`, and a fair one
         to `FairQueue.index_some`.
         """
+        if not self.next_offset:  # A restart repeats this for each new queue.
+            subscription.ready_queue = self.new_ready_queue(subscription)
+            self.add(subscription)
+            return
         messages, message_bytes = self.would_count(subscription.start)
         if messages:
             self.may_be_evictable(
