@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from queue import SimpleQueue
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import django
@@ -64,6 +65,16 @@ async def flaky(context, failures):
     if context.attempt <= failures:
         raise OSError("not yet")
     return (1, 2)
+
+
+@base.task
+def decorated():
+    return flaky.func(SimpleNamespace(attempt=1, task_result="awaited"), 0)
+
+
+@base.task
+def generating():
+    yield calls.put("generated")
 
 
 def plain():
@@ -446,3 +457,14 @@ def test_a_user_who_cannot_create_queues_uses_one_over_tls(configured, prefix, t
                 echo.using(queue_name="mail").enqueue()
     finally:
         cluster.kill_all()
+
+
+def test_a_task_whose_code_has_not_run_is_not_acknowledged(configured, client, prefix):
+    with configured(queue_options={"delivery_limit": 1}):
+        decorated.enqueue()
+        generating.enqueue()
+        with working():
+            wait_for(lambda: client.describe_queue(f"{prefix}default").depth == 0)
+    assert calls.get_nowait() == (1, "awaited")
+    [letter] = client.dead_letters(f"{prefix}default")
+    assert "cannot be a generator" in letter.error

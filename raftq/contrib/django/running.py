@@ -5,16 +5,18 @@ runs its database calls on the handler's thread, whose connections the middlewar
 """
 
 import hashlib
+import inspect
 import logging
 import os
 import socket
 import traceback
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
 import django
+from asgiref.sync import async_to_sync
 from django import db
 from django.apps import apps
 from django.utils import timezone
@@ -59,7 +61,7 @@ class TaskHandler:
         # A receiver's error is logged. It must not run a task again that has succeeded.
         signals.task_started.send_robust(sender, task_result=result)
         try:
-            value = result.task.call(*context, *result.args, **result.kwargs)
+            value = _completed(result.task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             trace = "".join(traceback.format_exception(error))
@@ -101,6 +103,19 @@ class TaskHandler:
             # Django counts attempts by this list. The earlier workers are not known.
             worker_ids=[*["unknown"] * (message.delivery_count - 1), self._worker_id],
         )
+
+
+def _completed(value: object) -> object:
+    """A call can return before the task's code has run, and that must not count as a success."""
+    if inspect.isawaitable(value):  # A plain decorator around an async function.
+        value = async_to_sync(_awaited)(value)
+    if inspect.isgenerator(value) or inspect.isasyncgen(value):
+        raise TypeError("a task cannot be a generator or return one: nothing would iterate over it")
+    return value
+
+
+async def _awaited(value: Awaitable[object]) -> object:
+    return await value
 
 
 def _derived_id(message: BlockingMessage) -> str:
