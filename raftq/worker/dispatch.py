@@ -53,6 +53,7 @@ class DispatchOptions:
     max_handling_time: float | None
     uniform: Callable[[float, float], float] = random.uniform
     """Draws the jitter of retries. The simulator passes a seeded one."""
+    fetches_ahead: bool = True
 
 
 class Job(NamedTuple):
@@ -129,7 +130,9 @@ class JobDispatcher:
         self._stats = stats
         self._deadline = deadline
         self._loop = asyncio.get_running_loop()
-        self._scheduler = Scheduler(self._now, isolates=not runner.is_isolated)
+        self._scheduler = Scheduler(
+            self._now, isolates=not runner.is_isolated, fetches_ahead=policy.fetches_ahead
+        )
         for consumer in consumers:
             consumer.join(self._scheduler, self._schedule)
         self._is_due = False

@@ -74,6 +74,7 @@ class Worker:
         max_backoff: The longest delay that the worker asks for, in seconds.
         shutdown_timeout: Seconds that running handlers get to finish after `stop`.
         prefetch: The most unacknowledged messages of each queue; None sizes it from the handling rate.
+            0 fetches only for free slots, so that a message is seldom requeued before it has run.
         visibility_timeout: Seconds until the messages of an unreachable worker are redelivered.
             None uses the queue's setting.
         max_handling_time: Seconds after which a message is nacked and its handler stopped. Without
@@ -130,9 +131,9 @@ class Worker:
         self._schedules = _listed(schedules, "schedules")
         check_schedules(self._schedules)
         slots = _slots(concurrency, processes)
-        if isinstance(prefetch, int) and prefetch < slots:
+        if isinstance(prefetch, int) and 0 != prefetch < slots:
             raise InvalidArgument(
-                f"prefetch is at least the number of handlers that run at once, {slots}, "
+                f"prefetch is 0 or at least the number of handlers that run at once, {slots}, "
                 f"not {prefetch}"
             )
         if cluster_options and not federation:
@@ -150,6 +151,7 @@ class Worker:
             None if backoff is None else _seconds(backoff, "backoff"),
             _seconds(max_backoff, "max_backoff"),
             _seconds(max_handling_time or 0, "max_handling_time") or None,
+            fetches_ahead=prefetch != 0,
         )
         self._deadline = ShutdownDeadline(_seconds(shutdown_timeout, "shutdown_timeout"))
         self._url = url
@@ -157,7 +159,7 @@ class Worker:
         self._cluster_options = (cluster_options or {}) if federation else None
         self._consumer_options: dict[str, Any] = {
             "subscription": subscription,
-            "prefetch": prefetch,
+            "prefetch": None if prefetch == 0 else prefetch,
             "visibility_timeout": visibility_timeout,
             "max_handling_time": max_handling_time,
         }

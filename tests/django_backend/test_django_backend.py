@@ -50,6 +50,7 @@ ECHO, FLAKY = f"{__name__}.echo", f"{__name__}.flaky"
 HOURLY = {"task": ECHO, "every": "1h"}
 
 calls = SimpleQueue()
+gate = threading.Event()
 prefixes = (f"t{number}." for number in itertools.count())
 
 
@@ -75,6 +76,12 @@ def decorated():
 @base.task
 def generating():
     yield calls.put("generated")
+
+
+@base.task
+def gated():
+    calls.put("gated")
+    gate.wait(60)
 
 
 def plain():
@@ -468,3 +475,20 @@ def test_a_task_whose_code_has_not_run_is_not_acknowledged(configured, client, p
     assert calls.get_nowait() == (1, "awaited")
     [letter] = client.dead_letters(f"{prefix}default")
     assert "cannot be a generator" in letter.error
+
+
+def test_a_busy_worker_leaves_the_tasks_of_its_other_queues_to_others(configured, client, prefix):
+    gate.clear()
+    with configured(), working() as worker:
+        try:
+            echo.using(queue_name="mail").enqueue()
+            called()
+            gated.enqueue()
+            called()
+            echo.using(queue_name="mail").enqueue()
+            time.sleep(0.3)  # For the worker to take it, if it would.
+            [message] = client.receive(f"{prefix}mail", wait=10)
+            message.ack()
+        finally:
+            gate.set()
+    assert worker.stats.succeeded == 2

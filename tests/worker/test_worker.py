@@ -347,3 +347,17 @@ def test_threads_share_a_blocking_consumer_and_cross_over_per_batch(client, monk
     assert sorted(seen) == bodies
     assert client.describe_queue("jobs").depth == 0
     assert len(crossings) < 200
+
+
+def test_with_prefetch_0_quick_jobs_do_not_make_a_worker_fetch_ahead(cluster, client):
+    client.create_queue("jobs")
+    client.send_many("jobs", [b"quick"] * 50 + [b"look"] + [b"quick"] * 50)
+    seen = []
+
+    def handle(message):
+        if message.body == b"look":
+            until(lambda: client.describe_queue("jobs").in_flight == 1)
+        seen.append(message.delivery_count)
+
+    drain(cluster, client, handle, prefetch=0)
+    assert seen == [1] * 101

@@ -3,7 +3,7 @@
 The scheduler (`scheduler.py`) says for how many slots a feed fetches. It fetches further ahead:
 
 - up to a fixed prefetch, if the user chose one;
-- otherwise as many messages as were started in the last quarter second;
+- otherwise as many messages as were started in the last quarter second, unless a worker wants none;
 - on a fair or limited queue hardly at all (`pace.py`), whatever the prefetch allows.
 
 Like the scheduler, it does no I/O and sets no timer.
@@ -47,6 +47,7 @@ class Feed(Generic[AnyMessage]):
         self.is_limited = False
         self.is_by_key = False
         self.is_worker = False
+        self.fetches_ahead = True
         self.keeps_one = False
         """Its application is known to be idle when it holds no message."""
         self.is_polled = False
@@ -175,7 +176,7 @@ class Feed(Generic[AnyMessage]):
 
     def _recent(self) -> int:
         """That each slot took one message says nothing about how fast the handlers are."""
-        self.ahead = max(self.rate.recent() - self.slots_peak, 0)
+        self.ahead = max(self.rate.recent() - self.slots_peak, 0) if self.fetches_ahead else 0
         return self.ahead
 
     def _wanted_at(self, pace: Pace) -> int:

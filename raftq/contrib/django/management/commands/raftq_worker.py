@@ -40,7 +40,10 @@ _WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "shutdown_timeout": ("Time that running tasks get after SIGTERM. Default: 25s.", _DURATION),
     "max_handling_time": ("Fail a task that takes longer; with --processes, kill it.", _DURATION),
     "visibility_timeout": ("Time until an unreachable worker's tasks run elsewhere.", _DURATION),
-    "prefetch": ("Most unacknowledged tasks per queue.", {"type": int}),
+    "prefetch": (
+        "Most unacknowledged tasks per queue; 0 fetches only for free slots.",
+        {"type": int},
+    ),
 }
 """Arguments of `Worker`, which has their defaults."""
 
@@ -98,7 +101,7 @@ def _prepare(flags: dict[str, Any]) -> Worker:
     arguments = _given(flags, _WORKER_FLAGS)
     if any(task.takes_context for task in tasks_of(backend.alias)):
         # `context.attempt` counts deliveries, and a worker requeues what it has fetched too early.
-        arguments.setdefault("prefetch", flags["concurrency"] * (flags["processes"] or 1))
+        arguments.setdefault("prefetch", 0)
     recurring = read_schedules(backend.alias, options)
     schedules = [each for text in flags["schedule"] or () for each in parse_schedules(text)]
     hook = partial(parse_function, is_needed_here=flags["processes"] is None)
