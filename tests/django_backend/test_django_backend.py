@@ -492,3 +492,27 @@ def test_a_busy_worker_leaves_the_tasks_of_its_other_queues_to_others(configured
         finally:
             gate.set()
     assert worker.stats.succeeded == 2
+
+
+def test_enqueue_follows_a_queue_that_is_made_again(configured, client, prefix, monkeypatch):
+    queue = f"{prefix}default"
+    with configured():
+        echo.enqueue()
+        client.delete_queue(queue, force=True)
+        client.create_queue(queue)
+        echo.enqueue()
+        client.delete_queue(queue, force=True)
+        client.create_queue(queue, priorities=10)
+        monkeypatch.setattr("raftq.contrib.django.queues._LEVELS_SECONDS", 0)
+        echo.enqueue("last")
+        echo.using(priority=100).enqueue("first")
+    assert b"first" in client.receive(queue, max_messages=1)[0].body
+
+
+@pytest.mark.parametrize(
+    "options", [{"fair": True}, {"max_in_flight_per_key": 1}, {"semantics": "sqs"}]
+)
+def test_options_that_rule_out_priorities_replace_that_default(configured, client, prefix, options):
+    with configured(queues={"default": options}):
+        echo.enqueue()
+    assert client.get_queue(f"{prefix}default").config.get("priorities", 1) == 1

@@ -10,6 +10,7 @@ from django.conf import settings
 from raftq.client.api import ClientOptions
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
+from raftq.queue_options import KEY_OPTIONS
 from raftq.wire.control import check_queue_name
 from raftq.worker import Schedule
 
@@ -99,5 +100,11 @@ class Options:
         queue = self.queue(queue_name)
         schedules = (each.schedule(name, queue=queue) for name, each in self.schedules.items())
         window = max([_DEDUP_SECONDS_MIN, *(each.min_dedup_window for each in schedules)])
-        defaults: dict[str, Any] = {"priorities": _PRIORITIES, "dedup_window": window}
-        return defaults | self.queue_options | self.queues.get(queue_name, {})
+        given = self.queue_options | self.queues.get(queue_name, {})
+        levels = 1 if _rules_out_priorities(given) else _PRIORITIES
+        return {"priorities": levels, "dedup_window": window, **given}
+
+
+def _rules_out_priorities(options: Mapping[str, Any]) -> bool:
+    is_sqs, is_by_time = options.get("semantics") == "sqs", options.get("ordering") == "timestamp"
+    return is_sqs or is_by_time or any(map(options.get, KEY_OPTIONS))

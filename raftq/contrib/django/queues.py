@@ -6,6 +6,7 @@ wait for the timeouts of all before it. Threads that race only repeat idempotent
 
 import logging
 import os
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -14,13 +15,16 @@ from raftq.client.blocking import Client
 from raftq.client.results import QueueSummary
 from raftq.contrib.django.messages import Call, encode, level_of
 from raftq.contrib.django.options import Options
-from raftq.errors import QueueExists, QueueNotFound
+from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, RaftqError
 from raftq.federation.blocking import FederatedClient
 
 log: Final = logging.getLogger("raftq.django")
 
 _INHERITED: Final = ("max_message_bytes", "encrypted", "clusters")
 """What a dead-letter queue needs to take the messages of its source."""
+
+_LEVELS_SECONDS: Final = 10.0
+"""A queue may be created again with other priorities, and the client follows it without an error."""
 
 
 class TaskQueues:
@@ -29,6 +33,7 @@ class TaskQueues:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._levels: dict[str, int] = {}
+        self._read_at: dict[str, float] = {}
         self.client: Client | FederatedClient
         if options.federation:
             members: Any = options.cluster_options
@@ -46,17 +51,22 @@ class TaskQueues:
 
         try:
             send()
-        except QueueNotFound as error:  # It has been deleted since its first use.
+        except (QueueNotFound, InvalidArgument) as error:  # It may be gone, or have been replaced.
             self._levels.pop(queue_name, None)
             if error.outcome != "not_applied":
                 raise
             send()
+        if time.monotonic() - self._read_at[queue_name] >= _LEVELS_SECONDS:
+            self._read_at[queue_name] = time.monotonic()
+            with suppress(RaftqError):  # The task is stored.
+                self._levels[queue_name] = self.client.get_queue(queue).config.get("priorities", 1)
 
     def levels(self, queue_name: str) -> int:
         """Create the queue if it is missing, and return its number of priorities."""
         if (levels := self._levels.get(queue_name)) is None:
             wanted = self._options.new_queue(queue_name)
             queue = self._provide(self._options.queue(queue_name), wanted)
+            self._read_at[queue_name] = time.monotonic()
             levels = self._levels[queue_name] = queue.config.get("priorities", 1)
             if levels == 1 != wanted["priorities"]:
                 log.warning(
