@@ -36,7 +36,7 @@ from raftq.worker.dispatch import Job, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
-from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async
+from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr
 from raftq.worker.watchdog import STOP_SIGNALS, kill_session
 from raftq.worker.worker import refusing_workers
@@ -198,10 +198,11 @@ def _load(setup: channel.Setup) -> tuple[Handler, Hooks]:
     with refusing_workers():
         spawn.prepare(setup.main)
         handler: Handler = pickle.loads(setup.handler)  # noqa: S301 - it comes from the worker.
-        if isinstance(handler, NamedHandler):
-            handler = handler.load()
-            log_to_stderr()
+        is_command = isinstance(handler, NamedHandler)
+        handler = loaded(handler)
         hooks: Hooks = pickle.loads(setup.hooks).loaded()  # noqa: S301
+        if is_command:  # Only now, because any of these modules may configure logging.
+            log_to_stderr()
     check_handler(handler)
     hooks.check(handler)
     return handler, hooks

@@ -179,6 +179,7 @@ class HandlerRunner:
                 if span is not None:
                     self._thread_spans[job.message] = span
                 self._hooks.enter(stack, job.message)
+                stack.push(self._end_fork)
                 self._call_plain(job)
         except BaseException as error:
             return self._outcome(job, error)
@@ -211,6 +212,7 @@ class HandlerRunner:
 
     async def _enter_and_call(self, stack: AsyncExitStack, job: Job) -> None:
         await self._hooks.enter_async(stack, job.message)
+        stack.push(self._end_fork)
         result = self._handler(job.message)
         assert inspect.isawaitable(result), "the handler is async"
         await result
@@ -229,9 +231,13 @@ class HandlerRunner:
             self._timeouts.pop(job.message, None)
         return None
 
-    def _outcome(self, job: Job, error: BaseException | None) -> Outcome:
+    def _end_fork(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        """A fork must not leave the middleware, which would commit or close what its parent uses."""
         if os.getpid() != self._process:
             _exit_fork(error)
+
+    def _outcome(self, job: Job, error: BaseException | None) -> Outcome:
+        self._end_fork(None, error, None)
         if error is None:
             return None
         log.error("the handler failed on %r", job.message, exc_info=error)

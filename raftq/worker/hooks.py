@@ -22,6 +22,7 @@ from raftq.worker.logs import describe, escape, log
 Middleware = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 Hook = Callable[[], object]
 
+_SLOW_START_SECONDS: Final = 30.0
 _NEEDS_ASYNC: Final = "an async context manager needs a handler that is an `async def`"
 
 
@@ -47,6 +48,12 @@ class Hooks:
         for name, hook in ("on_start", self.on_start), ("on_stop", self.on_stop):
             if hook is not None:
                 check_call(hook, name, takes_message=False)
+                inner = inspect.unwrap(hook)
+                if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+                    raise InvalidArgument(
+                        f"{name} is called and not entered, so it cannot be a context manager: "
+                        "split it into on_start and on_stop"
+                    )
         is_plain = not isinstance(handler, NamedHandler) and not is_async(handler)
         for each in self.middleware:
             if (
@@ -120,7 +127,9 @@ class Lifespan:
         """Raises: InvalidArgument if `on_start` fails."""
         started = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run(started))
-        if error := await asyncio.shield(started):
+        while not (await asyncio.wait([started], timeout=_SLOW_START_SECONDS))[0]:
+            log.warning("on_start has not returned yet, so this process takes no messages")
+        if error := started.result():
             raise InvalidArgument(f"on_start failed: {escape(describe(error))}") from error
 
     async def stop(self) -> None:

@@ -198,9 +198,25 @@ def test_on_stop_follows_abandoned_handlers_and_is_not_awaited_for_ever(caplog):
         ({"middleware": [lambda _: (yield)]}, "contextlib.contextmanager"),
         ({"middleware": [as_async_middleware(nullcontext)]}, "needs a handler that is an `async"),
         ({"on_start": lambda _: None}, "on_start takes no arguments"),
+        ({"on_start": contextmanager(lambda: (yield))}, "cannot be a context manager"),
         ({"on_stop": lambda: None, "processes": 1}, "a hook must be defined at the top level"),
     ],
 )
 def test_a_hook_that_cannot_work_is_refused(options, error):
     with pytest.raises(raftq.InvalidArgument, match=error):
         raftq.Worker(print, "jobs", **options)
+
+
+def test_an_on_start_that_hangs_is_reported(monkeypatch, caplog):
+    monkeypatch.setattr("raftq.worker.hooks._SLOW_START_SECONDS", 0.01)
+
+    async def start():
+        while "on_start has not returned" not in caplog.text:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    async def scenario():
+        runner = HandlerRunner(print, 1, Hooks(on_start=start))
+        await asyncio.wait_for(runner.run_on_start(), 30)
+        await runner.close(30)
+
+    asyncio.run(scenario())

@@ -374,3 +374,24 @@ def test_a_handler_that_cannot_be_imported_elsewhere_is_refused():
 @pytest.mark.skipif(not Path("/bin/ps").exists(), reason="needs /bin/ps")
 def test_processes_can_be_listed_without_proc():
     assert (os.getpid(), os.getppid()) in set(watchdog._parents_from_ps())
+
+
+@pytest.mark.parametrize("handler", ["job", "async_job"])
+def test_a_handlers_fork_does_not_leave_the_middleware(client, command, handler):
+    client.create_queue("jobs")
+    client.send("jobs", b"fork")
+    command.start(handler, "--middleware tasks:report")
+    assert dead_letters(client) == []
+    assert command.pids("done") == [command.process.pid]
+    assert not command.pids("SystemExit")
+
+
+def test_the_module_of_a_hook_can_configure_logging_in_a_process(client, command):
+    client.create_queue("jobs")
+    (command.directory / "logs.py").write_text(
+        "import logging\nlogging.basicConfig(format='own %(message)s')\n"
+        "def start(): logging.error('format')\n"
+    )
+    command.start("job", "--processes 1 --on-start logs:start")
+    until(lambda: "consuming" in command.text("log"))
+    assert "own format" in command.text("log")

@@ -67,7 +67,7 @@ async def stop():
 def report(_message):
     try:
         yield
-    except Exception as error:
+    except BaseException as error:
         note(type(error).__name__)
 
 
@@ -129,6 +129,8 @@ def job(message):
             message.extend(60)
             fields = (message.queue, message.key, message.headers)
             message.nack(reject=True, reason=repr(fields))
+        case "fork":
+            os.waitpid(os.fork() or sys.exit(), 0)
         case "exit":
             os._exit(3)
         case "raise":

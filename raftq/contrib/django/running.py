@@ -60,15 +60,20 @@ class TaskHandler:
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         # A receiver's error is logged. It must not run a task again that has succeeded.
         signals.task_started.send_robust(sender, task_result=result)
+        process = os.getpid()
         try:
             value = _completed(result.task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:
+            if os.getpid() != process:  # The task's own fork is exiting.
+                raise
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             trace = "".join(traceback.format_exception(error))
             result.errors.append(base.TaskError(exception_class_path=path, traceback=trace))
             _finish(result, base.TaskResultStatus.FAILED, None)
             signals.task_finished.send_robust(sender, task_result=result)
             raise
+        if os.getpid() != process:
+            return
         with suppress(TypeError, ValueError, RecursionError):  # It is not stored.
             value = normalize_json(value)
         _finish(result, base.TaskResultStatus.SUCCESSFUL, value)
