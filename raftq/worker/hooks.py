@@ -47,13 +47,7 @@ class Hooks:
         """Refuse a hook that would fail, or do nothing, each time."""
         for name, hook in ("on_start", self.on_start), ("on_stop", self.on_stop):
             if hook is not None:
-                check_call(hook, name, takes_message=False)
-                inner = inspect.unwrap(hook)
-                if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
-                    raise InvalidArgument(
-                        f"{name} is called and not entered, so it cannot be a context manager: "
-                        "split it into on_start and on_stop"
-                    )
+                check_hook(hook, name)
         is_plain = not isinstance(handler, NamedHandler) and not is_async(handler)
         for each in self.middleware:
             if (
@@ -80,6 +74,16 @@ class Hooks:
                 await _enter_async(stack, context)
             else:
                 _enter(stack, each, context)
+
+
+def check_hook(hook: Hook, name: str) -> None:
+    check_call(hook, name, takes_message=False)
+    inner = inspect.unwrap(hook)
+    if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+        raise InvalidArgument(
+            f"{name} is called and not entered, so it cannot be a context manager: "
+            "split it into on_start and on_stop"
+        )
 
 
 def _is_only_async(middleware: Middleware) -> bool:

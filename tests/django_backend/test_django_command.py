@@ -73,6 +73,16 @@ def test_processes_set_up_django_before_hooks_and_get_the_flags(
     assert '{"succeeded": 4, "failed": 0, "abandoned": 0}' in shop.log.read_text()
 
 
+def test_async_hooks_get_working_connections(shop, raftq_cluster):
+    shop.configure(url=raftq_cluster.url)
+    shop.manage("migrate", "--run-syncdb")
+    hooks = "--on-start=shop.hooks:start_async", "--on-stop=shop.hooks:stop_async"
+    with shop.worker(*hooks) as worker:
+        shop.wait_for_log("consuming 'default'")
+        stop(worker)
+    assert query(shop, "SELECT name FROM shop_order") == [("start",), ("stop",)]
+
+
 def test_a_worker_that_waits_for_the_cluster_stops_cleanly(shop, nowhere):
     shop.configure(url=nowhere, timeout="100ms")
     with shop.worker() as worker:

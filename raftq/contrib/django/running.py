@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Any
 
 import django
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
 from django.utils import timezone
@@ -25,6 +25,8 @@ from raftq.client.blocking.message import BlockingMessage
 from raftq.contrib.django.api import base, normalize_json, signals, task_backends
 from raftq.contrib.django.declared import find_task, import_tasks
 from raftq.contrib.django.messages import Call, MalformedTask, decode, from_seconds
+from raftq.worker.flags import parse_function
+from raftq.worker.hooks import check_hook
 
 
 class TaskHandler:
@@ -143,14 +145,42 @@ def database_connections(_message: object) -> Iterator[None]:
     The test does not depend on `CONN_HEALTH_CHECKS`. Without it, each connection that the server
     has dropped would cost a task one of its deliveries.
     """
-    db.reset_queries()
-    db.close_old_connections()
-    for connection in db.connections.all(initialized_only=True):
-        connection.health_check_enabled = True
+    _renew_connections()
     try:
         yield
     finally:
         db.close_old_connections()
+
+
+def _renew_connections() -> None:
+    db.reset_queries()
+    db.close_old_connections()
+    for connection in db.connections.all(initialized_only=True):
+        connection.health_check_enabled = True
+
+
+class DatabaseHook:
+    """`on_start` or `on_stop`, whose database connections are treated like those of a job."""
+
+    def __init__(self, name: str, flag: str) -> None:
+        self._arguments = name, flag
+        self._hook = parse_function(flag, is_needed_here=True)
+        check_hook(self._hook, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), self._arguments
+
+    def __call__(self) -> object:
+        with database_connections(None):
+            result = self._hook()
+        return self._finish(result) if inspect.isawaitable(result) else result
+
+    async def _finish(self, result: Awaitable[object]) -> None:
+        await sync_to_async(_renew_connections)()
+        try:
+            await result
+        finally:
+            await sync_to_async(db.close_old_connections)()
 
 
 def _log_to_stderr() -> None:

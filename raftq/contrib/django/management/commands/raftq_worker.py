@@ -21,7 +21,7 @@ from raftq.contrib.django.backend import RaftqBackend, raftq_backends
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.messages import level_of
 from raftq.contrib.django.queues import TaskQueues
-from raftq.contrib.django.running import TaskHandler, database_connections
+from raftq.contrib.django.running import DatabaseHook, TaskHandler, database_connections
 from raftq.contrib.django.schedules import read_schedules
 from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument, RaftqError
@@ -105,7 +105,8 @@ def _prepare(flags: dict[str, Any]) -> Worker:
     recurring = read_schedules(backend.alias, options)
     schedules = [each for text in flags["schedule"] or () for each in parse_schedules(text)]
     hook = partial(parse_function, is_needed_here=flags["processes"] is None)
-    arguments |= {name: hook(text) for name, text in _given(flags, ["on_start", "on_stop"]).items()}
+    for name, text in _given(flags, ["on_start", "on_stop"]).items():
+        arguments[name] = DatabaseHook(name, text)
     worker = Worker(
         handler,
         [options.queue(name) for name in names],
