@@ -361,3 +361,19 @@ def test_with_prefetch_0_quick_jobs_do_not_make_a_worker_fetch_ahead(cluster, cl
 
     drain(cluster, client, handle, prefetch=0)
     assert seen == [1] * 101
+
+
+def test_with_prefetch_0_queues_do_not_fetch_for_the_same_slot(cluster, client):
+    for queue in "jobs", "more":
+        client.create_queue(queue)
+        client.send_many(queue, [b"x"] * 3)
+    counts = []
+
+    def handle(message):
+        time.sleep(0.1)  # For the other queue's message to arrive, if one was asked for.
+        until(lambda: sum(client.describe_queue(each).in_flight for each in ("jobs", "more")) == 1)
+        counts.append(message.delivery_count)
+
+    with running(cluster.url, handle, ["jobs", "more"], prefetch=0):
+        until(lambda: len(counts) == 6)
+    assert counts == [1] * 6

@@ -75,7 +75,9 @@ VisibilityOption = Annotated[
 ]
 PrefetchOption = Annotated[
     int | None,
-    typer.Option(help="Most unacknowledged messages per queue; 0 fetches only for free slots. Default: sized automatically."),
+    typer.Option(
+        help="Most unacknowledged messages per queue; 0 fetches only for free slots. Default: sized automatically."
+    ),
 ]
 FederationOption = Annotated[
     bool,

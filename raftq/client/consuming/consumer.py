@@ -399,6 +399,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     def join(self, scheduler: Scheduler, changed: Callable[[], None]) -> None:
         """Internal, before `open`: a worker takes the messages from its scheduler, and times them."""
         self._scheduler, self.changed, self.feed.is_worker = scheduler, changed, True
+        self.feed.fetches_ahead = scheduler.fetches_ahead
         scheduler.feeds.append(self.feed)
 
     def review(self, slots: int | None = None) -> None:

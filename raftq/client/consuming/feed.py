@@ -3,8 +3,10 @@
 The scheduler (`scheduler.py`) says for how many slots a feed fetches. It fetches further ahead:
 
 - up to a fixed prefetch, if the user chose one;
-- otherwise as many messages as were started in the last quarter second, unless a worker wants none;
+- otherwise as many messages as were started in the last quarter second;
 - on a fair or limited queue hardly at all (`pace.py`), whatever the prefetch allows.
+
+A worker that wants nothing fetched ahead treats each queue as a limited one, and so reserves slots.
 
 Like the scheduler, it does no I/O and sets no timer.
 """
@@ -12,7 +14,7 @@ Like the scheduler, it does no I/O and sets no timer.
 from collections.abc import Callable
 from typing import Final, Generic
 
-from raftq.client.consuming.pace import Pace, pace_of
+from raftq.client.consuming.pace import UNLIMITED, Pace, pace_of
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH, HandlingRate, PrefetchBuffer
 from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.message import AnyMessage
@@ -86,6 +88,8 @@ class Feed(Generic[AnyMessage]):
     def configure(self, info: QueueInfo) -> list[AnyMessage]:
         """The queue's options are known, and may have changed."""
         pace, before = pace_of(info), self.pace
+        if not self.fetches_ahead:
+            pace = (pace or UNLIMITED)._replace(is_limited=True, ahead_max=0)
         self.is_by_key, self.is_limited = info.is_by_key, bool(pace and pace.is_limited)
         if pace and pace.is_scarce and self.is_worker:
             pace = pace._replace(ahead_max=0)
@@ -176,7 +180,7 @@ class Feed(Generic[AnyMessage]):
 
     def _recent(self) -> int:
         """That each slot took one message says nothing about how fast the handlers are."""
-        self.ahead = max(self.rate.recent() - self.slots_peak, 0) if self.fetches_ahead else 0
+        self.ahead = max(self.rate.recent() - self.slots_peak, 0)
         return self.ahead
 
     def _wanted_at(self, pace: Pace) -> int:

@@ -36,6 +36,16 @@ class Pace(NamedTuple):
     """A larger receive could spend the limit on messages that must wait for each other."""
 
 
+UNLIMITED: Final = Pace(
+    is_limited=False,
+    ahead_max=_AHEAD_MAX,
+    is_scarce=False,
+    key_slots=1,
+    limits_keys=False,
+    is_one_by_one=False,
+)
+
+
 def is_fair(info: QueueInfo) -> bool:
     """A standard SQS queue is fair as soon as a message has a key."""
     config = info.config

@@ -113,7 +113,7 @@ class Scheduler:
         """The longest wait by rule 5, for an application that may acknowledge in batches."""
         self._now = now
         self._isolates = isolates
-        self._fetches_ahead = fetches_ahead
+        self.fetches_ahead = fetches_ahead
         self._queues = defaultdict[str, _Queue](_Queue)
         self._running: dict[BaseMessage, _Handler] = {}
         self._overdue: dict[BaseMessage, _Handler] = {}
@@ -243,7 +243,6 @@ class Scheduler:
         self._free = free = 0 if free > 0 and self._is_held() else free
         slots = share_slots([feed for feed in self.feeds if feed.is_available], free, self._rank)
         for feed in self.feeds:
-            feed.fetches_ahead = self._fetches_ahead
             feed.fetch_for(slots.get(feed, 0), free)
             if feed.is_limited:
                 others = (each for each in slots if each.queue != feed.queue)
@@ -251,7 +250,7 @@ class Scheduler:
             if not feed.is_available:
                 feed.reserved = 0
             elif feed.is_shared and not (feed.slots or feed.is_limited) and feed.is_awaited():
-                feed.slots = int(self._fetches_ahead and self._now() < self._quick_until)
+                feed.slots = int(self._now() < self._quick_until)
 
     def offer(self, feed: Feed[Any], readers: int) -> None:
         """`share` for a feed that is iterated."""
