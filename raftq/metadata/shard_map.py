@@ -102,8 +102,11 @@ def confirm(tables: Tables, command: commands.ConfirmShardMap) -> None:
 def publish(tables: Tables, role: ShardRole, new: ShardMap) -> None:
     """Begin the next epoch."""
     new = replace(new, epoch=role.map.epoch + 1)
-    unconfirmed = tuple(sorted({*new.participants, role.own}))  # Never empty, even if all are lost.
-    _adopt(tables, role, replace(role, map=new, unconfirmed=unconfirmed))
+    _adopt(tables, role, ShardRole(role.own, new, _must_confirm(role, new)))
+
+
+def _must_confirm(role: ShardRole, new: ShardMap) -> tuple[str, ...]:
+    return tuple(sorted({*new.participants, role.own}))  # Never empty, even if all are lost.
 
 
 def _check_idle(current: ShardMap) -> None:
@@ -156,7 +159,7 @@ def install(tables: Tables, command: commands.InstallShardMap) -> None:
         raise ClusterMismatch("this cluster is the home cluster of a federation; choose another")
     if known and (known.own, known.map.home) != (command.to, new.home):
         raise ClusterMismatch("this cluster has the registry of another federation; choose another")
-    if known and (known.is_home or known.map.epoch >= new.epoch):
+    if known and known.map.epoch >= new.epoch:
         return
     role = known or ShardRole(command.to, ShardMap(new.home, new.home_url))
     missed = new.ring_epoch - role.map.ring_epoch
@@ -169,7 +172,9 @@ def install(tables: Tables, command: commands.InstallShardMap) -> None:
     clusters = {each.name: each for each in command.clusters}
     for name in sorted({*clusters, *tables.federation_clusters}):
         put_cluster_row(tables, name, clusters.get(name))
-    _adopt(tables, role, replace(role, map=new))
+    # The home cluster gets a newer map only after it was restored, and then finishes its last change.
+    unconfirmed = _must_confirm(role, new) if role.is_home else ()
+    _adopt(tables, role, ShardRole(role.own, new, unconfirmed))
 
 
 def _is_free(tables: Tables, known: ShardRole, command: commands.InstallShardMap) -> bool:

@@ -1,9 +1,10 @@
-"""Goal: a relocated copy neither serves nor changes the original's sharded registry."""
+"""Goal: a relocated or outdated copy of a cluster neither serves nor changes a sharded registry."""
 
 import asyncio
+from copy import deepcopy
 
 import pytest
-from federation_world import simulate, until
+from federation_world import simulate, simulated, until
 
 import raftq
 from raftq.host.identity import Member
@@ -60,3 +61,46 @@ def test_a_home_cluster_without_shards_can_be_relocated():
             assert [each.name for each in await other.list_queues()] == ["q"]
 
     simulate(scenario)
+
+
+async def archive(world, host):
+    """Returns a function that restores the host's disk as it is now."""
+    disk, tables = world.machines[host].disk, ("_names", "_durable_names", "_directories")
+
+    async def restart(files):
+        world.power_loss(host)
+        await asyncio.sleep(0.1)
+        vars(disk).update(files)
+        stored = deepcopy({name: vars(disk)[name] for name in tables})
+        world.start(host)
+        await asyncio.sleep(0.1)
+        return stored
+
+    stored = await restart({})
+    return lambda: restart(stored)
+
+
+@simulated
+async def test_a_restored_home_cluster_takes_the_newest_map(world, client):
+    names = [f"q{number}" for number in range(6)]
+    for name in names:
+        await client.create_queue(name, clusters=["a"])
+    await client.add_shard("a")
+    restore = await archive(world, "h0")
+    await client.add_shard("b")
+    await restore()
+    async with world.client() as other:
+        assert [each.name for each in await other.list_queues()] == names
+        assert [row["name"] for row in await other.add_shard("c")] == ["a", "b", "c"]
+        assert [each.name for each in await other.list_queues()] == names
+
+
+@simulated
+async def test_a_restored_shard_that_has_missed_a_handover_serves_nothing(world, client):
+    await client.add_shard("a")
+    restore = await archive(world, "a")
+    await client.add_shard("b")
+    await restore()
+    async with world.direct("a", timeout=5) as direct:
+        with pytest.raises(raftq.Busy, match="older than the last change"):
+            await direct.call(ops.FEDERATION(name="q"))

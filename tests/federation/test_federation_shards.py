@@ -646,3 +646,23 @@ def test_shards_need_level_4():
                 await change("a")
 
     simulate(scenario, max_feature_level=3)
+
+
+@pytest.mark.parametrize("delay", [0, 0.1])
+def test_a_cluster_is_drained_and_removed_during_a_handover(delay):
+    async def scenario(world, client):
+        await client.add_shard("a")
+        for name in NAMES[:6]:
+            await client.create_queue(name, clusters=["c"])
+            await client.send(name, b"x")
+        async with world.client("admin") as admin:
+            adding = asyncio.create_task(admin.add_shard("b"))
+            await until(lambda: world.nodes["h0"].metadata.machine.shard_role.map.previous)
+            await asyncio.sleep(delay)
+            assert sorted(await client.drain_cluster("c")) == NAMES[:6]
+            await client.remove_cluster("c")
+            await adding
+        for name in NAMES[:6]:
+            assert bodies(await take_all(client, name)) == [b"x"]
+
+    simulate(scenario)

@@ -1,7 +1,7 @@
-"""A shard finds out whether it was given up as lost, which the home cluster could not tell it.
+"""A cluster finds out whether its map is outdated: it was given up as lost, or restored from an archive.
 
-Its metadata leader asks before it first serves a record, and then every second. Installing the map that it
-gets drops the records (`shard_map.install`). A shard that reaches nobody goes on serving.
+Its metadata leader asks before it first serves a record, and a shard's then every second. It installs any
+newer map, which drops a lost shard's records (`shard_map.install`). One that reaches nobody goes on serving.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftq.errors import Busy, RaftqError
+from raftq.errors import Busy, ClusterMismatch, RaftqError
 from raftq.ids import METADATA_GROUP, Micros
 from raftq.limits import SECOND
 from raftq.metadata import commands
@@ -24,7 +24,6 @@ from raftq.server.context import NodeContext
 from raftq.server.registry.links import ShardLinks
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router
-from raftq.tasks import together
 from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
@@ -36,7 +35,7 @@ _STALL_MICROS: Final = 3 * SECOND
 
 
 class ShardFence:
-    """Runs on every node, and acts while that node leads group 0 of a shard."""
+    """Runs on every node, and acts while that node leads group 0 of a shard or of the home cluster."""
 
     def __init__(
         self, context: NodeContext, router: Router, calls: Calls, links: ShardLinks
@@ -47,25 +46,33 @@ class ShardFence:
         self._links = links
         self._watching: asyncio.Task[None] | None = None
         self._has_asked = False
+        self._outdated_ring: int | None = None
+        """The epoch of this cluster's ring, if it has missed a handover since."""
         self._reviewed_at = 0
         context.events.tick.listen(self._review)
 
     def check(self) -> None:
         """Before the leader serves a record. Raises: Busy."""
         self._review(self._context.now())
+        if (role := self._role()) and role.map.ring_epoch == self._outdated_ring:
+            raise Busy(
+                "this shard's data is older than the last change of the ring; stop it, and run "
+                "`raftq federation shard remove NAME --force`"
+            )
         if self._watching and not self._has_asked:
             raise Busy(
-                "this shard is asking the others whether it still is one; retry",
+                "this shard is asking the others whether its map is current; retry",
                 retry_after=_RETRY_SECONDS,
             )
 
     def _role(self) -> ShardRole | None:
-        """None unless this node leads a cluster that can be given up."""
+        """None unless this node leads a cluster that has others to ask."""
         machine = self._context.metadata.machine
-        if machine is None or (role := machine.shard_role) is None or role.is_home:
+        if machine is None or (role := machine.shard_role) is None or self._links.is_copy:
             return None
-        is_shard = role.own == self._links.own and role.own in role.map.participants
-        return role if is_shard and self._router.leading(METADATA_GROUP) else None
+        shards = role.map.participants
+        has_peers = any(each != role.own for each in shards) if role.is_home else role.own in shards
+        return role if has_peers and self._router.leading(METADATA_GROUP) else None
 
     def _review(self, now: Micros) -> None:
         has_stalled, self._reviewed_at = now - self._reviewed_at > _STALL_MICROS, now
@@ -78,13 +85,15 @@ class ShardFence:
             self._watching = self._calls.spawn(self._watch())
 
     async def _watch(self) -> None:
-        while True:
-            if role := self._role():
-                await self._ask_around(role)
+        while role := self._role():
+            silent = await self._ask_around(role)
+            if role.is_home and not silent and self._role() == role:
+                return  # From now on its map is the newest.
             await asyncio.sleep(_PAUSE_SECONDS)
+        self._watching = None
 
-    async def _ask_around(self, role: ShardRole) -> None:
-        """The home cluster's response is enough, and so are those of all other shards."""
+    async def _ask_around(self, role: ShardRole) -> list[str]:
+        """Returns the other shards that have not responded."""
         home = role.map.home
         silent = [each for each in role.map.participants if each not in {role.own, home}]
 
@@ -95,17 +104,28 @@ class ShardFence:
                     await self._learn(role, page)
                 if cluster != home:
                     silent.remove(cluster)
-                self._has_asked |= cluster == home or not silent
+                self._has_asked |= role.is_home or cluster == home or not silent
 
-        needs_all = not self._has_asked or self._links.has_failed(home)
-        await together(map(ask, [home, *silent] if needs_all else [home]))
+        asked = [] if role.is_home else [home]
+        if role.is_home or not self._has_asked or self._links.has_failed(home):
+            asked += silent
+        # Separate tasks end at once when the node stops.
+        for task in [self._calls.spawn(ask(each)) for each in asked]:
+            await task
         self._has_asked = True
+        return silent
 
     async def _learn(self, role: ShardRole, page: ops.RegistryPage) -> None:
         found = msgspec.convert(page["map"], ShardMap)
-        if found.epoch > role.map.epoch and is_off_the_ring(role, found):
-            if role.own in found.lost or role.own in role.map.holders:
-                _log.warning("registry shard was given up as lost; dropping its records")
-            found = replace(found, token=role.map.token, verifier=role.map.verifier)
-            clusters = msgspec.convert(page["clusters"], tuple[ClusterRecord, ...])
+        is_off = not role.is_home and is_off_the_ring(role, found)
+        # A former shard's page lacks some clusters.
+        if found.epoch <= role.map.epoch or ("elsewhere" in page and not is_off):
+            return
+        if is_off and (role.own in found.lost or role.own in role.map.holders):
+            _log.warning("registry shard was given up as lost; dropping its records")
+        found = replace(found, token=role.map.token, verifier=role.map.verifier)
+        clusters = msgspec.convert(page["clusters"], tuple[ClusterRecord, ...])
+        try:
             await self._calls.propose(commands.InstallShardMap(role.own, found, clusters))
+        except ClusterMismatch:
+            self._outdated_ring = role.map.ring_epoch
