@@ -1,7 +1,8 @@
 """Rebuilds the records of a lost shard from the queues that the members hold.
 
 A queue whose name the shard owned becomes a part if it has a note, or a move has marked it. The operator
-decides about the others, unless the notes of their name leave no room for them. An exact move whose source has switched is finished, and any other is cancelled.
+decides about the others, unless the notes of their name leave no room for them.
+An exact move whose source has switched is finished, and any other is cancelled.
 """
 
 from collections.abc import Callable, Iterable
@@ -96,16 +97,11 @@ async def rebuild(
     for record in (record for records in found.values() for record in records):
         if any(each.departure.destination or each.is_copy for each in held[record.name]):
             await _end_move(registry, record, held[record.name])
-    with suppress(
-        RaftqError
-    ):  # For the next rebuild. The lost shard may have handed true records over.
-        changed = {name for name, some in held.items() if not _is_noted(some)}
-        queues = (
-            [each for each in await registry.list_queues() if each.name in changed]
-            if changed
-            else []
-        )
-        await at_most(_AT_ONCE, (registry.note(each.name, each.layout) for each in queues))
+    if changed := {name for name, some in held.items() if not _is_noted(some)}:
+        # For the next rebuild. Read them again: the lost shard may have handed true records over.
+        with suppress(RaftqError):
+            queues = [each for each in await registry.list_queues() if each.name in changed]
+            await at_most(_AT_ONCE, (registry.note(each.name, each.layout) for each in queues))
     return rows
 
 

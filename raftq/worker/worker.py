@@ -131,7 +131,7 @@ class Worker:
         self._schedules = _listed(schedules, "schedules")
         check_schedules(self._schedules)
         slots = _slots(concurrency, processes)
-        if isinstance(prefetch, int) and 0 != prefetch < slots:
+        if isinstance(prefetch, int) and prefetch != 0 and prefetch < slots:
             raise InvalidArgument(
                 f"prefetch is 0 or at least the number of handlers that run at once, {slots}, "
                 f"not {prefetch}"
