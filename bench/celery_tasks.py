@@ -32,6 +32,7 @@ from raftq.bench.brokers.processes import Children, costs_of
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
 from raftq.bench.clusters import blocking_cluster
 from raftq.bench.results import Row
+from raftq.worker.watchdog import descendants
 
 Started = tuple[str, Sequence[int]]
 """A broker's URL, and the ids of its processes if they are known."""
@@ -95,9 +96,11 @@ def drain(broker: Started, done: Path, tasks: int, command: Sequence[str]) -> Ro
         children = Children(Path(directory))
         children.start("worker", command, env)
         try:
-            sessions = {"worker": [children.process_id("worker")]}
-            sessions |= {"broker": list(nodes)} if nodes else {}
             wait_for(done, tasks // 10)
+            worker = children.process_id("worker")
+            # Each of raftq's handler processes leads a session of its own.
+            sessions = {"worker": [worker, *descendants(worker)]}
+            sessions |= {"broker": list(nodes)} if nodes else {}
             before = {name: costs_of(ids).cpu_seconds for name, ids in sessions.items()}
             start, timed = time.perf_counter(), max(tasks - done.stat().st_size, 1)
             wait_for(done, tasks)
