@@ -158,8 +158,9 @@ async def work(
             GRACE_SECONDS,
             lambda: _HandlerProcess(handlers, worker, next(pids)),
         )
+    prefetch = plan.prefetch or None
     dispatcher = JobDispatcher(
-        [client.consumer(queue, reconnect=True, prefetch=plan.prefetch) for queue in plan.queues],
+        [client.consumer(queue, reconnect=True, prefetch=prefetch) for queue in plan.queues],
         runner,
         DispatchOptions(
             plan.slots,
@@ -167,6 +168,7 @@ async def work(
             2 * BACKOFF_SECONDS,
             None,
             uniform=choose.uniform,
+            fetches_ahead=plan.prefetch != 0,
         ),
         WorkerStats(),
         ShutdownDeadline(GRACE_SECONDS, loop.time),

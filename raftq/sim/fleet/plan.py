@@ -127,7 +127,7 @@ def _worker(choose: random.Random, names: list[str]) -> WorkerPlan:
         kind,
         choose.randint(1, 6 // (processes or 1)),
         processes,
-        choose.choice((None, None, None, None, None, 2, 20)),
+        choose.choice((None, None, None, None, 0, 2, 20)),
     )
 
 

@@ -366,11 +366,11 @@ class Rules:
 
     def _check_prompt(self, message: Tracked, holding: Holding) -> None:
         is_late = self._clock() - holding.at > PROMPT_SECONDS + self._fetch
-        is_limited = _is_limited(message.partition.config)
-        if is_late and is_limited and not self._is_excused(message, holding):
+        needs_slot = _is_limited(message.partition.config) or holding.worker.plan.prefetch == 0
+        if is_late and needs_slot and not self._is_excused(message, holding):
             self._violated(
                 "rule 2 (waits)",
-                f"{message.label} of a limited queue has waited since {holding.at:.2f} s in "
+                f"{message.label} needed a free slot, but has waited since {holding.at:.2f} s in "
                 f"{holding.worker}",
             )
 
