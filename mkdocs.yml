@@ -27,89 +27,78 @@ markdown_extensions:
 nav:
   - raftq: index.md
   - Use queues:
-      - Options and calls: guide/queues.md
-      - Share work among workers: guide/work-queue.md
+      - Tutorial: guide/tutorial.md
+      - Send and receive: guide/queues.md
       - Run workers: guide/workers.md
-      - Trace messages: guide/tracing.md
-      - Send from a database transaction: guide/outbox.md
-      - Use Amazon SQS clients: guide/sqs.md
-      - Keep order per key: guide/order-per-key.md
-      - Retain and replay a log: guide/log.md
-      - Process messages exactly once: guide/exactly-once.md
       - Retries and dead letters: guide/retries.md
+      - Order, priorities, duplicates and size: guide/delivery.md
       - Schedule messages: guide/scheduled.md
-      - Prioritize messages: guide/priorities.md
       - Fair queues and delivery limits: guide/fair-queues.md
-      - Limit a queue's size: guide/bounded-queues.md
-      - Deduplicate messages: guide/deduplication.md
+      - Process messages exactly once: guide/exactly-once.md
       - Connect, fork and close: guide/clients.md
-      - Users and permissions: guide/security.md
-      - Encrypt messages: guide/encryption.md
-  - In a Python service:
+      - Users, permissions and encryption: guide/security.md
+  - Integrate:
       - Embed a node: guide/embedding.md
-      - Test with pytest: guide/pytest.md
       - Run Django tasks: guide/django.md
       - Use raftq with Celery: guide/celery.md
-  - Evaluate:
-      - Common queue problems: guide/pains.md
-      - Compare with other brokers: guide/peers.md
-      - Benchmarks: benchmarks.md
-      - Measure what features cost: feature-costs.md
-      - Guarantees: GUARANTEES.md
-  - Audit and analyze:
-      - Message history: guide/past.md
-      - Audit a cluster: guide/audit.md
-      - Spark tutorial: guide/spark-tutorial.md
-      - Read and write queues with Spark: guide/spark.md
-      - Export and replay: guide/replay.md
+      - Use Amazon SQS clients: guide/sqs.md
+      - Process queues with Spark: guide/spark.md
   - Operate:
       - Run a cluster: operating/local-cluster.md
       - Deploy on three machines: operating/deploy.md
       - Run in containers: operating/containers.md
       - Run on Kubernetes: operating/kubernetes.md
-      - Scale workers on Kubernetes: operating/autoscaling.md
+      - TLS: operating/tls.md
+      - Run gateways: operating/gateway.md
       - Monitor a cluster: operating/monitoring.md
       - Dashboard: operating/dashboard.md
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md
-      - TLS: operating/tls.md
-      - Run gateways: operating/gateway.md
-      - Secure a running cluster: operating/secure-a-cluster.md
-      - Addresses, NAT and DNS: operating/addresses.md
-      - Copies, restores and moves: operating/copies.md
-      - Wrong clocks: operating/clocks.md
       - Handle failures: operating/losses.md
-      - Upgrade a cluster: operating/upgrade.md
-      - Grow and shrink a cluster: operating/scaling.md
-      - Move partitions: operating/partition-moves.md
       - Back up and restore: operating/backup.md
       - A standby site: operating/standby.md
-      - Use S3: operating/s3.md
-      - Use several clusters: operating/federation.md
-      - Shard the registry: operating/registry-shards.md
-      - Replace a node: operating/replace-a-node.md
-      - Recover from quorum loss: operating/recover-a-majority.md
-      - Disk space and retention: operating/space.md
-      - Plan capacity: operating/capacity.md
+      - Upgrade a cluster: operating/upgrade.md
+      - Grow and shrink a cluster: operating/scaling.md
+      - Plan capacity and disk space: operating/capacity.md
       - Share a cluster between tenants: operating/tenants.md
-      - Replica catch-up: operating/catching-up.md
-      - Chaos testing: operating/chaos.md
+      - Use several clusters: operating/federation.md
+  - Audit:
+      - Audit a cluster: guide/audit.md
+      - Export and replay: guide/replay.md
+  - Evaluate:
+      - Coming from another broker: guide/peers.md
+      - Benchmarks: benchmarks.md
+      - Guarantees: GUARANTEES.md
   - Reference:
       - Commands: reference/commands.md
+      - Python API: reference/api.md
       - Queue options: reference/queue-options.md
       - Node settings and environment variables: reference/settings.md
       - Limits: reference/limits.md
+      - Errors: reference/errors.md
       - Metrics: reference/metrics.md
       - Log messages: reference/logs.md
       - Durations, sizes and files: reference/input.md
-      - Python API: reference/api.md
-      - Errors: reference/errors.md
       - Differences from Amazon SQS: reference/sqs.md
       - Vocabulary: VOCABULARY.md
-      - Wire protocol: PROTOCOL.md
-      - Storage format: STORAGE_FORMAT.md
+  - Behavior in detail:
+      - Queue behavior: reference/queues.md
+      - Worker behavior: reference/workers.md
+      - Client behavior: reference/clients.md
+      - The outbox example: reference/outbox.md
+      - The Celery transport: reference/celery.md
+      - The Spark connector: reference/spark.md
+      - Audits, tables and history: reference/audit.md
+      - Access control and connection limits: reference/security.md
+      - Cluster behavior: reference/cluster.md
+      - Memory, disk and other resources: reference/resources.md
+      - Backup and standby behavior: reference/backup.md
+      - Federation behavior: reference/federation.md
   - Internals:
       - Architecture: ARCHITECTURE.md
+      - Wire protocol: PROTOCOL.md
+      - Storage format: STORAGE_FORMAT.md
       - Simulator: simulator.md
+      - Chaos testing: chaos.md
       - Model checking: model.md
   - Decisions:
       - Design decisions: decisions/README.md

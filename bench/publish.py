@@ -21,7 +21,7 @@ from raftq.bench.results import Row
 from raftq.bench.summary import CaseSummary, summarise
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-PAGES: Final = ("README.md", "docs/benchmarks.md", "docs/feature-costs.md")
+PAGES: Final = ("README.md", "docs/benchmarks.md")
 _MARKED: Final = re.compile(r"(<!-- results: (\S+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
 _RABBITMQ: Final = "rabbitmq-new"
 _BROKERS: Final = {

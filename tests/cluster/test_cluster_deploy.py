@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 from deploy_machines import ROOT, Machine, start_machines
 
-GUIDE = (ROOT / "docs/operating/deploy.md").read_text()
+GUIDE = "".join((ROOT / f"docs/operating/{name}.md").read_text() for name in ("backup", "deploy"))
 SECTIONS = dict(re.findall(r"^## (.+?)\n(.*?)(?=^## |\Z)", GUIDE, re.DOTALL | re.MULTILINE))
 PROGRAMS = ("ip", "unshare", "curl", "openssl", "systemd-analyze", "vde_switch", "wirefilter")
 BALANCER = ("ip", "unshare", "curl", "haproxy", "keepalived")
@@ -28,8 +28,9 @@ def follow(machines, section, nodes=FOUNDERS):
             machines[name].run(re.sub(r".*(-m venv|pip install).*\n", "", script))
 
 
-def test_the_guide_shows_the_unit_that_is_shipped():
-    assert (ROOT / "deploy/systemd/raftq.service").read_text() in GUIDE
+def test_the_reference_shows_the_unit_that_is_shipped():
+    page = (ROOT / "docs/reference/cluster.md").read_text()
+    assert (ROOT / "deploy/systemd/raftq.service").read_text() in page
 
 
 def test_the_unit_starts_what_waits_for_the_clock():
@@ -101,9 +102,9 @@ def test_the_guide_works_as_written(tmp_path, one_way_ms):
         assert float(machines["n1"].run(probe)) >= 2 * one_way_ms / 1_000
         assert "AuthenticationFailed" in run("RAFTQ_PASSWORD=wrong raftq queue list || true")
 
-        follow(machines, "Back up")
+        follow(machines, "Archive the nodes' directories")
         run("raftq send orders 'after the backup' --timeout 2m")
-        follow(machines, "Restore")
+        follow(machines, "Restore the archives")
         run("raftq send orders 'after the restore' --timeout 2m")
         follow(machines, "Grow")
         status = json.loads(run("raftq cluster status --json"))

@@ -1,4 +1,4 @@
-"""The commands of docs/operating/recover-a-majority.md, taken from its text and run on real nodes."""
+"""The commands of docs/operating/losses.md, taken from its text and run on real nodes."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from raftq.cli.main import app
 from raftq.launcher.processes import Processes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
-PAGE = Path(__file__).parents[2] / "docs" / "operating" / "recover-a-majority.md"
+PAGE = Path(__file__).parents[2] / "docs" / "operating" / "losses.md"
 BODIES = [b"%d" % number for number in range(60)]
 
 

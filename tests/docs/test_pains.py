@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "guide" / "pains.md"
-ROWS = re.findall(r"^\| (.+) \| .+ \| `(test_\w+)` \|$", PAGE.read_text("utf-8"), re.MULTILINE)
+PAGE = ROOT / "docs" / "guide" / "peers.md"
+PROBLEMS = PAGE.read_text("utf-8").partition("## Common queue problems")[2]
+ROWS = re.findall(r"^\| (.+) \| .+ \| `(test_\w+)` \|$", PROBLEMS, re.MULTILINE)
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,7 @@ import pytest
 from raftq.cli.main import app
 
 ROOT = Path(__file__).resolve().parents[2]
+DETAILS = ("backup", "cluster", "federation", "resources", "security")
 
 
 def page(name):
@@ -35,6 +36,7 @@ def test_every_metric_is_listed(source):
 
 def test_alerts_and_pages_name_only_metrics_that_exist():
     texts = [*(ROOT / "deploy").rglob("*.yml"), *(ROOT / "docs" / "operating").glob("*.md")]
+    texts += [ROOT / "docs" / "reference" / f"{name}.md" for name in DETAILS]
     used = {name for path in texts for name in re.findall(r"\braftq_\w+", path.read_text("utf-8"))}
     assert len(used) > 20
     assert [

@@ -1,7 +1,8 @@
 """Goal: code on the pages is valid, and what says that it runs does run.
 
 Method: every fenced block that is marked `python` in README.md and below docs/ is parsed, with
-`await` allowed at the top. A block whose first line is `# runs` is executed in a process of its own.
+`await` allowed at the top. A block whose first line is `# runs` is executed in a process of its own,
+with a new cluster in place of that of `raftq dev`.
 """
 
 import ast
@@ -18,6 +19,7 @@ FENCE = re.compile(
     r"^(?P<indent> *)```python\b[^\n]*\n(?P<code>.*?)^(?P=indent)```", re.MULTILINE | re.DOTALL
 )
 RUNS = "# runs"
+DEV_URL = "raftq://127.0.0.1:7400"
 
 
 class Snippet(NamedTuple):
@@ -76,8 +78,11 @@ def test_every_snippet_compiles():
 @pytest.mark.slow
 @pytest.mark.timeout(70)
 @pytest.mark.parametrize("snippet", RUNNING, ids=lambda snippet: snippet.name)
-def test_a_snippet_that_says_so_runs(snippet, tmp_path):
-    done = run(snippet.code, tmp_path)
+def test_a_snippet_that_says_so_runs(snippet, tmp_path, request):
+    code = snippet.code
+    if DEV_URL in code:
+        code = code.replace(DEV_URL, request.getfixturevalue("raftq_cluster").url)
+    done = run(code, tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -214,7 +214,7 @@ def test_rows_wait_for_a_missing_queue_and_a_stopped_cluster(
 
 
 def test_the_guide_quotes_the_example():
-    page = (ROOT / "docs" / "guide" / "outbox.md").read_text("utf-8")
+    page = (ROOT / "docs" / "reference" / "outbox.md").read_text("utf-8")
     quoted = re.findall(r"```(?:python|sql)\n(.*?)```", page, re.DOTALL)
     assert [each in EXAMPLE.read_text("utf-8") for each in quoted] == [True, True, True, False]
 

@@ -1,4 +1,4 @@
-"""The worker Deployment and the KEDA query of docs/operating/autoscaling.md."""
+"""The worker Deployment and the KEDA query of docs/operating/kubernetes.md."""
 
 import asyncio
 import json
@@ -23,7 +23,8 @@ from raftq.env.network import RealNetwork
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs/operating/autoscaling.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/operating/kubernetes.md").read_text()
+PAGE = PAGE.partition("## Scale workers")[2]
 DEPLOYMENT, SCALED = yaml.safe_load_all(re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)[0])
 POD = DEPLOYMENT["spec"]["template"]["spec"]
 ARGS = POD["containers"][0]["args"]

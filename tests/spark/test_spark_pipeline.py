@@ -22,7 +22,7 @@ from raftq.spark.pipeline.replay import replay
 from raftq.spark.session import python_path
 from raftq.spark.source import register
 
-TUTORIAL = Path(__file__).parents[2] / "docs" / "guide" / "spark-tutorial.md"
+TUTORIAL = Path(__file__).parents[2] / "docs" / "guide" / "spark.md"
 DRIVER = Path(__file__).with_name("spark_driver.py")
 
 

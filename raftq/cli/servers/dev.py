@@ -209,4 +209,6 @@ def _print_endpoints(processes: Processes, gateway: str | None, *, as_json: bool
     if gateway:
         print_text(gateway)
         print_note(f"the dashboard is at {gateway}/ui")
+    ids = ", ".join(f"{name} {processes.process_id(name)}" for name in processes.names)
+    print_note(f"process ids: {ids}")
     print_note(f"data and logs are in {processes.data}; Ctrl-C stops the cluster")
