@@ -248,10 +248,40 @@ def _about(run: SavedRun) -> str:
     return "".join(f"- {note}\n" for note in notes)
 
 
+def _many_queues(rows: Sequence[Row]) -> str:
+    columns = {
+        "creates_per_second": "creates/s",
+        "node_cpu_ms_per_create": "CPU ms per create",
+        "bytes_per_queue": "bytes per queue",
+        "idle_cpu_share": "idle cores",
+        "lookup_ms": "look-up ms",
+        "alone_p99_ms": "p99 ms alone",
+        "creating_p99_ms": "p99 ms during creates",
+        "elections": "elections",
+        "restart_seconds": "restart s",
+        "restart_cpu_seconds": "restart CPU s",
+    }
+    table = [
+        [
+            _BROKERS[row["broker"]].format(row["version"].rpartition(".")[0])
+            + " with users" * row["users"],
+            f"{row['queues']:,}" + f" of {row['count']:,}" * (row["queues"] < row["count"]),
+            *(figure(row[field]) for field in columns),
+        ]
+        for row in rows
+        if row["case"] == "queues"
+    ]
+    return _table(["broker", "queues", *columns.values()], table)
+
+
+def _read_rows(name: str) -> list[Row]:
+    lines = (ROOT / "bench" / "results" / f"{name}.jsonl").read_text("utf-8").splitlines()
+    return [json.loads(line) for line in lines]
+
+
 def read_run(name: str) -> SavedRun:
     """One file of bench/results."""
-    lines = (ROOT / "bench" / "results" / f"{name}.jsonl").read_text("utf-8").splitlines()
-    return SavedRun([json.loads(line) for line in lines])
+    return SavedRun(_read_rows(name))
 
 
 def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
@@ -264,6 +294,7 @@ def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
         "stress": lambda: _beside_rabbitmq(run, _STRESS),
         "features": lambda: _features(run),
         "redis": lambda: _relative(redis),
+        "queues": lambda: _many_queues(_read_rows("queues")),
     }
     return _MARKED.sub(lambda found: f"{found[1]}\n{tables[found[2]]()}\n{found[3]}", text)
 
