@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-DEV_URL = "raftq://127.0.0.1:7400"
+DEV_URL = "raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 
