@@ -145,13 +145,14 @@ class Nodes(Processes):
 
     async def ask_node(self, name: str, question: dict[str, Any]) -> dict[str, Any] | None:
         """A control operation that the node answers itself; None if it does not answer."""
-        router = self._routers.get(name)
+        router, url = self._routers.get(name), parse_url(self.url_of(name))
         if router is None:
-            url = parse_url(self.url_of(name))
             router = self._routers[name] = Router(real_outside(), url, "raftq-chaos")
         try:
             async with asyncio.timeout(ASK_SECONDS):
-                answer: dict[str, Any] = await router.call(question, ASK_SECONDS)
+                # `call` would turn to another node once this one has been silent.
+                connection = await router.to_address(url.addresses[0], ASK_SECONDS)
+                answer: dict[str, Any] = await connection.control(question, ASK_SECONDS)
                 return answer
         except (RaftqError, TimeoutError):
             return None
