@@ -4,6 +4,7 @@ import pytest
 from fake_server import K, run
 
 from raftq.client.transport.patience import MEMORY_SECONDS, Patience, Peak
+from raftq.client.transport.watchdog import Watchdog
 from raftq.errors import ProtocolError
 from raftq.sim.environment.line import Line
 from raftq.wire import cbor
@@ -48,6 +49,40 @@ def test_an_upload_reaches_nodes_that_report_no_progress():
         assert len(cluster.bodies("orders")) == 2
 
     run(scenario, nodes=3)
+
+
+def connected(patience, now):
+    patience.round_trip(now, "n1:7400", 0.001)
+    return Watchdog(patience, "n1:7400", "n1", reports_progress=True)
+
+
+def seconds_until_dead(patience, now, *, alert_after=None):
+    watchdog, ticks = connected(patience, now), 1
+    while not watchdog.is_dead_after(now + ticks * 0.125, 0.125):
+        ticks += 1
+        if alert_after == ticks * 0.125:
+            patience.alerted(now + alert_after)
+    if alert_after and alert_after > ticks * 0.125:
+        patience.alerted(now + alert_after)
+    return ticks * 0.125
+
+
+def test_one_pause_that_an_idle_connection_outlasts_does_not_delay_the_next_failover():
+    patience = Patience()
+    idle = connected(patience, 0)
+    assert not any(idle.is_dead_after(now, 1.0) for now in (1, 2, 3))
+    idle.heard(4)
+    assert seconds_until_dead(patience, 10) == 0.5
+
+
+@pytest.mark.parametrize(
+    ("alert_after", "waits"),
+    [(None, [0.5, 0.5, 1.25, 3.5]), (0.25, [0.5] * 4), (0.75, [0.5] * 4)],
+)
+def test_silences_stretch_the_wait_unless_other_nodes_report_them(alert_after, waits):
+    patience = Patience()
+    starts = range(0, 40, 10)
+    assert [seconds_until_dead(patience, at, alert_after=alert_after) for at in starts] == waits
 
 
 def test_a_peak_falls_as_its_values_are_forgotten():

@@ -11,6 +11,7 @@ import pytest
 from sim_stopwatch import Stopwatch
 
 from raftq.sim.run import Plan, run_plan
+from raftq.sim.workloads.hosts import HOSTS
 
 SEEDS = range(1, 4)
 CUT_SECONDS = 8.0
@@ -55,3 +56,26 @@ def test_clients_wait_for_an_election_and_meet_no_error(way, seeds, monkeypatch)
         longest.append(watch.longest())
     assert statistics.median(longest) < MEDIAN_MAX, longest
     assert max(longest) < WORST_MAX, longest
+
+
+def test_a_node_that_fails_again_and_again_is_not_taken_for_slow(monkeypatch):
+    watch = Stopwatch(monkeypatch)
+
+    async def leader_is_isolated_five_times(driver):
+        await driver.leader()
+        await driver.pause(2.0, 2.0)
+        leader = await driver.leader()
+        watch.hurt_at = driver.cluster.loop.now
+        for _ in range(5):
+            driver.cut(leader, [*driver.others(leader), *HOSTS])
+            await driver.pause(3.0, 3.0)
+            driver.heal()
+            await driver.pause(5.0, 5.0)
+            for other in driver.others(leader):
+                driver.transfer(other, leader)
+            await driver.pause(1.0, 1.0)
+        watch.healed_at = driver.cluster.loop.now
+
+    result = run_plan(1, Plan(seconds=50, scenario=leader_is_isolated_five_times, features=()))
+    assert (result.violations, watch.errors) == ((), [])
+    assert watch.longest() < 2_000

@@ -388,6 +388,7 @@ class Connection(asyncio.BufferedProtocol):
         kind, stream = frame.kind, frame.stream
         if kind == FrameKind.PING:
             self._write([PONG])
+            self.patience.alerted(self._loop.time())
             self.on_alert()
         elif kind == FrameKind.ERROR:
             error = decode_error(frame.body)

@@ -6,10 +6,12 @@ Rules:
 2. Above that, it is `FACTOR` times the longest recent wait of its kind. A wait that was given up
    counts too, so a limit grows after an attempt that did not help.
 3. A measurement is forgotten after `MEMORY_SECONDS`.
+4. A silence is no sign of slowness the first time, nor if the cluster took it for a failure too. Nodes
+   allow for the recurring pauses of their peers, so they stop reporting one that is only slow.
 """
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 FACTOR: Final = 3
 MEMORY_SECONDS: Final = 25.0
@@ -23,6 +25,9 @@ QUEUEING_SECONDS_MAX: Final = 2.0
 _RESPONSE_SECONDS_MAX: Final = 120.0
 _SLOW_RESPONSE_SECONDS: Final = 0.25
 _SLOW_ROUND_TRIP_SECONDS: Final = 0.25
+
+_ALERT_SECONDS: Final = 1.0
+"""How much later than a client the other nodes may give up on a silent one."""
 
 _NEWS_SECONDS: Final = 5.0
 """How long an observation may explain a timeout."""
@@ -54,18 +59,36 @@ class Peak:
         return self._values[0][1] if self._values else 0.0
 
 
+class _Silence(NamedTuple):
+    ended_at: float
+    seconds: float
+    was_given_up: bool
+    expected: float
+    """How much of it is likely to recur."""
+
+
 class Silences:
     """How long a node has left pings unanswered. It outlives the connections to the node."""
 
     def __init__(self) -> None:
-        self.longest = Peak()
-        self._gave_up_at = NEVER
+        self.transfers = Peak()
+        """How long a full link may be silent."""
+        self._recent: list[_Silence] = []
 
-    def gave_up(self, now: float, waited: float) -> None:
-        """The first time, the node is taken to have failed; from the second on, to be slow."""
-        if now - waited - self._gave_up_at < MEMORY_SECONDS:
-            self.longest.add(now, waited)
-        self._gave_up_at = now
+    def add(self, now: float, seconds: float, *, was_given_up: bool) -> None:
+        """A silence counts as far as an earlier one lasted, and in full if both were given up."""
+        earlier = [each for each in self._recent if now - seconds - each.ended_at < MEMORY_SECONDS]
+        expected = min(seconds, max((each.seconds for each in earlier), default=0.0))
+        if was_given_up and any(each.was_given_up for each in earlier):
+            expected = seconds
+        self._recent = [*earlier, _Silence(now, seconds, was_given_up, expected)]
+
+    def forget_since(self, since: float) -> None:
+        self._recent = [each for each in self._recent if each.ended_at < since]
+
+    def longest(self, now: float) -> float:
+        recent = (each.expected for each in self._recent if now - each.ended_at < MEMORY_SECONDS)
+        return max([self.transfers.get(now), *recent])
 
 
 class Patience:
@@ -80,12 +103,23 @@ class Patience:
         """When a slow download was last seen, and its bytes per second."""
         self._news: dict[str, tuple[float, str]] = {}
         self._late = self._ticked = 0.0
+        self.alerted_at = NEVER
 
     # --- Measurements ------------------------------------------------------------------------
 
     def silences(self, address: str, *, reports_progress: bool) -> Silences:
         """Nodes that report no progress share one record: an upload silences any of them."""
         return self._silences.setdefault(address if reports_progress else "", Silences())
+
+    def alerted(self, now: float) -> None:
+        """A node has given up on a silent peer."""
+        self.alerted_at = now
+        for silences in self._silences.values():
+            silences.forget_since(now - _ALERT_SECONDS)
+
+    def answered_at(self, address: str) -> float:
+        """When the last round trip to the node ended."""
+        return self._round_trips.get(address, (NEVER, 0.0))[0]
 
     def round_trip(
         self, now: float, address: str, seconds: float, *, was_queued: bool = False
@@ -125,7 +159,7 @@ class Patience:
         """How long the node may leave a ping unanswered, if that is above the minimum."""
         at, round_trip = self._round_trips.get(address, (NEVER, 0.0))
         round_trip = min(round_trip, QUEUEING_SECONDS_MAX) if now - at < MEMORY_SECONDS else 0.0
-        return min(FACTOR * max(round_trip, silences.longest.get(now)), SILENCE_SECONDS_MAX)
+        return min(FACTOR * max(round_trip, silences.longest(now)), SILENCE_SECONDS_MAX)
 
     def for_network(self, now: float, seconds: float) -> float:
         """The limit for a few round trips that take at most `seconds` on a fast network."""

@@ -45,7 +45,7 @@ class Watchdog:
         self._silences = patience.silences(address, reports_progress=reports_progress)
         self._unanswered = self._allowed = 0.0
         self._pings: deque[float] = deque()
-        self._pinged_at = NEVER
+        self._pinged_at = self._answered_at = NEVER
         self._upload, self._download = TransferTracker(), TransferTracker()
         self._uploaded = 0
 
@@ -71,7 +71,7 @@ class Watchdog:
     def heard(self, now: float) -> None:
         """The node has sent something since the last tick."""
         if self._unanswered:
-            self._silences.longest.add(now, self._unanswered)
+            self._end_silence(now, was_given_up=False)
         self.silent_ticks, self._unanswered = 0, 0.0
 
     def is_dead_after(self, now: float, seconds: float) -> bool:
@@ -81,11 +81,16 @@ class Watchdog:
             self.excused_at = now
         else:
             self._allowed = self._patience.silence_allowed(now, self._address, self._silences)
+            self._answered_at = self._patience.answered_at(self._address)
         self.silent_ticks += 1
         if self.silent_ticks < SILENT_TICKS_MAX or self._unanswered < self._allowed:
             return False
-        self._silences.gave_up(now, self._unanswered)
+        self._end_silence(now, was_given_up=True)
         return True
+
+    def _end_silence(self, now: float, *, was_given_up: bool) -> None:
+        if self._patience.alerted_at <= self._answered_at:
+            self._silences.add(now, self._unanswered, was_given_up=was_given_up)
 
     def follow_upload(self, now: float, *, sent: int) -> None:
         """At each tick, with the bytes that were written to the connection in total."""
@@ -109,7 +114,7 @@ class Watchdog:
         self.transferred_at = self.excused_at = now
         if transfer.seconds >= _SLOW_TRANSFER_SECONDS:
             if transfer.bytes_per_second < _THIN_BYTES_PER_SECOND:
-                self._silences.longest.add(now, min(transfer.seconds, QUEUEING_SECONDS_MAX))
+                self._silences.transfers.add(now, min(transfer.seconds, QUEUEING_SECONDS_MAX))
             sentence = (
                 f"this client has a slow link to {self._node} (its {direction} runs {transfer})"
             )
