@@ -13,7 +13,7 @@ from raftq.client.results import (
     Redriven,
     SubscriptionCounts,
 )
-from raftq.errors import QueueFull, QueueNotFound
+from raftq.errors import ProtocolError, QueueFull, QueueNotFound
 from raftq.wire.reading import StoredBatch
 
 SUMMARY = QueueSummary("orders", 3, {"partitions": 2}, 2, "active")
@@ -159,6 +159,9 @@ class FakeClient:
 
     async def resume_queue(self, name):
         self._asked("resume_queue", name)
+
+    async def _call(self, request):
+        raise ProtocolError("no operation is called that")
 
     async def list_queues(self):
         self._asked("list_queues")

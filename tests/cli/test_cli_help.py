@@ -1,5 +1,6 @@
 """Goal: every command teaches: its --help says what it does, and shows examples on their own lines."""
 
+import re
 import tomllib
 from functools import reduce
 from pathlib import Path
@@ -21,6 +22,7 @@ def leaves(command, path=()):
             yield (*path, name)
 
 
+PYTHON_TYPE = re.compile(r"<[a-zA-Z][^<>\n]*>")
 ROOT = typer.main.get_command(app)
 COMMANDS = list(leaves(ROOT))
 
@@ -52,6 +54,14 @@ def test_help_has_examples(run, path):
     lines = [line.strip() for line in result.stdout.splitlines()]
     assert any(line.startswith(example) or line.endswith(example) for line in lines)
     assert "--json" in result.stdout
+    assert not PYTHON_TYPE.findall(result.stdout)
+
+
+@pytest.mark.parametrize("path", ["", "queue", "user token", "bench queues"])
+def test_help_shows_nothing_after_a_switch(run, path):
+    text = run(*path.split(), "--help", env={"COLUMNS": "200"}).stdout
+    assert re.search(r"--help +Show this message", text)
+    assert not PYTHON_TYPE.findall(text)
 
 
 def test_the_version(run):

@@ -82,7 +82,8 @@ def test_update_wants_something_to_change(client, run):
 
 def test_list_is_sorted_and_one_a_line(client, objects, run):
     assert [queue["name"] for queue in objects("queue", "list")] == ["a", "orders"]
-    assert run("queue", "list").stdout.splitlines()[1].split() == ["a", "1", "creating", "4"]
+    row = run("queue", "list").stdout.splitlines()[1].split()
+    assert row == ["a", "1", "creating", "4", "unknown"]
 
 
 def test_describe(client, objects, run):

@@ -12,6 +12,8 @@ from typing import Any, Union, get_args, get_origin
 import typer
 from typer.core import TyperGroup
 
+from raftq.cli.framework import placeholders
+
 _DIGITS_MAX = 18
 
 
@@ -20,6 +22,11 @@ class CommandGroup(TyperGroup):
 
     def get_help_option(self, ctx: Any) -> Any:
         return default_to_false(super().get_help_option(ctx))
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        for parameter in self.get_params(ctx):
+            placeholders.make_plain(parameter)
+        super().format_help(ctx, formatter)
 
 
 def default_to_false(flag: Any) -> Any:

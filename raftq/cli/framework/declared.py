@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, TypeVar
 import typer
 from typer.core import TyperCommand
 
-from raftq.cli.framework import conversion, ignored
+from raftq.cli.framework import conversion, ignored, placeholders
 from raftq.cli.framework.options import (
     ServerOptions,
     TimeoutOption,
@@ -31,6 +31,11 @@ class RaftqCommand(TyperCommand):
 
     def get_help_option(self, ctx: Any) -> Any:
         return conversion.default_to_false(super().get_help_option(ctx))
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        for parameter in self.get_params(ctx):
+            placeholders.make_plain(parameter)
+        super().format_help(ctx, formatter)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         ignored.count_options(ctx, args)

@@ -27,7 +27,9 @@ def error_console() -> Console:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table, with numbers aligned right."""
     body = [[_cell(value) for value in row] for row in rows]
-    numbers = [bool(body) and all(row[at].isdigit() for row in body) for at in range(len(columns))]
+    numbers = [
+        bool(body) and all(_is_figure(row[at]) for row in body) for at in range(len(columns))
+    ]
     if len(body) > _FOLDED_ROWS_MAX:
         _print_unfolded([list(columns), *body], numbers)
         return
@@ -47,6 +49,10 @@ def _print_unfolded(rows: list[list[str]], numbers: list[bool]) -> None:
         columns.append([text.rjust(width) if numeric else text.ljust(width) for text in texts])
     for row in zip(*columns, strict=True):
         print_text("  ".join(row).rstrip())
+
+
+def _is_figure(cell: str) -> bool:
+    return cell.removeprefix(">=").isdigit() or cell == "unknown"
 
 
 def _cell(value: object) -> str:

@@ -18,7 +18,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import iso, print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
-from raftq.cli.queues import deliveries, moves, past, standby, subscriptions
+from raftq.cli.queues import deliveries, depths, moves, past, standby, subscriptions
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
 from raftq.client.results import Outlook, QueueDescription, QueueSummary
@@ -92,20 +92,29 @@ def list_queues(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """List queues. With --json, one line per queue.
+    """List queues with their depths. With --json, one line per queue.
+
+    The depth counts the unacknowledged messages of the subscription that is furthest behind. If a
+    partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null).
 
     ```
     raftq queue list --json | jq -r .name
+    raftq queue list --json | jq -r 'select(.depth > 0) | .name'
     ```
     """
-    queues = with_client(servers, lambda client: client.list_queues())
-    queues.sort(key=lambda queue: queue.name)
+
+    async def work(client: AsyncClient) -> list[tuple[QueueSummary, depths.Depth]]:
+        found = sorted(await client.list_queues(), key=lambda queue: queue.name)
+        return list(zip(found, await depths.fetch(client, found, servers.timeout), strict=True))
+
+    queues = with_client(servers, work)
     if as_json:
-        for queue in queues:
-            print_json(summary_map(queue))
+        for queue, depth in queues:
+            figures = {"depth": depth.messages, "depth_is_partial": depth.is_partial}
+            print_json(summary_map(queue) | figures)
     elif queues:
-        rows = [(q.name, q.partitions, _state(q), q.id, _delivery(q.config)) for q in queues]
-        headers = ("queue", "partitions", "state", "id", "delivery")
+        rows = [(q.name, q.partitions, _state(q), q.id, d, _delivery(q.config)) for q, d in queues]
+        headers = ("queue", "partitions", "state", "id", "depth", "delivery")
         width = len(headers) - (not any(row[-1] for row in rows))
         print_table(headers[:width], [row[:width] for row in rows])
     else:

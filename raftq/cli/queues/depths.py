@@ -1,0 +1,62 @@
+"""The depths in `raftq queue list`, read a page of queues at a time. What is not reported in time is unknown."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftq.client.administration.stats import queue_stats_of
+from raftq.client.client import AsyncClient
+from raftq.client.results import QueueSummary
+from raftq.errors import RaftqError
+from raftq.wire import operations as ops
+
+FETCHED_MAX: Final = 1_000
+"""With more queues, only those in use are fetched, if the cluster can tell which they are."""
+PAGE_SECONDS: Final = 3.0
+
+
+class Depth(NamedTuple):
+    """The depth of the subscription that is furthest behind, or None if it is unknown."""
+
+    messages: int | None = None
+    is_partial: bool = False
+    """Whether `messages` leaves out an unavailable partition."""
+
+    def __str__(self) -> str:
+        return "unknown" if self.messages is None else f"{'>=' * self.is_partial}{self.messages}"
+
+
+async def fetch(client: AsyncClient, queues: Sequence[QueueSummary], seconds: float) -> list[Depth]:
+    """The depth of each queue, as far as it can be read in about `seconds`."""
+    found: dict[str, Depth] = {}
+    idle_up_to = 0
+    if len(queues) > FETCHED_MAX:
+        after = await _read(client, {"in_use": True}, found, seconds)
+        idle_up_to = max(each.id for each in queues) if after is None else after
+        if after == 0:  # An older cluster, or a group without a leader.
+            await _read(client, {}, found, min(seconds, PAGE_SECONDS))
+    elif queues:
+        await _read(client, {}, found, seconds)
+    return [
+        found.get(each.name, Depth(0 if each.id <= idle_up_to and each.state == "active" else None))
+        for each in queues
+    ]
+
+
+async def _read(
+    client: AsyncClient, fields: ops.GetStats, found: dict[str, Depth], seconds: float
+) -> int | None:
+    """Add pages to `found`. Returns the queue id up to which it got, or None at the end."""
+    after: int | None = 0
+    with suppress(RaftqError, TimeoutError):
+        async with asyncio.timeout(seconds):
+            while after is not None:
+                request = ops.QUEUE_STATS(**fields | {"after": after or None}).without_nulls()
+                reply = await asyncio.wait_for(client._call(request), PAGE_SECONDS)  # noqa: SLF001
+                for stats in map(queue_stats_of, reply["queues"]):
+                    is_partial = bool(stats.unavailable_partitions or stats.restoring_from)
+                    is_unknown = is_partial and not stats.depth
+                    found[stats.name] = Depth() if is_unknown else Depth(stats.depth, is_partial)
+                after = reply["next"]
+    return after

@@ -1,0 +1,71 @@
+"""`raftq queue list` shows depths, and says so when it does not know one."""
+
+import asyncio
+
+import pytest
+
+from raftq.cli.queues import depths
+from raftq.client.results import QueueSummary
+from raftq.embedded import Cluster
+from raftq.errors import UnsupportedVersion
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("fetched_max", [0, 1000])
+def test_depths_are_listed(tmp_path, run, objects, monkeypatch, fetched_max):
+    monkeypatch.setattr(depths, "FETCHED_MAX", fetched_max)
+    with Cluster(1, data=tmp_path) as cluster, cluster.client() as client:
+        client.create_queue("idle")
+        client.create_queue("jobs", partitions=2)
+        client.send_many("jobs", [b"x"] * 7)
+        listed = objects("queue", "list", "--url", cluster.url)
+        assert [(q["depth"], q["depth_is_partial"]) for q in listed] == [(0, False), (7, False)]
+        table = run("queue", "list", "--url", cluster.url).stdout.splitlines()
+        assert [line.split()[-1] for line in table] == ["depth", "0", "7"]
+
+
+def row(name, ready, unavailable=0):
+    names = (
+        "in_flight delayed dead settled discarded oldest_age_us deliver_rate settle_rate consumers"
+    )
+    counts = dict.fromkeys(names.split(), 0) | {"ready": ready}
+    return dict.fromkeys(("partitions", "backlog_bytes", "published", "publish_rate"), 2) | {
+        "name": name,
+        "unavailable_partitions": unavailable,
+        "subscriptions": {"default": counts},
+    }
+
+
+class Pages:
+    """Gives these replies, and then never responds."""
+
+    def __init__(self, *replies):
+        self.replies = list(replies)
+
+    async def _call(self, request):
+        if not self.replies:
+            await asyncio.Event().wait()
+        if isinstance(reply := self.replies.pop(0), Exception):
+            raise reply
+        return reply
+
+
+@pytest.mark.parametrize(
+    ("replies", "shown"),
+    [
+        ([{"queues": [row("q2", 5)], "next": None}], "0 5 0 unknown"),
+        ([{"queues": [row("q2", 5)], "next": 2}], "0 5 unknown unknown"),
+        (
+            [UnsupportedVersion("old"), {"queues": [row("q1", 3, 1), row("q2", 0, 1)], "next": 2}],
+            ">=3 unknown unknown unknown",
+        ),
+        ([], "unknown unknown unknown unknown"),
+    ],
+)
+def test_only_what_was_reported_counts_as_known(monkeypatch, replies, shown):
+    monkeypatch.setattr(depths, "FETCHED_MAX", 0)
+    monkeypatch.setattr(depths, "PAGE_SECONDS", 0.05)
+    states = enumerate(["active", "active", "active", "restoring"], 1)
+    queues = [QueueSummary(f"q{number}", number, {}, 2, state) for number, state in states]
+    found = asyncio.run(depths.fetch(Pages(*replies), queues, 30))
+    assert " ".join(map(str, found)) == shown
