@@ -4,6 +4,7 @@ import html
 import json
 import re
 from contextlib import closing
+from urllib.parse import urlencode
 from uuid import uuid4
 
 import pytest
@@ -13,7 +14,7 @@ from gateway_support import Site, attributes_of, bodies, create, receive, send, 
 import raftq
 from raftq.client import browse
 from raftq.gateway.settings import Settings
-from raftq.gateway.ui import pages
+from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.routes import Dashboard
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.server.admin import message_states
@@ -487,3 +488,114 @@ def test_links_redirects_and_cookies_stay_under_the_public_path(site, name, remo
     assert visitor.get(f"{root}/static/dashboard.js").status == 200
     assert visitor.do(f"{root}/queues/{name}/send", body="x").startswith(f"{root}/queues/")
     assert visitor.do(f"{root}/logout") == f"{root}/login"
+
+
+def buttons(visitor, path):
+    """The action and fields of each form that redrives one message."""
+    forms = re.findall(
+        r'action="([^"]*/(?:redrive|one))"(.*?)</form>', visitor.get(path).text, re.DOTALL
+    )
+    return [
+        (action, {k: html.unescape(v) for k, v in re.findall(r'name="(\w+)" value="(.*?)"', form)})
+        for action, form in forms
+    ]
+
+
+@pytest.mark.parametrize("query", ["view=dead&q=job-0", "id=0:0"])
+def test_a_found_dead_letter_shows_its_error_and_is_redriven(site, name, query):
+    site.admin.create_queue(name)
+    site.admin.send_many(name, [b"job-0", b"job-1"])
+    site.admin.nack(site.admin.receive(name, max_messages=2), reject=True, reason=MARKUP)
+    path = f"/ui/queues/{name}/messages?{query}"
+    assert f"Rejected: {MARKUP}" in site.visitor.read(path)
+    assert "<img src=x" not in site.visitor.get(path).text
+    assert not buttons(member(site, ["receive"], name), path)
+    [(action, fields)] = buttons(site.visitor, path)
+    assert "/messages?" in (back := site.visitor.do(action, **fields))
+    assert "Redrove 1 message." in site.visitor.read(back)
+    assert [each.body for each in site.admin.receive(name, max_messages=2)] == [b"job-0"]
+
+
+@pytest.mark.parametrize("kind", ["native", "standard", "fifo"])
+def test_one_message_of_a_dead_letter_queue_is_redriven(site, name, kind, monkeypatch):
+    ending = ".fifo" * (kind == "fifo")
+    source, dead = name + ending, f"{name}-dlq{ending}"
+    site.visitor.do("/ui/create", type=kind, queue=dead)
+    site.visitor.do("/ui/create", type=kind, queue=source, dead_letter_queue=dead, delivery_limit=3)
+    for number in range(5):
+        site.visitor.do(f"/ui/queues/{source}/send", body=f"job-{number}", key="group")
+    site.admin.nack(site.admin.receive(source, max_messages=5), reject=True, reason="no disk")
+    until(lambda: site.admin.describe_queue(dead).ready == 5)
+    path = f"/ui/queues/{dead}/messages?q=job-3"
+    assert "Rejected: no disk" in site.visitor.read(path)
+    [(action, fields)] = buttons(site.visitor, path)
+    limited = member(site, ["receive", "manage"], f"{name}*")
+    assert not buttons(limited, path)
+    assert limited.post(action, **fields | {"csrf": limited.csrf}).status == 403
+    with monkeypatch.context() as patch:
+        patch.setattr(single_redrive, "MAX_HELD", 2)
+        assert "nothing was moved" in site.visitor.post(action, **fields).text
+    assert site.visitor.do(action, **fields).endswith("redriven=1")
+    assert site.visitor.do(action, **fields).endswith("redriven=0")
+    left = site.admin.describe_queue(dead)
+    assert (left.ready, left.depth) == (4, 4)
+    [message] = site.admin.receive(source, max_messages=5)
+    assert (message.body, message.key) == (b"job-3", b"group")
+
+
+def test_search_finds_what_json_has_escaped(site, name):
+    site.admin.create_queue(name)
+    text = 'Müller said "a/b"\nin C:\\new 😀'
+    escaped = json.dumps({"text": text}).replace("/", "\\/")
+    stored = [escaped, json.dumps({"Message": escaped}), '\\x \\u12 \\ud83d " \0 M\\u00FCller \\']
+    site.admin.send_many(name, [each.encode() for each in stored])
+    counts = {
+        "MÜLLER": 3,
+        "m\\u00fcller": 3,
+        '"a/b" in': 2,
+        text: 2,
+        "😀": 2,
+        "\\x": 1,
+        "Muller": 0,
+    }
+    for wanted, count in counts.items():
+        page = site.visitor.get(f"/ui/queues/{name}/messages?{urlencode({'q': wanted})}").text
+        assert len(listed(page)) == count, wanted
+
+
+@pytest.mark.parametrize("kind", ["native", "standard", "fifo"])
+def test_every_send_form_takes_a_key(site, name, kind):
+    path = site.visitor.do("/ui/create", type=kind, queue=name).partition("?")[0]
+    fields = site.visitor.form(f"{path}/send")
+    assert "key" in fields
+    site.visitor.do(f"{path}/send", **fields | {"body": "x", "key": "tenant"})
+    assert "Key or group tenant" in site.visitor.read(f"{path}/messages")
+
+
+def test_banners_offer_buttons_to_those_who_may_use_them(site, name):
+    def banners(visitor):
+        page = visitor.get(f"/ui/queues/{name}").text
+        text = words(page.partition('id="why"')[2].partition('<div id="totals"')[0])
+        assert "raftq" not in text
+        return text
+
+    site.admin.create_queue(name, max_in_flight=1)
+    reader = member(site, ["receive"], name)
+    site.admin.send(name, b"x")
+    site.admin.nack(site.admin.receive(name), reject=True)
+    site.admin.pause_queue(name)
+    assert re.search("go on. Resume .* Show dead letters Redrive all", banners(site.visitor))
+    assert "Show dead letters" in banners(reader)
+    assert not re.search("Resume|Redrive", banners(reader))
+    site.admin.resume_queue(name)
+    site.admin.send_many(name, [b"x"] * 2)
+    site.admin.receive(name)
+    assert "Change the limit" in banners(site.visitor)
+    assert "Change the limit" not in banners(reader)
+
+
+def test_settings_are_grouped(site, name):
+    site.admin.create_queue(name)
+    for path in (f"/ui/queues/{name}", f"/ui/queues/{name}/edit", "/ui/create"):
+        page = site.visitor.read(path)
+        assert re.search("Delivery and retries Visibility timeout.*Size limits Maximum mes", page)

@@ -117,7 +117,10 @@ def test_a_standby_is_shown_with_its_lag(site):
 
     asyncio.run(follow())
     assert f"{name} standby, lag " in site.visitor.read(f"/ui?q={name}")
-    assert site.visitor.read(f"/ui/queues/{name}").count("raftq queue promote") == 1
+    path = f"/ui/queues/{name}"
+    assert site.visitor.read(path).count("promotes it. Promote") == 1
+    assert site.visitor.post(f"{path[:-1]}*/promote").status in {400, 404}
+    assert "Standby" not in site.visitor.read(site.visitor.do(f"{path}/promote"))
     site.admin.delete_queue(name, force=True)
 
 

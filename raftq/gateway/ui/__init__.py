@@ -7,6 +7,7 @@
     rendering       templates and security headers
 
     pages           the queue list, a queue's overview and the cluster
+    banners         why a queue is not moving, with the buttons that help
     health          what is wrong with the cluster
     sampler         records every queue's figures, whether or not anybody looks
     samples         an hour of those figures, for the charts
@@ -14,7 +15,9 @@
     queue_settings  the names, units and form fields of queue options
     queue_forms     create, edit, purge and delete queues
     messages        list, search, find and send messages
+    matching        whether a message contains a text
     dead_letters    list and redrive dead letters, and redrive dead-letter queues
+    single_redrive  return one message of a dead-letter queue
     history         replays the log for one message
     users           users, permissions and credentials
 

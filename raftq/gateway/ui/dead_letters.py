@@ -1,9 +1,14 @@
 """Lists and redrives dead letters. A dead-letter queue is redriven by an SQS move task."""
 
+import asyncio
+from contextlib import suppress
+from urllib.parse import parse_qsl
+
+from raftq.client.browse import Peeked, Position
 from raftq.client.results import DEFAULT_SUBSCRIPTION, DeadLetter
-from raftq.errors import AccessDenied, InvalidArgument
+from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
-from raftq.gateway.ui import pages
+from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
@@ -38,6 +43,38 @@ async def page(visit: Visit, params: Params) -> Context:
     }
 
 
+async def details(
+    visit: Visit, name: str, subscription: str, found: list[Peeked]
+) -> list[DeadLetter | None]:
+    """For each message, its error and deliveries if it is a dead letter and they can be read."""
+
+    async def letter(peeked: Peeked) -> DeadLetter | None:
+        partition, offset = peeked.message.partition, peeked.message.offset
+        if peeked.state in {"dead", "unknown"}:
+            with suppress(RaftqError):
+                letters = await visit.client.dead_letters(
+                    name,
+                    subscription=subscription,
+                    partition=partition,
+                    after_offset=offset - 1 if offset else None,
+                    limit=1,
+                )
+                return next((each for each in letters if each.offset == offset), None)
+        return None
+
+    return await asyncio.gather(*map(letter, found))
+
+
+def _after_redrive(params: Params, count: int) -> str:
+    """Back to the search that found the message, or else to the list of dead letters."""
+    search = dict(parse_qsl(params.get("search", "")))
+    query: dict[str, str] = {
+        key: search[key] for key in ("id", "q", "view", "partition", "from") if key in search
+    }
+    query["subscription"] = params.get("subscription", DEFAULT_SUBSCRIPTION)
+    return queue_url(params["name"], "messages" if search else "dead", **query, redriven=count)
+
+
 async def redrive(visit: Visit, params: Params) -> str:
     """Redrive one dead letter, or all of a subscription."""
     partition, offset = integer(params, "partition"), integer(params, "offset")
@@ -46,7 +83,20 @@ async def redrive(visit: Visit, params: Params) -> str:
         raise InvalidArgument("give the partition and offset of a dead letter, or `all`")
     name, subscription = params["name"], params.get("subscription", DEFAULT_SUBSCRIPTION)
     done = await visit.client.redrive(name, subscription=subscription, offsets=offsets)
-    return queue_url(name, "dead", subscription=subscription, redriven=done.count)
+    return _after_redrive(params, done.count)
+
+
+async def move_one(visit: Visit, params: Params) -> str:
+    """Redrive one message of a dead-letter queue."""
+    partition, offset = integer(params, "partition"), integer(params, "offset")
+    if partition is None or offset is None:
+        raise InvalidArgument("give the partition and offset of a message")
+    subscription, position = (
+        params.get("subscription", DEFAULT_SUBSCRIPTION),
+        Position(partition, offset),
+    )
+    count = await single_redrive.redrive(visit, params["name"], subscription, position)
+    return _after_redrive(params, count)
 
 
 async def moves(visit: Visit, params: Params) -> Context:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from itertools import islice, zip_longest
 from typing import Final
+from urllib.parse import urlencode
 from uuid import uuid4
 
 from raftq.client.browse import FINISHED, WAITING, Browser, Page, Peeked, Position
@@ -13,7 +14,7 @@ from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.call import SqsQueue
 from raftq.gateway.sqs.messages import message_id, original_id
-from raftq.gateway.ui import pages
+from raftq.gateway.ui import dead_letters, matching, pages
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.queue_settings import type_of
 from raftq.gateway.ui.rendering import queue_url
@@ -52,18 +53,10 @@ def _position(text: str, queue: SqsQueue) -> Position:
 
 
 def _containing(text: str) -> _Matcher:
-    """Matches the body, the key, and the names and values of headers, in any letter case."""
-    wanted = text.casefold()
+    wanted = matching.folded(text)
 
     async def matches(peeked: Peeked) -> bool:
-        if not wanted:
-            return True
-        message = peeked.message
-        for part in (message.body, message.key, *message.headers, *message.headers.values()):
-            shown = part.decode(errors="replace") if isinstance(part, bytes) else str(part)
-            if part is not None and wanted in shown.casefold():
-                return True
-        return False
+        return not wanted or matching.contains(peeked.message, wanted)
 
     return matches
 
@@ -105,6 +98,9 @@ async def page(visit: Visit, params: Params) -> Context:
         "result": found,
         "found_body_bytes": FOUND_BODY_BYTES,
         "ids": [await original_id(visit.call, queue, each.message) for each in found.found],
+        "letters": await dead_letters.details(visit, queue.name, subscription, found.found),
+        "redriven": integer(params, "redriven"),
+        "search": urlencode(query | {"from": f"{start.partition}:{start.offset}"}),
         "is_full": len(found.found) == pages.MESSAGES_PER_PAGE,
         "start": start,
         "first_url": queue_url(queue.name, "messages", **query),

@@ -11,6 +11,7 @@ from raftq.client.administration.stats import QueueStats, SubscriptionStats
 from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.gateway.ui import many_queues, queue_settings
+from raftq.gateway.ui.banners import banner
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
 from raftq.gateway.ui.sampler import Sampler
@@ -208,8 +209,11 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
             if description.ready and not _BY_KEY.isdisjoint(description.config):
                 keys = await client.largest_keys(name, subscription=subscription)
     points = await sampler.read([context["queue"]], subscription)
+    shown_anyway = {"restoring", "standby"}
+    if context["queue"].dead_letter_sources:
+        shown_anyway.add("no_consumer")
     return context | {
-        "reasons": reasons,
+        "banners": [banner(each) for each in reasons if each.code not in shown_anyway],
         "holders": next((each.facts["holders"] for each in reasons if "holders" in each.facts), []),
         "description": description,
         "settings": description and queue_settings.describe(description),

@@ -164,6 +164,12 @@ async def resume(visit: Visit, params: Params) -> str:
     return _overview(params, "resumed")
 
 
+async def promote(visit: Visit, params: Params) -> str:
+    queue = await visit.client.get_queue(params["name"])  # A pattern would promote many.
+    await visit.client.cluster.promote(queue.name)
+    return _overview(params, "promoted")
+
+
 def _overview(params: Params, done: str) -> str:
     subscription = params.get("subscription", DEFAULT_SUBSCRIPTION)
     return queue_url(params["name"], subscription=subscription, done=done)

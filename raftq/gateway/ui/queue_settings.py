@@ -1,7 +1,7 @@
 """Queue options as people read and type them: names, units and form fields."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from math import isfinite
 from typing import Any, Final, NamedTuple
@@ -10,7 +10,7 @@ from raftq.client.results import QueueDescription, QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.call import RESERVED, SqsQueue
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
-from raftq.queue_options import BY_GROUP, OPTIONS, Kind, Option
+from raftq.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
 from raftq.rates import exact_rate, parse_rate
 
 Options = dict[str, Any]
@@ -29,10 +29,12 @@ class Setting(NamedTuple):
     attribute: str = ""
     """The SQS attribute that stands for it."""
     is_fixed: bool = False
+    group: str = GROUPS[-1]
+    """The heading that it is shown under."""
 
     @property
     def is_basic(self) -> bool:
-        """Whether a form shows it before "More settings" is opened."""
+        """Whether it is shown even with its default value."""
         return bool(self.attribute)
 
     def text(self, value: Any) -> str:
@@ -93,6 +95,7 @@ def _setting(option: Option, attribute: str = "") -> Setting:
         option.values.choices,
         attribute,
         is_fixed=option.fixed is not None,
+        group=option.group,
     )
 
 
@@ -110,6 +113,7 @@ _BASIC: Final = (
         0,
         "How long a receive waits for a message by default.",
         attribute="ReceiveMessageWaitTimeSeconds",
+        group=OPTIONS["visibility_timeout"].group,
     ),
     Setting(
         "content_deduplication",
@@ -118,6 +122,7 @@ _BASIC: Final = (
         False,
         "Deduplicate by the body if a message has no id.",
         attribute="ContentBasedDeduplication",
+        group=OPTIONS["dedup_window"].group,
     ),
     _setting(OPTIONS["encrypted"], "SqsManagedSseEnabled"),
 )
@@ -158,6 +163,14 @@ def applicable(kind: str) -> list[Setting]:
     return [each for each in SETTINGS if each.name not in left_out]
 
 
+def grouped(settings: Iterable[Setting]) -> dict[str, list[Setting]]:
+    """The settings by heading, in the order of the headings."""
+    groups: dict[str, list[Setting]] = {}
+    for each in sorted(settings, key=lambda each: GROUPS.index(each.group)):
+        groups.setdefault(each.group, []).append(each)
+    return groups
+
+
 def values_of(summary: QueueSummary) -> Options:
     """The value of every setting, with the defaults."""
     queue = SqsQueue(summary)
@@ -176,7 +189,8 @@ class DescribedSettings(NamedTuple):
     """A queue's settings for reading."""
 
     kind: str
-    rows: list[tuple[str, str]]
+    groups: dict[str, list[tuple[str, str]]]
+    """Labels and values by heading."""
     tags: dict[str, str]
 
 
@@ -186,17 +200,20 @@ def describe(description: QueueDescription) -> DescribedSettings:
     summary = QueueSummary(description.name, description.id, description.config, count, "")
     queue = SqsQueue(summary)
     tags = {key: text for key, text in queue.labels.items() if not key.startswith(RESERVED)}
-    return DescribedSettings(TYPES[type_of(queue)], list(_rows(queue, values_of(summary))), tags)
+    groups: dict[str, list[tuple[str, str]]] = {each: [] for each in GROUPS}
+    for group, label, text in _rows(queue, values_of(summary)):
+        groups[group].append((label, text))
+    return DescribedSettings(TYPES[type_of(queue)], groups, tags)
 
 
-def _rows(queue: SqsQueue, values: Options) -> Iterator[tuple[str, str]]:
+def _rows(queue: SqsQueue, values: Options) -> Iterator[tuple[str, str, str]]:
     basic = [each.name for each in applicable(type_of(queue)) if each.is_basic]
     for each in _ALL:
         value = values.pop(each.name, each.default)
         if each.name in basic or value != each.default:
-            yield each.label, each.shown(value)
+            yield each.group, each.label, each.shown(value)
     values.pop("labels", None)
     for name, value in values.items():  # Options of a newer release.
-        yield name.replace("_", " ").capitalize(), str(value)
+        yield GROUPS[-1], name.replace("_", " ").capitalize(), str(value)
     if 0 < (created := queue.number("CreatedTimestamp")) < 1 << 35:
-        yield "Created", f"{datetime.fromtimestamp(created, UTC):%Y-%m-%d %H:%M} UTC"
+        yield GROUPS[-1], "Created", f"{datetime.fromtimestamp(created, UTC):%Y-%m-%d %H:%M} UTC"

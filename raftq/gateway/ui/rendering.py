@@ -1,5 +1,6 @@
 """Renders templates, with every value escaped."""
 
+import re
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final
@@ -7,6 +8,7 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.redaction import redact
 from raftq.security.permissions import User
@@ -51,6 +53,11 @@ def _sentence(text: str) -> str:
     )
 
 
+def _split_commands(text: str) -> list[str]:
+    """Text and the commands that it quotes, in turns."""
+    return re.split("`(raftq [^`]*)`", text)
+
+
 def _number(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 else f"{round(value, 1):g}"
 
@@ -89,11 +96,13 @@ def _templates(prefix: str) -> Environment:
         utc=_utc,
         sentence=_sentence,
         redact=redact,
+        split_commands=_split_commands,
     )
     templates.globals.update(
         prefix=prefix,
         queue_url=prefixed_queue_url,
         may_create=may_create,
+        grouped=grouped,
         PREVIEW_LENGTH=_PREVIEW_LENGTH,
     )
     return templates

@@ -1,0 +1,58 @@
+"""The reasons of `why` as banners. Advice to run a command becomes a button, where a page can do the same."""
+
+import re
+from typing import Final, NamedTuple
+
+from raftq.client.results import Reason
+from raftq.queue_options import OPTIONS
+
+_TONES: Final = {
+    **dict.fromkeys(("moving", "empty", "handing_out"), "good"),
+    **dict.fromkeys(("delayed", "in_flight"), ""),
+    **dict.fromkeys(("no_leader", "disk_full"), "bad"),
+}
+_LIMITS: Final = (
+    "max_in_flight",
+    "max_in_flight_per_key",
+    "delivery_rate",
+    "delivery_rate_per_key",
+)
+_TITLES: Final = {"no_credit": "Waiting for consumers", "handing_out": "Delivering"}
+_ADVICE: Final = re.compile(
+    r"\. Resume it with `raftq queue resume [^`]*`"
+    r"|\. To allow more, raise it with `raftq queue update [^`]*`"
+    r"|: `raftq dead list [^`]*` shows why"
+    r"|: `raftq queue describe [^`]*` shows what blocks them, `[^`]*` discards them"
+    r"| with `raftq cluster status`"
+)
+
+
+class Banner(NamedTuple):
+    """`actions` are named as in the macro `actions`, which leaves out what the user may not do."""
+
+    tone: str
+    title: str
+    text: str
+    actions: tuple[str, ...]
+
+
+def banner(reason: Reason) -> Banner:
+    code, facts = reason.code, reason.facts
+    tone = "warn" if facts.get("growing") or facts.get("failing") else _TONES.get(code, "warn")
+    title = _TITLES.get(code) or code.replace("_", " ").capitalize()
+    text = _ADVICE.sub("", reason.text)
+    if code in _LIMITS:
+        return Banner(
+            tone, "At a limit", text.replace(f"{code}=", f"{OPTIONS[code].title} of ", 1), ("edit",)
+        )
+    return Banner(tone, title, text, _actions(reason))
+
+
+def _actions(reason: Reason) -> tuple[str, ...]:
+    if reason.code == "paused":
+        return ("resume",)
+    if reason.code in {"no_leader", "partition_moving", "replica_damaged", "disk_full"}:
+        return ("cluster",)
+    if not reason.facts.get("dead"):
+        return ()
+    return ("dead", "purge") if reason.code == "deleting" else ("dead", "redrive")

@@ -1,0 +1,39 @@
+"""Decides whether a message contains the text that someone searches for."""
+
+import json
+import re
+from typing import Final
+
+from raftq.client.message import BaseMessage
+
+_ESCAPE_LEVELS: Final = 2
+"""An envelope, such as that of SNS, holds JSON in a JSON string."""
+_NO_ESCAPE: Final = re.compile(r"\\(?![/bfnrt]|u[0-9a-fA-F]{4})")
+
+
+def folded(text: str) -> str:
+    """Without letter case. Line breaks and tabs become spaces, since a search field takes none."""
+    return text.casefold().replace("\r\n", " ").replace("\n", " ").replace("\t", " ")
+
+
+def contains(message: BaseMessage, wanted: str) -> bool:
+    """Whether the body, the key or a header has the `folded` text, as stored or as JSON means it."""
+    for part in (message.body, message.key, *message.headers, *message.headers.values()):
+        if part is None:
+            continue
+        text = part.decode(errors="replace") if isinstance(part, bytes) else str(part)
+        if wanted in folded(text):
+            return True
+        for _ in range(_ESCAPE_LEVELS):
+            if "\\" not in text:
+                break
+            if wanted in folded(text := _unescaped(text)):
+                return True
+    return False
+
+
+def _unescaped(text: str) -> str:
+    """Makes any text one valid JSON string, so that no Python code runs for each escape."""
+    text = text.replace("\\\\", "\\u005c").replace('\\"', '"')
+    text = _NO_ESCAPE.sub(r"\\u005c", text).replace('"', '\\"')
+    return str(json.loads(f'"{text}"', strict=False))

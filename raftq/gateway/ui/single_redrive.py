@@ -1,0 +1,106 @@
+"""Returns one message of a dead-letter queue to its source.
+
+No request receives a chosen message. So those ahead of it are received too, and released without
+counting as failures. The copy is published before the message is acknowledged.
+"""
+
+import time
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from typing import Final
+
+from raftq.client.browse import MAX_BYTES, Browser, Peeked, Position
+from raftq.client.message import Message
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.gateway.federation import partition_name
+from raftq.gateway.sqs.call import SqsCall, SqsQueue
+from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
+from raftq.gateway.sqs.messages import original_id
+from raftq.gateway.ui.visit import Visit
+
+MAX_HELD: Final = 10_000
+_MAX_SECONDS: Final = 10.0
+_HOLD_SECONDS: Final = 60.0
+_BATCH_MAX: Final = 1_000
+
+
+async def redrive(visit: Visit, name: str, subscription: str, position: Position) -> int:
+    """Returns 1, or 0 if the message is no longer ready. Raises: RaftqError, SqsError."""
+    visit.require("manage", name)
+    call, queue = visit.call, await visit.call.queue(name)
+    call.require_key(queue)
+
+    async def anything(_: Peeked) -> bool:
+        return True
+
+    page = await Browser(visit.client, name, subscription).search(
+        position, last_partition=position.partition, states=("ready",), matches=anything, limit=1
+    )
+    if page.unavailable:
+        raise InvalidArgument(f"partition {position.partition} is unavailable; nothing was moved")
+    if not page.found or page.found[0].message.offset != position.offset:
+        return 0
+    # Any sender can write this header, so it counts only for a real source.
+    origin = str(page.found[0].message.headers.get(DEAD + "queue", ""))
+    if origin not in await call.sources_of(queue):
+        raise InvalidArgument("the message does not come from a source of this dead-letter queue")
+    visit.require("send", origin)
+    target = await call.queue(origin)
+    async with call.task_client(name) if call.task_client else nullcontext(call.client) as client:
+        call = replace(call, client=client)
+        held: list[Message] = []
+        try:
+            message = await _receive_up_to(call, queue, subscription, position, held)
+            await _publish(call, message, source=queue, target=target)
+            await client.ack([message])
+            held = [each for each in held if each is not message]
+        finally:
+            if held:
+                with suppress(RaftqError):  # Their timeout releases them too.
+                    await client.nack(held, count=False)
+    return 1
+
+
+async def _receive_up_to(
+    call: SqsCall, queue: SqsQueue, subscription: str, position: Position, held: list[Message]
+) -> Message:
+    """Adds all that it receives to `held`."""
+    size, deadline = 0, time.monotonic() + _MAX_SECONDS
+    while len(held) < MAX_HELD and size < MAX_BYTES and time.monotonic() < deadline:
+        # Only one delivery at a time has messages of an ordered key.
+        count = _BATCH_MAX if queue.config.get("ordering") == "key" else len(held) + 1
+        messages = await call.client.receive(
+            queue.name,
+            subscription=subscription,
+            max_messages=min(count, _BATCH_MAX, MAX_HELD - len(held)),
+            wait=1,
+            visibility_timeout=_HOLD_SECONDS,
+        )
+        if not messages:
+            raise InvalidArgument(
+                "the message cannot be received now, so nothing was moved: the queue is paused or "
+                "at a limit, or a consumer holds the message or an earlier one of its group"
+            )
+        held += messages
+        for each in messages:
+            if (each.partition, each.offset) == position:
+                return each
+            size += len(each.body)
+    raise InvalidArgument(
+        "too many messages are ahead of this one, so nothing was moved; redrive the whole queue"
+    )
+
+
+async def _publish(call: SqsCall, message: Message, *, source: SqsQueue, target: SqsQueue) -> None:
+    """Publishes the same copy as a move task, so that either deduplicates the other."""
+    headers: Headers = {k: v for k, v in message.headers.items() if not k.startswith(DEAD)}
+    if source.is_fifo:
+        headers[SYSTEM + "MessageDeduplicationId"] = await original_id(call, source, message)
+    place = f"{source.id} {partition_name(message, message.partition)} {message.offset}"
+    await call.publish(
+        target,
+        [call.stored_body(target, message.body)],
+        keys=[message.key],
+        headers=[headers],
+        dedup_id=[f"moved {place}"] if target.deduplicates else None,
+    )
