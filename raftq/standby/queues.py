@@ -152,6 +152,7 @@ class StandbyQueues:
         They do not have it yet for the queues that `dropped` out of the cut, so those keep a complete copy.
         """
         numbers = {each["id"] for each in dropped}
+        staying = {each["id"] for each in catalog["queues"]} - numbers
 
         async def settle(row: ops.StandbyStatus) -> None:
             is_empty = row["source_queue"] in numbers and not row["generation"]
@@ -161,7 +162,8 @@ class StandbyQueues:
                 with suppress(ProducerFenced):  # It was promoted meanwhile.
                     await self._delete(row)
 
-        await at_most(_DELETES_AT_ONCE, map(settle, self._ours(catalog)))
+        rows = [row for row in self._ours(catalog) if row["source_queue"] not in staying]
+        await at_most(_DELETES_AT_ONCE, map(settle, rows))
 
     def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys with partitions that the primary has lost, or created after this catalog."""
@@ -196,7 +198,7 @@ class StandbyQueues:
     def _is_restored(self, catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
         """Whether its queue was replaced by a copy, which may be older than the standby."""
         names = map(self._selection.target_name, catalog["incomplete"] + catalog["imported"])
-        return _was_deleted(catalog, row) and row["name"] in names
+        return row["name"] in names and _was_deleted(catalog, row)
 
     async def _delete(self, row: ops.StandbyStatus) -> None:
         with suppress(QueueNotFound):

@@ -20,6 +20,8 @@ from raftq.wire import operations as ops
 PAUSE_MICROS: Final = SECOND // 4
 STATE_BYTES_PER_SECOND: Final = 2 * MIB
 """Larger states make cuts rarer."""
+QUEUES_MAX: Final = 10_000
+"""One command commits all of a mirror's queues, and the standby's nodes apply it in one step."""
 _IDLE_COMMIT_MICROS: Final = 3 * SECOND // 4
 _RETRY_MICROS: Final = 5 * SECOND
 _PARTITIONS_AT_ONCE: Final = 16
@@ -147,6 +149,10 @@ class MirrorRun:
         numbers = {each["id"] for each in chosen}
         self._followed = {key: each for key, each in self._followed.items() if key in numbers}
         self._retry_at = {key: at for key, at in self._retry_at.items() if key in numbers}
+        for queue in chosen[QUEUES_MAX:]:
+            problem = f"a mirror follows at most {QUEUES_MAX:,} queues; run several with narrower patterns"
+            self._leave_out(queue, problem)
+        del chosen[QUEUES_MAX:]
         clocks = await self._read_revisions(catalog | {"queues": chosen})
         due = [each for each in chosen if self._retry_at.get(each["id"], 0) <= self._now()]
         # A queue that is placed with others needs their standbys, so it waits for them.

@@ -11,7 +11,7 @@ from standby_world import Site, Sites, following, numbered, states, sync
 from raftq import AsyncClient
 from raftq.backup.create import create
 from raftq.backup.restore import restore
-from raftq.errors import QueueExists, QueueNotFound
+from raftq.errors import QueueExists, QueueNotFound, RaftqError
 from raftq.wire.operations import RESTORE_LABEL
 
 pytestmark = pytest.mark.sampled
@@ -229,3 +229,20 @@ def test_the_standby_of_a_queue_that_lost_its_new_partitions_is_kept(sites):
 
     roll_back(sites, fill, grow)
     sites.run(start_afresh)
+
+
+def test_queues_beyond_the_limit_of_a_mirror_are_named_and_left_to_another(sites, monkeypatch):
+    monkeypatch.setattr("raftq.standby.run.QUEUES_MAX", 2)
+
+    async def scenario(east, west):
+        for name in "abc":
+            await east.create_queue(name)
+        with pytest.raises(RaftqError, match="'c' is not followed: a mirror follows at most 2"):
+            await sync(east, west)
+        assert await states(west) == {"a": "standby", "b": "standby"}
+        await sync(east, west, "c")
+        with pytest.raises(RaftqError, match="at most 2"):
+            await sync(east, west)
+        assert await states(west) == dict.fromkeys("abc", "standby")
+
+    sites.run(scenario)
