@@ -1,0 +1,126 @@
+"""The programs in docs/guide/sqs.md work with the real SDKs and only the variables that it exports.
+
+Each is installed as the page says, into a temporary directory and its toolchain's usual cache.
+"""
+
+import asyncio
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftq.embedded import Cluster
+from raftq.gateway.server import serving
+from raftq.gateway.settings import Settings
+
+PAGE = (Path(__file__).resolve().parents[2] / "docs/guide/sqs.md").read_text(encoding="utf-8")
+POM = """<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>example</groupId><artifactId>orders</artifactId><version>1</version>
+  <dependencies>
+    <dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version></dependency>
+  </dependencies>
+</project>
+"""
+COPY_JARS = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+
+
+def save_example(language, path):
+    """Write the program under this heading to `path`, and return what installs its SDK."""
+    section = PAGE.partition(f"\n### {language}\n")[2]
+    text, _, rest = section.partition(f"```{language.lower()}\n")
+    path.write_text(rest.partition("```")[0], encoding="utf-8")
+    return re.findall(r"`(.+?)`", text)[0]
+
+
+def require(*programs):
+    if missing := [program for program in programs if not shutil.which(program)]:
+        pytest.skip(f"not on the PATH: {', '.join(missing)}")
+
+
+def run(command, folder, *, env=None, seconds=900):
+    done = subprocess.run(
+        command,
+        cwd=folder,
+        env=env,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=seconds,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def environment(endpoint):
+    """The page's variables, and none of the user's AWS settings or proxies."""
+    lines = re.findall(r"^export (.+)", PAGE, re.MULTILINE)
+    exported = dict(pair.split("=") for line in lines for pair in line.split())
+    assert exported.keys() >= {"AWS_ENDPOINT_URL_SQS", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
+    assert exported["AWS_EC2_METADATA_DISABLED"] == "true"
+    return exported | {
+        "AWS_ENDPOINT_URL_SQS": endpoint,
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        **{name: os.environ[name] for name in ("PATH", "HOME", "JAVA_HOME") if name in os.environ},
+    }
+
+
+def check(command, folder):
+    """The program prints its message, and a native client sees it sent and acknowledged."""
+
+    async def main():
+        async with (
+            Cluster(1, data=folder / "data") as cluster,
+            serving(Settings(url=cluster.url, port=0)) as endpoint,
+            cluster.client() as client,
+        ):
+            env = environment(endpoint)
+            assert await asyncio.to_thread(run, command, folder, env=env, seconds=90) == "hello\n"
+            [stats] = await client.queue_stats("orders")
+            default = stats.subscriptions["default"]
+            assert (stats.published, default.settled, default.depth) == (1, 1, 0)
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_python(tmp_path):
+    save_example("Python", tmp_path / "orders.py")
+    check([sys.executable, "orders.py"], tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_go(tmp_path):
+    require("go")
+    install = save_example("Go", tmp_path / "orders.go")
+    run(["go", "mod", "init", "orders"], tmp_path)
+    run(install.split(), tmp_path)
+    run(["go", "build"], tmp_path)
+    check([tmp_path / "orders"], tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_javascript(tmp_path):
+    require("node", "npm")
+    install = save_example("JavaScript", tmp_path / "orders.mjs")
+    (tmp_path / "package.json").write_text("{}")  # Or npm may install into a parent directory.
+    run(install.split(), tmp_path)
+    check(["node", "orders.mjs"], tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_java(tmp_path):
+    require("java", "javac", "mvn")
+    dependency = save_example("Java", tmp_path / "Orders.java")
+    (tmp_path / "pom.xml").write_text(POM.format(*dependency.split(":")))
+    run(["mvn", "--batch-mode", "--quiet", COPY_JARS], tmp_path)
+    check(["java", "--class-path", "target/dependency/*", "Orders.java"], tmp_path)
