@@ -170,7 +170,7 @@ def _show_status(found: ops.Status) -> None:
     print_text("")
     print_table(
         ("group", "leader", "role here", "term", "commit", "applied", "behind", "note"),
-        [_group_row(group) for group in found["groups"]],
+        [_group_row(group) for group in sorted(found["groups"], key=lambda each: each["group"])],
     )
 
 
