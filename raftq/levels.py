@@ -151,3 +151,5 @@ STOP_NOTICES: Final = Rule(4, "announcing a stop")
 """A node that is about to be stopped says so, and others that are to be stopped wait for it."""
 REGISTRY_SHARDS: Final = Rule(4, "registry shards", is_plural=True)
 """Member clusters hold the records of a federation's registry, and hand them over when the ring changes."""
+DEDUP_LOOKUPS: Final = Rule(4, "looking up a dedup id")
+"""A leader names the original of a dedup id, so that SQS retries are found after a change of scope."""

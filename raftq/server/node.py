@@ -44,6 +44,7 @@ from raftq.server.admin import (
     message_states,
     messages,
     offsets,
+    originals,
     sessions,
 )
 from raftq.server.admin.abandon import AbandonOperation
@@ -121,6 +122,7 @@ _HANDLER_MODULES = (
     message_states,
     messages,
     offsets,
+    originals,
     sessions,
     standby_queues,
 )

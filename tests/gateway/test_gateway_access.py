@@ -74,6 +74,19 @@ def test_users_have_only_their_own_permissions(site):
     assert site.admin.describe_queue(name).counts == raftq.SubscriptionCounts(in_flight=1)
 
 
+@pytest.mark.slow
+def test_a_sender_finds_its_retry_after_a_change_of_scope(site):
+    user, _, sender = new_user(site, "send")
+    manager, _, sqs = new_user(site, "manage")
+    name, ids = f"{user}.fifo", {"MessageGroupId": "g", "MessageDeduplicationId": "d"}
+    site.admin.grant(manager, ["manage"], queues=name)
+    site.admin.grant(user, ["send"], queues=name)
+    create(sqs, name)
+    original = send(sender, name, "x", **ids)["Successful"]
+    sqs.set_queue_attributes(QueueUrl=name, Attributes={"DeduplicationScope": "messageGroup"})
+    assert send(sender, name, "x", **ids)["Successful"] == original
+
+
 def test_wrong_expired_and_deleted_keys(site, monkeypatch):
     _, key, sqs = new_user(site, "send")
     assert code_of(sqs.list_queues) is None

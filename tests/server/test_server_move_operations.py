@@ -96,6 +96,9 @@ OPERATIONS = {
     "open-producer": open_producer,
     "message-states": message_states,
     "unsettled": unsettled,
+    "find-original": lambda client, name, _: call(
+        client, ops.FIND_ORIGINAL(name=name, partition=0, dedup_hash=bytes(16))
+    ),
 }
 
 

@@ -113,6 +113,7 @@ async def use_queues(client):
     for partition in (0, 1):
         await call(ops.MESSAGE_STATES(name="q", subscription="other", partition=partition, start=0))
     await call(ops.OFFSETS_AT(name="q", time=1))
+    await call(ops.FIND_ORIGINAL(**at, dedup_hash=bytes(16)))
     for name in ("q", "keyed"):
         await client.describe_queue(name)
         await client.why(name)

@@ -6,6 +6,7 @@ replies       encoding as JSON or XML
 queues, messages, moves, permissions      the operations, each beside its request shape
 attributes    queue attributes as raftq options and labels
 redrive, sse  the attributes for dead-letter queues and for encryption
+scopes        deduplication ids, and changes of DeduplicationScope
 documents     long attributes in several labels
 content       message attributes as raftq headers
 call          the context of an operation, and the metadata cache

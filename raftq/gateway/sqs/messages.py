@@ -12,10 +12,11 @@ import msgspec
 
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.message import BaseMessage
+from raftq.client.originals import Original
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import partition_name
-from raftq.gateway.sqs import attributes, content
+from raftq.gateway.sqs import attributes, content, scopes
 from raftq.gateway.sqs.call import (
     MAX_MESSAGE_BYTES,
     Json,
@@ -34,6 +35,7 @@ from raftq.gateway.sqs.errors import (
     translate,
 )
 from raftq.limits import KIB, SECOND
+from raftq.tasks import together
 
 MAX_BATCH: Final = 10
 _ATOMIC_BYTES: Final = 128 * KIB
@@ -203,8 +205,7 @@ def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -
         dedup_id = sha256(body).hexdigest()
     if dedup_id:
         headers[SYSTEM + "MessageDeduplicationId"] = dedup_id
-        if queue.setting("DeduplicationScope") == "messageGroup":
-            dedup_id = f"{group} {dedup_id}"
+        dedup_id = scopes.stored_id(queue, group=group, dedup_id=dedup_id)
     elif queue.deduplicates and call.invocation_id:
         retry = msgspec.json.encode((call.user, call.invocation_id, position, message))
         dedup_id = sha256(retry).hexdigest()
@@ -225,6 +226,22 @@ async def _publish(call: SqsCall, queue: SqsQueue, messages: list[_Outgoing]) ->
     return await call.publish(queue, bodies, **options)
 
 
+async def _originals(
+    call: SqsCall, queue: SqsQueue, messages: dict[int, _Outgoing]
+) -> dict[int, Original]:
+    """By position, the FIFO messages that were already sent under the other scope."""
+    found = await together(
+        scopes.original_in_other_scope(
+            call,
+            queue,
+            group=(each.key or b"").decode(),
+            dedup_id=str(each.headers[SYSTEM + "MessageDeduplicationId"]),
+        )
+        for each in messages.values()
+    )
+    return {position: each for position, each in zip(messages, found, strict=True) if each}
+
+
 async def _send(
     call: SqsCall, queue: SqsQueue, messages: Sequence[_Message], size: int
 ) -> list[Outcome]:
@@ -236,6 +253,11 @@ async def _send(
             valid[position] = _prepare(call, queue, message, position)
         except SqsError as error:
             outcomes[position] = error
+    if scopes.has_changed(queue):
+        for position, original in (await _originals(call, queue, valid)).items():
+            call.is_duplicate = True
+            outcomes[position] = _sent(queue, messages[position], original)
+            del valid[position]
     positions = list(valid)
     step = MAX_BATCH if queue.partitions == 1 and size <= _ATOMIC_BYTES else 1
     for start in range(0, len(positions), step):
@@ -254,7 +276,7 @@ async def _send(
     return [outcomes[position] for position in range(len(messages))]
 
 
-def _sent(queue: SqsQueue, message: _Message, receipt: Receipt) -> Json:
+def _sent(queue: SqsQueue, message: _Message, receipt: Receipt | Original) -> Json:
     result = {
         "MessageId": message_id(queue, partition_name(receipt, receipt.partition), receipt.offset),
         "MD5OfMessageBody": content.md5(message.message_body.encode()),

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from raftq.errors import QueueExists, QueueNotFound, UnsupportedVersion
-from raftq.gateway.sqs import attributes, content, permissions, redrive, sse
+from raftq.gateway.sqs import attributes, content, permissions, redrive, scopes, sse
 from raftq.gateway.sqs.call import (
     MANAGED_SSE,
     MAX_MESSAGE_BYTES,
@@ -163,7 +163,8 @@ async def set_queue_attributes(call: SqsCall, request: _SetAttributes) -> None:
         raise bad_attribute("FifoQueue", "Modifying queue type is not supported.")
     attributes.check_combination(attributes.describe(call, queue) | values)
     labels = attributes.labels_for(call, queue, values) | {_MODIFIED: str(int(time.time()))}
-    if sum(map(bool, (dict.fromkeys(queue.labels, "set") | labels).values())) > MAX_LABELS:
+    kept = {key for key, text in (dict.fromkeys(queue.labels, "set") | labels).items() if text}
+    if len(kept) > MAX_LABELS:
         raise invalid(f"The queue's tags and attributes need more than {MAX_LABELS} labels.")
     grants = await permissions.admit(call, queue.name, values.get("Policy", ""))
     options = await _changed_options(call, queue, values)
@@ -171,8 +172,14 @@ async def set_queue_attributes(call: SqsCall, request: _SetAttributes) -> None:
         await permissions.revoke_except(call, queue, grants)
     if options:
         await call.client.update_queue(queue.name, **options)
-    await call.client.update_labels(queue.name, labels)
-    call.cache.clear()
+    has_room = (
+        max(len({*each, scopes.CHANGED_LABEL}) for each in (kept, queue.labels)) <= MAX_LABELS
+    )
+    if scopes.is_change(queue, values) and has_room:
+        await scopes.change(call, queue, labels)
+    else:
+        await call.client.update_labels(queue.name, labels)
+        call.cache.clear()
     await permissions.grant(call, queue.name, grants)
 
 

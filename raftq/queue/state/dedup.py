@@ -159,6 +159,14 @@ class DedupIndex:
                 found.append((position, offset))
         return tuple(found)
 
+    def find(self, known: bytes, *, now: int, window: int) -> int | None:
+        """The offset of the original that `publish` would name at `now`. It changes nothing."""
+        if (serial := self._serial_of(known)) is None:
+            return None
+        batches = range(self._batches.end)
+        batch = bisect_right(batches, serial, self._first_batch, key=self._end_of)
+        return self._offset_of(known) if self._time_of(batch) > now - window else None
+
     def _append(self, time: int, ids: bytes, offsets: Iterable[int]) -> None:
         self._ids.extend(ids)
         self._offsets.extend(array("Q", offsets).tobytes())
@@ -177,13 +185,20 @@ class DedupIndex:
         self._buckets.append(bytearray(array("Q", [each for each in slots if each & mask == new])))
 
     def _offset_of(self, known: bytes) -> int | None:
+        serial = self._serial_of(known)
+        return None if serial is None else int(_OFFSET.unpack(self._offsets[serial])[0])
+
+    def _serial_of(self, known: bytes) -> int | None:
         wanted = xxh3_64_intdigest(known, self._seed) & _U32
         for hashed, serial in _SLOT.iter_unpack(self._bucket(wanted)):
             if hashed == wanted:
                 at = self._first + (serial - self._first & _U32)
                 if at < self._ids.end and self._ids[at] == known:
-                    return int(_OFFSET.unpack(self._offsets[at])[0])
+                    return int(at)
         return None
+
+    def _end_of(self, batch: int) -> int:
+        return int(_BATCH.unpack(self._batches[batch])[1])
 
     def _time_of(self, batch: int) -> int:
         return int(_BATCH.unpack(self._batches[batch])[0])

@@ -64,7 +64,7 @@ async def _group_keys(call: ServerCall, fields: ops.KeysInGroup) -> ops.GroupKey
         for key_hash, ready, in_flight, offset in largest_keys(partition, name, limit):
             rows.append({"key": None, "hash": key_hash, "ready": ready, "in_flight": in_flight})
             samples[key_hash] = partition, offset
-    reader, rows = _KeyReader(call.group), _largest(rows, limit)
+    reader, rows = KeyReader(call.group), _largest(rows, limit)
     for row in rows:
         row["key"] = reader.read(*samples[row["hash"]]) if row["hash"] else None
     return {"keys": rows, "is_subscribed": any(name in each.subscriptions for each in partitions)}
@@ -80,7 +80,7 @@ def _largest(rows: Iterable[ops.KeyCounts], limit: int) -> list[ops.KeyCounts]:
     return sorted(totals.values(), key=lambda row: (-row["ready"], row["hash"]))[:limit]
 
 
-class _KeyReader:
+class KeyReader:
     """Reads the keys of messages from the log, each batch once."""
 
     def __init__(self, group: Group) -> None:

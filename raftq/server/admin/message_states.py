@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from raftq.errors import Busy, InvalidArgument
+from raftq.errors import InvalidArgument
 from raftq.ids import Offset
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.stats.hosted import check_available
+from raftq.server.stats.hosted import open_partition
 from raftq.wire import operations as ops
 
 PAGE_RANGES: Final = 2_000
@@ -16,10 +16,7 @@ _HELD: Final = ("ready", "delayed", "in_flight", "dead")
 @serves(ops.MESSAGE_STATES)
 async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops.MessageStates:
     machine, (queue, number), name = call.machine, call.partition, fields["subscription"]
-    partition = next((each for each in machine.partitions_of(queue) if each.number == number), None)
-    if partition is None:
-        check_available(machine, queue, [number])
-        raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
+    partition = open_partition(machine, queue, number)
     if (subscription := partition.subscriptions.get(name)) is None:
         raise InvalidArgument(f"the queue has no subscription {name!r}")
     end = partition.next_offset

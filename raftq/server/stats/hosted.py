@@ -5,7 +5,7 @@ For a moment two groups hold a moving partition, and neither serves it. The meta
 
 from collections.abc import Iterable
 
-from raftq.errors import RaftqError
+from raftq.errors import Busy, RaftqError
 from raftq.ids import GroupId, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.metadata import Queue
@@ -55,3 +55,12 @@ def check_available(machine: QueueMachine, queue: QueueId, numbers: Iterable[int
     for number in numbers:
         if error := machine.unavailable(queue, PartitionNumber(number)):
             raise error
+
+
+def open_partition(machine: QueueMachine, queue: QueueId, number: int) -> Partition:
+    """Raises: Busy, QueueNotFound."""
+    partition = next((each for each in machine.partitions_of(queue) if each.number == number), None)
+    if partition is None:
+        check_available(machine, queue, [number])
+        raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
+    return partition

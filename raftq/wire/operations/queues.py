@@ -2,8 +2,15 @@
 
 from typing import Annotated, Any, NotRequired, TypedDict
 
+from raftq import levels
 from raftq.ids import GroupId, QueueId
-from raftq.limits import DELAY_MICROS_MAX, MAX_ACK_RANGES, MAX_LISTED_KEYS, MAX_REASON_BYTES
+from raftq.limits import (
+    DELAY_MICROS_MAX,
+    MAX_ACK_RANGES,
+    MAX_KEY_BYTES,
+    MAX_LISTED_KEYS,
+    MAX_REASON_BYTES,
+)
 from raftq.wire.control import LETTERS_MAX
 from raftq.wire.operations.declaration import (
     U32,
@@ -333,6 +340,26 @@ MESSAGE_STATES = Operation(
 )
 """The messages in [`start`, `stop`) that are "ready", "delayed", "in_flight" or "dead". `until` is
 when a delay or a delivery ends, or 0. With `more`, pass `stop` as `start` for the next page."""
+
+
+class FindOriginal(QueueRequest):
+    partition: PartitionNumber
+    dedup_hash: Annotated[bytes, Field(low=16, high=16)]
+    key: NotRequired[Annotated[bytes, Field(low=1, high=MAX_KEY_BYTES)] | None]
+
+
+Original = TypedDict("Original", {"offset": int | None})
+FIND_ORIGINAL = Operation(
+    "find_original",
+    FindOriginal,
+    Original,
+    "send",
+    "partition leader",
+    needs=levels.DEDUP_LOOKUPS,
+    linearizable=True,
+)
+"""The offset of the first message with this `dedup_hash` in the queue's `dedup_window`, or null. With
+`key`, it is also null if that message has another key, or if the leader can no longer read it."""
 
 
 class LongCall(TypedDict, total=False):

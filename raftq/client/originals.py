@@ -1,0 +1,47 @@
+"""Finds the message that a dedup id stands for, without publishing one."""
+
+from typing import NamedTuple
+
+from raftq.batch import dedup_hash
+from raftq.client.client import AsyncClient
+from raftq.client.compat import older_nodes
+from raftq.errors import ProtocolError, UnsupportedVersion
+from raftq.placement.partitioner import partition_for
+from raftq.wire import operations as ops
+
+
+class Original(NamedTuple):
+    """The position of the first message with a dedup id. Only a federation names the `cluster`."""
+
+    partition: int
+    offset: int
+    cluster: str | None = None
+
+
+async def find_original(
+    client: AsyncClient, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
+) -> Original | None:
+    """What a message with this key and id would repeat. Below feature level 4 it is always None.
+
+    With `compares_key`, the original counts only if it is known to have the same key.
+
+    Raises: RaftqError.
+    """
+    router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+    info = await router.queue(queue, client.timeout)
+    partition = partition_for(key, len(info.groups))
+    request = ops.FIND_ORIGINAL(
+        name=queue,
+        partition=partition,
+        dedup_hash=dedup_hash(dedup_id.encode()),
+        key=key if compares_key else None,
+    )
+    try:
+        reply = await router.call(request, client.timeout, group=info.groups[partition])
+    except UnsupportedVersion:
+        return None
+    except ProtocolError as error:
+        if not older_nodes.lacks_operation(error):
+            raise
+        return None
+    return None if reply["offset"] is None else Original(partition, reply["offset"])

@@ -1,0 +1,76 @@
+"""Deduplication ids under each `DeduplicationScope`, and across a change of it.
+
+A queue remembers `ID` under the scope "queue", and `GROUP ID` under "messageGroup". A change records its
+time in a label. For a dedup window after that, a send first looks for its id in the other form.
+
+Gateways cache labels, so a change has two steps and waits for the caches after each. After the first, every
+gateway looks for both forms, before any stores the new one. After the second, none uses the old scope.
+"""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from raftq.client.originals import Original
+from raftq.gateway.federation import original_in
+from raftq.gateway.sqs.call import CACHE_SECONDS, RESERVED, SqsCall, SqsQueue
+from raftq.limits import SECOND
+
+_SCOPE: Final = "DeduplicationScope"
+_CHANGED: Final = "ScopeChangedTimestamp"
+CHANGED_LABEL: Final = RESERVED + _CHANGED
+_CACHE_WAIT_SECONDS: Final = 1.2 * CACHE_SECONDS
+"""A cache entry is older than its lifetime by the time that its reply took."""
+_MARGIN_SECONDS: Final = 120
+"""For caches, for sends that were in flight during the change, and for the gateways' clocks."""
+
+
+def _is_per_group(queue: SqsQueue) -> bool:
+    return queue.setting(_SCOPE) == "messageGroup"
+
+
+def _form(*, group: str | None, dedup_id: str, is_per_group: bool) -> str:
+    """An id has no spaces, so the two forms never coincide."""
+    return f"{group} {dedup_id}" if is_per_group else dedup_id
+
+
+def stored_id(queue: SqsQueue, *, group: str | None, dedup_id: str) -> str:
+    """The raftq dedup id of a new message."""
+    return _form(group=group, dedup_id=dedup_id, is_per_group=_is_per_group(queue))
+
+
+def has_changed(queue: SqsQueue) -> bool:
+    """Whether the queue may remember ids of the other scope."""
+    if not (changed := queue.number(_CHANGED)) or not (queue.is_fifo and queue.deduplicates):
+        return False
+    window: int = queue.config["dedup_window_us"]
+    return time.time() < changed + window / SECOND + _MARGIN_SECONDS
+
+
+async def original_in_other_scope(
+    call: SqsCall, queue: SqsQueue, *, group: str, dedup_id: str
+) -> Original | None:
+    """The message with this group and id that was sent under the other scope.
+
+    A bare id does not tell the group, so the original's key must. If that has left the log, the send
+    counts as new: it may be of another group, and a loss is worse than a duplicate.
+    """
+    is_bare = _is_per_group(queue)
+    other = _form(group=group, dedup_id=dedup_id, is_per_group=not is_bare)
+    return await original_in(
+        call.client, queue.name, key=group.encode(), dedup_id=other, compares_key=is_bare
+    )
+
+
+def is_change(queue: SqsQueue, values: Mapping[str, str]) -> bool:
+    """Whether normalized attributes give the queue another scope."""
+    return _SCOPE in values and (values[_SCOPE] == "messageGroup") != _is_per_group(queue)
+
+
+async def change(call: SqsCall, queue: SqsQueue, labels: Mapping[str, str | None]) -> None:
+    """Set labels that include another scope."""
+    for step in ({}, labels):
+        await call.client.update_labels(queue.name, {**step, CHANGED_LABEL: str(int(time.time()))})
+        call.cache.clear()
+        await asyncio.sleep(_CACHE_WAIT_SECONDS)
