@@ -5,7 +5,7 @@ from typing import NamedTuple
 from raftq.batch import dedup_hash
 from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
-from raftq.errors import ProtocolError, UnsupportedVersion
+from raftq.errors import InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.placement.partitioner import partition_for
 from raftq.wire import operations as ops
 
@@ -40,6 +40,12 @@ async def find_original(
         reply = await router.call(request, client.timeout, group=info.groups[partition])
     except UnsupportedVersion:
         return None
+    except InvalidArgument:  # The queue may have been created again, with fewer partitions.
+        if (await router.queue(queue, client.timeout, refresh=True)).id == info.id:
+            raise
+        return await find_original(
+            client, queue, key=key, dedup_id=dedup_id, compares_key=compares_key
+        )
     except ProtocolError as error:
         if not older_nodes.lacks_operation(error):
             raise
