@@ -2,7 +2,9 @@
 
 import asyncio
 import random
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from hashlib import sha256
 from types import SimpleNamespace
@@ -27,7 +29,7 @@ def site(tmp_path_factory):
 def hasty(monkeypatch):
     """Gateways that start during the test cache nothing, so a change need not wait."""
     monkeypatch.setattr(call, "alru_cache", lambda **_: _uncached)
-    monkeypatch.setattr(scopes, "_CACHE_WAIT_SECONDS", 0)
+    monkeypatch.setattr(scopes, "CACHE_AGE_SECONDS", 0)
 
 
 def _uncached(function):
@@ -196,12 +198,71 @@ def test_only_a_recent_change_costs_a_lookup(site, monkeypatch):
     put(sqs, url, "a")
 
 
-@pytest.mark.usefixtures("hasty")
 def test_a_queue_without_a_free_label_still_changes_its_scope(site):
-    sqs = site.sqs(site.gateway())
+    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
     url = create(sqs, "full.fifo", DeduplicationScope="queue")
     with raftq.Client(site.url) as client:
         free = 64 - len(client.get_queue("full.fifo").options["labels"])
         client.update_labels("full.fifo", {str(number): "x" for number in range(free)})
+    put(other, url, "warm", "warm")
     set_scope(sqs, url, "messageGroup")
-    assert put(sqs, url, "a") != put(sqs, url, "b")
+    assert put(other, url, "a") != put(other, url, "b")
+
+
+def test_repeating_an_interrupted_change_waits_for_the_caches(site):
+    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
+    url = create(sqs, "interrupted.fifo")
+    with raftq.Client(site.url) as client:
+        original = put(other, url, "a")
+        client.update_labels("interrupted.fifo", {"aws:DeduplicationScope": "messageGroup"})
+    set_scope(sqs, url, "messageGroup")
+    assert put(other, url, "b") != original
+
+
+def test_a_slow_reply_does_not_keep_the_old_scope_alive(site, monkeypatch):
+    sqs, slow = (site.sqs(site.gateway()) for _ in range(2))
+    url = create(sqs, "slow.fifo")
+    original = put(sqs, url, "a")
+    fetch, has_read, has_changed = call.fetch, threading.Event(), threading.Event()
+
+    async def stall_once(client, name):
+        queue = await fetch(client, name)
+        if not has_read.is_set():
+            has_read.set()
+            await asyncio.to_thread(has_changed.wait, 30)
+        return queue
+
+    monkeypatch.setattr(call, "fetch", stall_once)
+    with ThreadPoolExecutor() as pool:
+        stalled = pool.submit(put, slow, url, "warm", "warm")
+        assert has_read.wait(30)
+        set_scope(sqs, url, "messageGroup")
+        has_changed.set()
+        stalled.result()
+    assert put(slow, url, "b") != original
+
+
+def test_a_queue_is_created_again_with_fewer_partitions(site, monkeypatch):
+    monkeypatch.setattr(call, "_CACHE_SECONDS", 60)
+    monkeypatch.setattr(call, "CACHE_AGE_SECONDS", 60)
+    sqs, name = site.sqs(site.gateway()), "fewer.fifo"
+    changed = {"labels": {scopes.CHANGED_LABEL: str(int(time.time()))}}
+    with raftq.Client(site.url) as client:
+        client.create_queue(name, partitions=8, **OPTIONS | changed)
+        assert not put(sqs, name, "a")[1].endswith("0000")
+        client.delete_queue(name, force=True)
+        client.create_queue(name, partitions=1, **OPTIONS)
+        put(sqs, name, "a")
+        assert [each.body for each in client.receive(name)] == [b"a"]
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_an_encrypted_queue_finds_retries(site, is_marked):
+    sqs = site.sqs(site.gateway(encryption_keys={"*": [bytes(range(32))]}))
+    url = create(sqs, f"secret-{is_marked}.fifo", SqsManagedSseEnabled=not is_marked)
+    sqs.set_queue_attributes(QueueUrl=url, Attributes={"SqsManagedSseEnabled": "true"})
+    original = put(sqs, url, "a")
+    set_scope(sqs, url, "messageGroup")
+    assert put(sqs, url, "a") == original != put(sqs, url, "b")
+    assert bodies(drain(sqs, url)) == ["a", "b"]

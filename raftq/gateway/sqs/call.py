@@ -28,7 +28,9 @@ RESERVED: Final = "aws:"
 """Labels with this prefix hold the gateway's state. AWS forbids it in tags."""
 MANAGED_SSE: Final = "SqsManagedSseEnabled"
 KMS_KEY: Final = "KmsMasterKeyId"
-CACHE_SECONDS: Final = 1.0
+_CACHE_SECONDS: Final = 1.0
+CACHE_AGE_SECONDS: Final = 1.2
+"""The most that a cache entry lags behind the cluster, however long its reply took."""
 _LIMIT_PAUSES: Final = (0.02, 0.1, 0.5, 2.0)
 
 _URL: Final = re.compile(r"(?:(?:https?://[^/]+)?(?:/[^/]+)*/([^/]+)/)?([^/]+)/?")
@@ -103,10 +105,26 @@ class QueueCache:
     """Queue metadata as each client may see it. Concurrent misses share one request."""
 
     def __init__(self) -> None:
-        self.get = alru_cache(maxsize=10_000, ttl=CACHE_SECONDS)(fetch)
+        self._entry = alru_cache(maxsize=10_000, ttl=_CACHE_SECONDS)(_fetch_entry)
+
+    async def get(self, client: GatewayClient, name: str) -> SqsQueue:
+        """Raises: QueueNotFound."""
+        oldest = asyncio.get_running_loop().time() - CACHE_AGE_SECONDS
+        asked_at, queue = await self._entry(client, name, None)
+        while asked_at < oldest:
+            asked_at, queue = await self._entry(client, name, asked_at)
+        return queue
 
     def clear(self) -> None:
-        self.get.cache_clear()
+        self._entry.cache_clear()
+
+
+async def _fetch_entry(
+    client: GatewayClient, name: str, _replaces: float | None
+) -> tuple[float, SqsQueue]:
+    """`_replaces` is part of the cache key, so that all who reject an entry share its successor."""
+    asked_at = asyncio.get_running_loop().time()
+    return asked_at, await fetch(client, name)
 
 
 async def fetch(client: GatewayClient, name: str) -> SqsQueue:

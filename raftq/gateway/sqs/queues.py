@@ -175,11 +175,7 @@ async def set_queue_attributes(call: SqsCall, request: _SetAttributes) -> None:
     has_room = (
         max(len({*each, scopes.CHANGED_LABEL}) for each in (kept, queue.labels)) <= MAX_LABELS
     )
-    if scopes.is_change(queue, values) and has_room:
-        await scopes.change(call, queue, labels)
-    else:
-        await call.client.update_labels(queue.name, labels)
-        call.cache.clear()
+    await scopes.set_labels(call, queue, labels, has_room=has_room)
     await permissions.grant(call, queue.name, grants)
 
 

@@ -14,14 +14,12 @@ from typing import Final
 
 from raftq.client.originals import Original
 from raftq.gateway.federation import original_in
-from raftq.gateway.sqs.call import CACHE_SECONDS, RESERVED, SqsCall, SqsQueue
+from raftq.gateway.sqs.call import CACHE_AGE_SECONDS, RESERVED, SqsCall, SqsQueue
 from raftq.limits import SECOND
 
 _SCOPE: Final = "DeduplicationScope"
 _CHANGED: Final = "ScopeChangedTimestamp"
 CHANGED_LABEL: Final = RESERVED + _CHANGED
-_CACHE_WAIT_SECONDS: Final = 1.2 * CACHE_SECONDS
-"""A cache entry is older than its lifetime by the time that its reply took."""
 _MARGIN_SECONDS: Final = 120
 """For caches, for sends that were in flight during the change, and for the gateways' clocks."""
 
@@ -63,14 +61,18 @@ async def original_in_other_scope(
     )
 
 
-def is_change(queue: SqsQueue, values: Mapping[str, str]) -> bool:
-    """Whether normalized attributes give the queue another scope."""
-    return _SCOPE in values and (values[_SCOPE] == "messageGroup") != _is_per_group(queue)
+async def set_labels(
+    call: SqsCall, queue: SqsQueue, labels: Mapping[str, str | None], *, has_room: bool
+) -> None:
+    """Change labels, which may include the scope. `has_room` is for `CHANGED_LABEL`.
 
-
-async def change(call: SqsCall, queue: SqsQueue, labels: Mapping[str, str | None]) -> None:
-    """Set labels that include another scope."""
-    for step in ({}, labels):
-        await call.client.update_labels(queue.name, {**step, CHANGED_LABEL: str(int(time.time()))})
+    The last wait is also for a scope that is already set: the call may repeat one that failed in it.
+    """
+    scope = labels.get(RESERVED + _SCOPE)
+    is_recorded = has_room and scope and (scope == "messageGroup") != _is_per_group(queue)
+    for step in ({}, labels) if is_recorded else (labels,):
+        changed = {CHANGED_LABEL: str(int(time.time()))} if is_recorded else {}
+        await call.client.update_labels(queue.name, {**step, **changed})
         call.cache.clear()
-        await asyncio.sleep(_CACHE_WAIT_SECONDS)
+        if scope:
+            await asyncio.sleep(CACHE_AGE_SECONDS)
