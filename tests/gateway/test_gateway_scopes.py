@@ -266,3 +266,11 @@ def test_an_encrypted_queue_finds_retries(site, is_marked):
     set_scope(sqs, url, "messageGroup")
     assert put(sqs, url, "a") == original != put(sqs, url, "b")
     assert bodies(drain(sqs, url)) == ["a", "b"]
+
+
+def test_a_queue_created_again_does_not_inherit_the_old_scope(site):
+    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
+    put(other, url := create(sqs, "again.fifo"), "warm", "warm")
+    sqs.delete_queue(QueueUrl=url)
+    create(sqs, "again.fifo", DeduplicationScope="messageGroup")
+    assert put(other, url, "a") != put(other, url, "b")

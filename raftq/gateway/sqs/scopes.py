@@ -61,6 +61,15 @@ async def original_in_other_scope(
     )
 
 
+async def outlast_predecessor(queue: SqsQueue) -> None:
+    """After a creation: a gateway that has cached a deleted queue of this name may use its scope.
+
+    That loses messages only if the new scope is the narrower one.
+    """
+    if _is_per_group(queue):
+        await asyncio.sleep(CACHE_AGE_SECONDS)
+
+
 async def set_labels(
     call: SqsCall, queue: SqsQueue, labels: Mapping[str, str | None], *, has_room: bool
 ) -> None:
