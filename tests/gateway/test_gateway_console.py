@@ -3,6 +3,7 @@
 import html
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -13,6 +14,8 @@ from gateway_support import Site, attributes_of, bodies, create, receive, send, 
 
 import raftq
 from raftq.client import browse
+from raftq.client.encryption import Keyring
+from raftq.env.entropy import RealEntropy
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.routes import Dashboard
@@ -541,6 +544,74 @@ def test_one_message_of_a_dead_letter_queue_is_redriven(site, name, kind, monkey
     assert (left.ready, left.depth) == (4, 4)
     [message] = site.admin.receive(source, max_messages=5)
     assert (message.body, message.key) == (b"job-3", b"group")
+
+
+def dead_letter_queue(site, name, count=5, **options):
+    """A dead-letter queue with messages of the queue `name`."""
+    site.admin.create_queue(dead := f"{name}-dlq", **options)
+    site.admin.create_queue(name, dead_letter_queue=dead, encrypted=options.get("encrypted", False))
+    bodies = [b"%d" % number for number in range(count)]
+    site.admin.send_many(dead, bodies, headers=[{"raftq-dead-queue": name}] * count)
+    return dead
+
+
+def redrive_one(site, dead, offset):
+    return site.visitor.post(f"/ui/queues/{dead}/move/one", partition=0, offset=offset)
+
+
+def test_a_single_redrive_dead_letters_nothing_at_a_receive_limit(site, name):
+    dead = dead_letter_queue(site, name, semantics="sqs", delivery_limit=1)
+    url = site.client.get_queue_url(QueueName=dead)["QueueUrl"]
+    assert site.client.receive_message(QueueUrl=url, VisibilityTimeout=0)["Messages"]
+    until(lambda: site.admin.describe_queue(dead).ready == 5)
+    page = redrive_one(site, dead, 3).text
+    assert site.admin.describe_queue(dead).counts.dead == 0
+    assert "Maximum deliveries" in page
+
+
+def test_a_single_redrive_does_not_reject_an_unreadable_message(site, name):
+    dead = dead_letter_queue(site, name, count=1)
+    body = bytearray(Keyring(KEYS, RealEntropy()).seal_marked(dead, b"x"))
+    body[-1] ^= 1
+    site.admin.send_many(dead, [bytes(body), b"y"], headers=[{"raftq-dead-queue": name}] * 2)
+    page = redrive_one(site, dead, 2).text
+    assert site.admin.describe_queue(dead).counts.dead == 0
+    assert "cannot be decrypted" in page
+
+
+def test_a_single_redrive_is_refused_during_a_move_task_or_a_pause(site, name):
+    dead = dead_letter_queue(site, name, count=50)
+    site.admin.pause_queue(dead)
+    assert "resume it first" in redrive_one(site, dead, 49).text
+    site.admin.resume_queue(dead)
+    site.visitor.do(f"/ui/queues/{dead}/move", rate=1)
+    assert "cancel it" in redrive_one(site, dead, 49).text
+    site.admin.purge_queue(dead)
+
+
+def test_single_redrives_at_the_same_time_move_each_message_once(site, name):
+    dead = dead_letter_queue(site, name, count=40)
+    with ThreadPoolExecutor() as pool:
+        replies = list(pool.map(lambda at: redrive_one(site, dead, at), [30, 30, 20, 25]))
+    assert [each.status for each in replies] == [303] * 4
+    assert sorted(m.body for m in site.admin.receive(name, max_messages=9)) == [b"20", b"25", b"30"]
+    left = [int(each.body) for each in site.admin.receive(dead, max_messages=40)]
+    assert left == [number for number in range(40) if number not in {20, 25, 30}]
+
+
+def test_a_full_source_does_not_keep_the_other_messages_hidden(site, name):
+    dead = dead_letter_queue(site, name, encrypted=True)
+    site.admin.update_queue(name, max_messages=1)
+    site.admin.send(name, b"x")
+    with ThreadPoolExecutor() as pool:
+        reply = pool.submit(redrive_one, site, dead, 4)
+        try:
+            until(lambda: "Deliveries 1" in site.visitor.read(f"/ui/queues/{dead}/messages?id=0:4"))
+            until(lambda: site.admin.describe_queue(dead).ready == 4)
+        finally:
+            site.admin.ack(site.admin.receive(name))
+    assert reply.result().status == 303
+    assert [each.body for each in site.admin.receive(name, max_messages=9)] == [b"4"]
 
 
 def test_search_finds_what_json_has_escaped(site, name):

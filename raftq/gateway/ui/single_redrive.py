@@ -1,13 +1,16 @@
 """Returns one message of a dead-letter queue to its source.
 
 No request receives a chosen message. So those ahead of it are received too, and released without
-counting as failures. The copy is published before the message is acknowledged.
+counting as failures. The copy is published before the message is acknowledged. A queue in
+which receiving could dead-letter a message, or end a move task early, is refused.
 """
 
+import asyncio
 import time
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Final
+from weakref import WeakValueDictionary
 
 from raftq.client.browse import MAX_BYTES, Browser, Peeked, Position
 from raftq.client.message import Message
@@ -17,16 +20,26 @@ from raftq.gateway.sqs.call import SqsCall, SqsQueue
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
 from raftq.gateway.sqs.messages import original_id
 from raftq.gateway.ui.visit import Visit
+from raftq.queue_options import DEFAULTS
 
 MAX_HELD: Final = 10_000
 _MAX_SECONDS: Final = 10.0
 _HOLD_SECONDS: Final = 60.0
 _BATCH_MAX: Final = 1_000
+_SEND_A_COPY: Final = "send a copy of the message to its source"
+
+_locks: Final[WeakValueDictionary[str, asyncio.Lock]] = WeakValueDictionary()
+"""By queue. Two redrives at once would each hold the message that the other looks for."""
 
 
 async def redrive(visit: Visit, name: str, subscription: str, position: Position) -> int:
     """Returns 1, or 0 if the message is no longer ready. Raises: RaftqError, SqsError."""
     visit.require("manage", name)
+    async with _locks.setdefault(name, asyncio.Lock()):
+        return await _redrive(visit, name, subscription, position)
+
+
+async def _redrive(visit: Visit, name: str, subscription: str, position: Position) -> int:
     call, queue = visit.call, await visit.call.queue(name)
     call.require_key(queue)
 
@@ -46,19 +59,62 @@ async def redrive(visit: Visit, name: str, subscription: str, position: Position
         raise InvalidArgument("the message does not come from a source of this dead-letter queue")
     visit.require("send", origin)
     target = await call.queue(origin)
+    call.require_key(target)
+    if obstacle := await _obstacle(visit, queue, subscription):
+        raise InvalidArgument(f"nothing was moved: {obstacle}")
     async with call.task_client(name) if call.task_client else nullcontext(call.client) as client:
         call = replace(call, client=client)
         held: list[Message] = []
         try:
             message = await _receive_up_to(call, queue, subscription, position, held)
+            # Publishing can wait for room. But releasing a message requeues the later ones of its key.
+            if not queue.is_fifo:
+                await _release(call, [each for each in held if each is not message])
+                held = [message]
             await _publish(call, message, source=queue, target=target)
             await client.ack([message])
             held = [each for each in held if each is not message]
         finally:
-            if held:
-                with suppress(RaftqError):  # Their timeout releases them too.
-                    await client.nack(held, count=False)
+            await _release(call, held)
     return 1
+
+
+async def _obstacle(visit: Visit, queue: SqsQueue, subscription: str) -> str:
+    """Why the queue's messages must not be received now, and what to do instead."""
+    config = DEFAULTS | queue.config
+    if config["paused"]:
+        return "the dead-letter queue is paused; resume it first"
+    if config["semantics"] == "sqs" and config["delivery_limit"]:
+        return (
+            "receiving from this queue dead-letters the messages that have reached its own "
+            f"Maximum deliveries (maxReceiveCount); clear that setting, or {_SEND_A_COPY}"
+        )
+    listed = await visit.sqs("ListMessageMoveTasks", SourceArn=visit.call.arn(queue.name))
+    if any(each["Status"] in {"RUNNING", "CANCELLING"} for each in listed.get("Results", ())):
+        return "the whole queue is being redriven; wait for that, or cancel it"
+
+    async def nothing(_: Peeked) -> bool:
+        return False
+
+    page = await Browser(visit.client, queue.name, subscription).search(
+        Position(0, 0),
+        last_partition=queue.partitions - 1,
+        states=("ready",),
+        matches=nothing,
+        limit=1,
+    )
+    if page.unreadable:
+        return (
+            "the queue holds messages that cannot be decrypted or decoded, and receiving would "
+            f"delay or reject them; give the gateway their key, or {_SEND_A_COPY}"
+        )
+    return ""
+
+
+async def _release(call: SqsCall, messages: list[Message]) -> None:
+    if messages:
+        with suppress(RaftqError):  # Their timeout releases them too.
+            await call.client.nack(messages, count=False)
 
 
 async def _receive_up_to(
@@ -68,7 +124,7 @@ async def _receive_up_to(
     size, deadline = 0, time.monotonic() + _MAX_SECONDS
     while len(held) < MAX_HELD and size < MAX_BYTES and time.monotonic() < deadline:
         # Only one delivery at a time has messages of an ordered key.
-        count = _BATCH_MAX if queue.config.get("ordering") == "key" else len(held) + 1
+        count = _BATCH_MAX if queue.is_fifo else len(held) + 1
         messages = await call.client.receive(
             queue.name,
             subscription=subscription,
@@ -78,8 +134,9 @@ async def _receive_up_to(
         )
         if not messages:
             raise InvalidArgument(
-                "the message cannot be received now, so nothing was moved: the queue is paused or "
-                "at a limit, or a consumer holds the message or an earlier one of its group"
+                "the message cannot be received now, so nothing was moved: the queue is at a "
+                "delivery limit, or the message or an earlier one of its group is in flight; "
+                f"try again, redrive the whole queue, or {_SEND_A_COPY}"
             )
         held += messages
         for each in messages:
