@@ -85,7 +85,7 @@ def test_every_operation_is_denied_without_a_grant(world, name):
             "map": {},
             "pairs": [[0, 0]],
             "start": "earliest",
-            "bytes": b"x",
+            "bytes": b"x" * (field.low or 1),
         }
         if field.low == field.high == 32:
             return "0" * 32  # A cluster's id.
