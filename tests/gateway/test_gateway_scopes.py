@@ -274,3 +274,14 @@ def test_a_queue_created_again_does_not_inherit_the_old_scope(site):
     sqs.delete_queue(QueueUrl=url)
     create(sqs, "again.fifo", DeduplicationScope="messageGroup")
     assert put(other, url, "a") != put(other, url, "b")
+
+
+def test_a_repeated_creation_waits_for_the_caches_too(site, monkeypatch):
+    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
+    put(other, url := create(sqs, "twice.fifo"), "warm", "warm")
+    sqs.delete_queue(QueueUrl=url)
+    with monkeypatch.context() as interrupted:
+        interrupted.setattr(scopes, "CACHE_AGE_SECONDS", 0)
+        create(sqs, "twice.fifo", DeduplicationScope="messageGroup")
+    create(sqs, "twice.fifo", DeduplicationScope="messageGroup")
+    assert put(other, url, "a") != put(other, url, "b")

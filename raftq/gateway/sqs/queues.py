@@ -59,7 +59,7 @@ async def create_queue(call: SqsCall, request: _Create) -> Json:
         with suppress(QueueExists):
             await _create(call, request, values, is_fifo=is_fifo)
         queue = await call.queue(name)
-        await scopes.outlast_predecessor(queue)
+    await scopes.outlast_predecessor(queue)
     differing = attributes.differences(call, queue, values)
     if differing or is_fifo != queue.is_fifo:
         raise SqsError(

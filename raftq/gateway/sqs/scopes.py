@@ -64,9 +64,10 @@ async def original_in_other_scope(
 async def outlast_predecessor(queue: SqsQueue) -> None:
     """After a creation: a gateway that has cached a deleted queue of this name may use its scope.
 
-    That loses messages only if the new scope is the narrower one.
+    That loses messages only if the new scope is the narrower one. A call that finds the queue just
+    created waits too, because the call that created it may still be waiting, or have failed.
     """
-    if _is_per_group(queue):
+    if _is_per_group(queue) and time.time() < queue.number("CreatedTimestamp") + _MARGIN_SECONDS:
         await asyncio.sleep(CACHE_AGE_SECONDS)
 
 
