@@ -153,3 +153,5 @@ REGISTRY_SHARDS: Final = Rule(4, "registry shards", is_plural=True)
 """Member clusters hold the records of a federation's registry, and hand them over when the ring changes."""
 DEDUP_LOOKUPS: Final = Rule(4, "looking up a dedup id")
 """A leader names the original of a dedup id, so that SQS retries are found after a change of scope."""
+
+# --- Level 5, release 0.5.0 --------------------------------------------------------------------

@@ -20,6 +20,7 @@ RELEASED = {
         RELOCATION REPLICA_SURVEYS SQS_SEMANTICS STANDBYS STORED_DELIVERIES SWEEPS TENANTS
         TIMERS_IN_STEPS TRANSACTION_RECORDS WIDE_RECOVERIES
     """,
+    4: "DEDUP_LOOKUPS MANY_QUEUES QUIET_GROUPS REGISTRY_SHARDS STOP_NOTICES",
 }
 RULES = {name: rule for name, rule in vars(levels).items() if isinstance(rule, levels.Rule)}
 
@@ -30,7 +31,7 @@ def test_released_rules_keep_their_levels():
 
 
 def test_every_rule_is_at_a_supported_level():
-    assert {rule.level for rule in RULES.values()} == set(range(1, FEATURE_LEVEL + 1))
+    assert {rule.level for rule in RULES.values()} <= set(range(1, FEATURE_LEVEL + 1))
 
 
 def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():

@@ -8,6 +8,7 @@ import pytest
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy, InvalidArgument, SessionExpired
 from raftq.host import identity as identities
+from raftq.levels import MANY_QUEUES
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
 from raftq.metadata import queues
 from raftq.queue.commands.layout import ACTIVATE_LEVEL
@@ -131,7 +132,7 @@ def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(cluster, 
     assert metadata_levels(cluster) == {LOG_LEVEL}
     created = outcome(cluster, lambda client: asyncio.gather(*map(client.create_queue, "rs")))
     assert [each.name for each in created] == ["r", "s"]
-    assert metadata_levels(cluster) == {FEATURE_LEVEL}
+    assert metadata_levels(cluster) == {MANY_QUEUES.level}
     assert {node.host.groups[1].machine.level for node in cluster.servers.values()} == {LOG_LEVEL}
     assert refusal(cluster, "t") == f"a cluster has at most 3 {limited}; delete queues"
 
@@ -153,7 +154,7 @@ def test_the_metadata_log_is_not_raised_before_the_last_node_is_upgraded(cluster
     for node in cluster.nodes:
         restart_upgraded(cluster, node)
     cluster.loop.run_for(4 * SECOND)
-    assert metadata_levels(cluster) == {FEATURE_LEVEL}
+    assert metadata_levels(cluster) == {MANY_QUEUES.level}
     assert outcome(cluster, lambda client: client.send("q", b"next")).offset == 1
 
 

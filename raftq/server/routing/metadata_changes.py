@@ -4,7 +4,7 @@ Only a command that changes something enters the log. A rejected or duplicate co
 reply from the applied state, after a linearizable read.
 
 The metadata log stays at `LOG_LEVEL`, where released tools can replay it, until a command is refused
-there and would succeed at the level that the nodes have agreed on. The activation then precedes it.
+there and would succeed at a level that the nodes have agreed on. The lowest such level is activated first.
 
 A command that affects other groups (create, delete) gets its response once they have applied it:
 the leader of group 0 waits until the queue's state in the metadata shows that.
@@ -84,15 +84,17 @@ class ChangeFilter:
         leader.read(confirmed)
 
     def _activate_for(self, leader: Group, header: bytes, draft: Draft) -> bool:
-        """Propose the agreed level if the refused command is a change at that level."""
-        agreed = self._agreed_level()
+        """Propose the lowest agreed level at which the refused command is a change, if any."""
         # The reconciler takes the log as far as `LOG_LEVEL`, which came with the queue history.
-        if draft.level >= agreed or not levels.QUEUE_HISTORY.at(draft.level):
+        if not levels.QUEUE_HISTORY.at(draft.level):
             return False
-        activation = encode(ActivateLevel(level=agreed))
-        if not (draft.attempt(activation).is_change and draft.attempt(header).is_change):
+        for level in range(draft.level + 1, self._agreed_level() + 1):
+            activation = encode(ActivateLevel(level=level))
+            if draft.attempt(activation).is_change and draft.attempt(header).is_change:
+                break
+        else:
             return False
-        if self._draft is None or self._draft.level < agreed:  # Otherwise one is in flight.
+        if self._draft is None or self._draft.level < level:  # Otherwise one is in flight.
             # If this proposal fails, so does the command behind it, which reports the error.
             leader.propose(activation, b"", lambda _reply, _position: None, reserve=True)
         return True
