@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from raftq import levels
 from raftq.client.client import AsyncClient
 from raftq.env import Environment
 from raftq.host.tuning import Tuning
@@ -21,6 +22,8 @@ from raftq.ids import Micros, QueueId
 from raftq.sim.checks.ledger import Availability
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster, draw_tuning
+from raftq.sim.deployment.setup import OPEN, Setup, draw_setup
+from raftq.sim.deployment.users import seeded_logins
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
 from raftq.sim.environment.process import PROCESS
@@ -73,9 +76,6 @@ JUMP_ALL_ONE_IN = 6
 MOVES_ONE_IN = 3
 """Of runs that draw from all kinds, this share moves partitions throughout the faults."""
 
-UPGRADE_ONE_IN = 3
-"""Of runs with drawn faults, this share starts at feature level 1 and is upgraded under load."""
-
 
 @dataclass(frozen=True, slots=True)
 class Result:
@@ -109,7 +109,7 @@ class Plan:
     replaces the drawn faults, runs to its own end, and may use up to `terms` terms. Bodies have up
     to `message_bytes` of padding. `features` fixes the queue features that are otherwise drawn.
     `moves` makes sure that partitions are moved for most of `seconds`. With `limits`, queues are
-    fair, limited and paused in turn.
+    fair, limited and paused in turn. The seed draws the `setup`, except that a scenario's is `OPEN`.
     """
 
     nodes: int = 0
@@ -124,6 +124,7 @@ class Plan:
     features: tuple[str, ...] | None = None
     moves: bool = False
     limits: bool = False
+    setup: Setup | None = None
 
 
 def simulate(
@@ -188,6 +189,7 @@ class _Run:
         moving = generator(seed, "moves")
         draws_all = plan.scenario is None and plan.faults and not plan.kinds
         self._has_moves = (not moving.randrange(MOVES_ONE_IN) and draws_all) or plan.moves
+        drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
         self.cluster = SimCluster(
             loop,
             seed,
@@ -195,6 +197,7 @@ class _Run:
             clients=len(HOSTS),
             groups=choose.choice((1, 1, 2)) + bool(self._has_moves),
             tuning=plan.tuning or draw_tuning(generator(seed, "tuning")),
+            setup=plan.setup or (OPEN if plan.scenario else drawn),
         )
         self.initial_nodes = len(self.cluster.nodes)
         self.availability = Availability(bound=Micros(UNAVAILABLE_SECONDS_MAX * MICROS))
@@ -213,14 +216,6 @@ class _Run:
         self.nemesis.scale = self.scaler.begin
         self.shuffler = PartitionShuffler(self.cluster, moving, self.nemesis.crash)
         self._are_queues_created = False
-        self._upgrades: dict[str, int] = {}
-        """Nodes that start at feature level 1, and the microseconds until each is upgraded."""
-        upgrade = generator(seed, "upgrade")
-        may_upgrade = plan.scenario is None and plan.faults and not plan.limits
-        if may_upgrade and not upgrade.randrange(UPGRADE_ONE_IN):
-            node = upgrade.choice(self.cluster.nodes)
-            self._upgrades[node] = upgrade.randrange(self.duration - self.quiet)
-            self.cluster.held_back.add(node)
 
     def execute(self) -> None:
         """Run all phases. Raises: ViolationError, SimulationError."""
@@ -232,6 +227,9 @@ class _Run:
         workload.begin()
         for host in HOSTS:
             self._start_client(host)
+        if cluster.setup.needs_upgrade:
+            after = generator(self.seed, "upgrade").randrange(self.duration - self.quiet)
+            loop.call_after(after, cluster.upgrade)
         if self._has_moves:
             self.shuffler.begin((self.duration - self.quiet) / MICROS)
         if self.plan.scenario is not None:
@@ -271,8 +269,6 @@ class _Run:
             faults[at] = faults[at]._replace(kind=JUMP_ALL)
         self.nemesis.start(faults)
         self._plan_client_crashes()
-        for node, after in self._upgrades.items():
-            self.loop.call_after(after, self.cluster.upgrade, node)
         self.loop.run_for(Micros(self.duration - self.quiet))
         self.nemesis.heal()
         self.cluster.end_stalls()
@@ -286,7 +282,7 @@ class _Run:
     def _check_terms(self) -> None:
         """Bound the number of terms: a node that cannot win an election must not force one."""
         allowed = TERMS_MIN + sum(_terms_of(fault) for fault in self.nemesis.begun)
-        allowed += TERMS_PER_FAULT * (len(self._upgrades) + self.shuffler.crashes)
+        allowed += TERMS_PER_FAULT * self.shuffler.crashes
         if self.plan.scenario is not None:
             allowed = self.plan.terms
         for group, term in self.cluster.monitor.highest_term.items():
@@ -308,7 +304,7 @@ class _Run:
             "operations": self.workload.operations,
             "acknowledged": ledger.acknowledged_count,
             "delivered": ledger.delivered_count,
-            "upgrades": len(self._upgrades),
+            **self.cluster.setup.counters(),
             "elections": monitor.elections.elections,
             "terms": max(monitor.highest_term.values(), default=0),
             "entries applied": monitor.entries_applied,
@@ -326,7 +322,8 @@ class _Run:
         process.spawn(work(environment))
 
     async def _create_queues(self, environment: Environment) -> None:
-        client = AsyncClient(self.cluster.url, outside=environment)
+        await self.cluster.create_users(self.workload.grants)
+        client = AsyncClient(self.cluster.url_for("c1"), outside=environment)
         for plan in self.workload.queues:
             queue = await client.create_queue(
                 plan.name,
@@ -344,7 +341,7 @@ class _Run:
 
     async def _work(self, host: str, environment: Environment) -> None:
         workload = self.workload
-        client = workload.client(environment, workload.generator(host))
+        client = workload.client(environment, host)
         loop = asyncio.get_running_loop()
         kinds = (WITH_LIMITS if self.plan.limits else HOSTS)[host]
         tasks = [loop.create_task(kind(workload, client, host).run()) for kind in kinds]
@@ -424,5 +421,5 @@ def simulation(seed: int, *, table: bool) -> Iterator[SimLoop]:
     trace = Trace(keeps_events=table)
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.
     loop = SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
-    with loop, _logs_into(loop):
+    with loop, _logs_into(loop), seeded_logins(seed):
         yield loop

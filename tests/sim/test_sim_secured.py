@@ -1,30 +1,31 @@
-"""The simulator's workload, faults and checkers against a secured cluster."""
-
-from dataclasses import replace
-from functools import partial
+"""Half of the seeds have users, and half raise the feature level during the run."""
 
 import pytest
 
-from raftq.limits import FEATURE_LEVEL
-from raftq.security import scram
-from raftq.server import Node
-from raftq.sim import run
-from raftq.sim.deployment import cluster
+from raftq import levels
+from raftq.sim.deployment.setup import draw_setup
+from raftq.sim.run import simulate
+from raftq.sim.workloads.workload import PERMISSIONS
+
+TINY = {"nodes": 3, "seconds": 5, "operations": 100, "faults": 0}
+
+pytestmark = pytest.mark.simulation
 
 
-def at_newest_level(environment, config, **options):
-    return Node(environment, replace(config, max_feature_level=FEATURE_LEVEL), **options)
+def test_four_successive_seeds_have_every_combination():
+    for first in range(40):
+        setups = [draw_setup(seed, levels.BACKUPS) for seed in range(first, first + 4)]
+        assert len({(each.has_users, each.needs_upgrade) for each in setups}) == 4
+        assert all(levels.BACKUPS.at(each.level) for each in setups)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 13))]
-)
-def test_a_secured_cluster_keeps_every_guarantee(monkeypatch, seed):
-    verifier = scram.make_verifier("secret", bytes(16), scram.TOKEN_ITERATIONS)
-    monkeypatch.setattr(cluster, "NodeConfig", partial(cluster.NodeConfig, admin_verifier=verifier))
-    # Some seeds would start at feature level 1, which has no users.
-    monkeypatch.setattr(cluster, "Node", at_newest_level)
-    monkeypatch.setenv("RAFTQ_USER", "admin")
-    monkeypatch.setenv("RAFTQ_PASSWORD", "secret")
-    assert run.simulate(seed, nodes=3, seconds=14, operations=150, faults=4).violations == ()
+def test_a_run_with_logins_and_an_upgrade_is_clean_and_repeatable():
+    first, again = simulate(2, **TINY), simulate(2, **TINY)
+    assert first.violations == ()
+    assert first.counters["secured"] == first.counters["upgrades"] == 1
+    assert first.trace_hash == again.trace_hash
+
+
+def test_a_host_has_only_the_permissions_that_it_was_granted(monkeypatch):
+    monkeypatch.setitem(PERMISSIONS, "c2", "receive")
+    assert "AccessDenied" in simulate(4, **TINY).violations[0]

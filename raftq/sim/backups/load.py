@@ -14,13 +14,19 @@ from raftq.client.message import Message
 from raftq.errors import InvalidArgument, QueueFull, QueueNotFound, TransactionAborted
 from raftq.ids import GroupId
 from raftq.limits import MAX_MESSAGE_BYTES
-from raftq.sim.backups.sites import repeated
+from raftq.sim.backups.sites import LOAD, repeated
 from raftq.sim.backups.twin import DEAD, DONE, FATES, JOBS, QUEUES, Twin
+from raftq.sim.deployment.users import EVERYTHING
 from raftq.sim.workloads.workload import EXPECTED_OF_CONSUMERS
 from raftq.wire import operations as ops
 
 ARCHIVE: Final = "archive"
 """A queue that never changes. It has the bytes of a run."""
+
+GRANTS: Final = {
+    LOAD: dict.fromkeys((JOBS, "reply-*"), EVERYTHING)
+    | dict.fromkeys((ARCHIVE, DEAD, DONE), "send manage")
+}
 
 LIMITS: Final[dict[str, tuple[Any, ...]]] = {
     "fair": (False, True),
@@ -67,11 +73,14 @@ class BackupLoad:
         for body in archive:
             await repeated(partial(client.send, ARCHIVE, body))
 
-    async def run(self, client: AsyncClient, churners: int, *, moves: bool) -> None:
-        """Each kind of work has a task, and a pause between its turns."""
+    async def run(self, client: AsyncClient, churners: int, *, mover: AsyncClient | None) -> None:
+        """Each kind of work has a task, and a pause between its turns. `mover` moves partitions."""
         turns = [(self._send, 0.25), (self._consume, 0.2), (self._limit, 3.0)]
-        turns += [(self._use_reply_queue, 0.2)] * churners + [(self._move, 4.0)] * moves
-        await asyncio.gather(*(self._repeat(partial(turn, client), pause) for turn, pause in turns))
+        turns += [(self._use_reply_queue, 0.2)] * churners
+        work = [self._repeat(partial(turn, client), pause) for turn, pause in turns]
+        if mover is not None:
+            work.append(self._repeat(partial(self._move, mover), 4.0))
+        await asyncio.gather(*work)
         await client.close()
 
     async def _repeat(self, turn: Callable[[], Awaitable[str]], pause: float) -> None:

@@ -12,16 +12,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from raftq import levels
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.ids import Micros
 from raftq.limits import MIB
-from raftq.sim.backups.load import ARCHIVE, BackupLoad
+from raftq.sim.backups.load import ARCHIVE, GRANTS, BackupLoad
 from raftq.sim.backups.operations import OPERATIONS, BackupOperator, Copy, read
 from raftq.sim.backups.sites import HOSTS, LOAD, MIRROR, OPERATOR, WEST, Sites, repeated
 from raftq.sim.backups.twin import QUEUES, Twin, Window
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster, draw_tuning
+from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.throttle import CpuThrottle
@@ -91,7 +93,9 @@ class _Run:
         self._loop, self._is_busy = loop, is_busy
         self._choose = choose = generator(seed, "backups")
         tuning = draw_tuning(generator(seed, "tuning"))
-        self._testbed = slow and SimTestbed(loop, seed, slow)
+        setup = draw_setup(seed, levels.BACKUPS)
+        self._upgrade_after = generator(seed, "upgrade").uniform(0, SECONDS)
+        self._testbed = slow and SimTestbed(loop, seed, slow, setup)
         self._conditions = slow or Conditions(
             client_round_trip=BUSY_ROUND_TRIP if is_busy else choose.choice(ROUND_TRIPS),
             message=20_000,
@@ -104,7 +108,9 @@ class _Run:
             east.clients = HOSTS
             east.add_machine(MIRROR)
         else:
-            east = SimCluster(loop, seed, nodes=3, clients=len(HOSTS), groups=groups, tuning=tuning)
+            east = SimCluster(
+                loop, seed, nodes=3, clients=len(HOSTS), groups=groups, tuning=tuning, setup=setup
+            )
         self.sites = Sites(east, seed, tuning)
         self._twin = Twin(lambda: loop.now)
         pace = max(1.0, 4 * self._conditions.need(Cost()))
@@ -121,6 +127,7 @@ class _Run:
         sites, choose, load = self.sites, self._choose, self._load
         sites.east.start()
         sites.west.start(WEST)
+        await self._finish("the users", sites.east.create_users(GRANTS))
         backlog = self._conditions.backlog
         sizes = [
             self._conditions.message,
@@ -132,9 +139,8 @@ class _Run:
             "the start", sites.spawn(LOAD, lambda east, _: load.create(east, archive))
         )
         self._slow_down()
-        working = sites.spawn(
-            LOAD, lambda east, _: load.run(east, self._churners, moves=not self._is_busy)
-        )
+        self._loop.call_later(self._upgrade_after, sites.east.upgrade)
+        working = sites.spawn(LOAD, self._work)
         self._background.append(working)
         sites.start_mirror()
         await self._disturb(operations, faults)
@@ -143,7 +149,12 @@ class _Run:
         await self._finish("a backup of the standby", self._operator.back_up_standby())
         load.is_ending = True
         await self._finish("the load's end", self._background.pop())
+        await self._until("the newest feature level", lambda: sites.east.is_upgraded)
         await self._compare()
+
+    async def _work(self, east: AsyncClient, _west: AsyncClient) -> None:
+        admin = AsyncClient(self.sites.east.url, outside=east._outside)  # noqa: SLF001
+        await self._load.run(east, self._churners, mover=None if self._is_busy else admin)
 
     def _slow_down(self) -> None:
         """The operator and the mirror reach both sites through their one link."""
@@ -277,6 +288,7 @@ class _Run:
         return {
             "operations": load.total(),
             "acknowledged": load["sends"],
+            **self.sites.east.setup.counters(),
             **count_faults([each.kind for each in self._nemesis.begun] + self._failures),
             **{f"milliseconds for {what}": round(1_000 * s) for what, s in self._seconds.items()},
             **dict(sorted((load + self._operator.counters).items())),

@@ -10,6 +10,8 @@ from raftq.host.tuning import Tuning
 from raftq.metadata.records import Standby
 from raftq.sim.backups.twin import QUEUES
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.setup import Setup
+from raftq.sim.deployment.users import ADMIN
 from raftq.sim.operators.site import Site
 from raftq.sim.workloads.workload import EXPECTED
 from raftq.standby.mirror import StandbyMirror
@@ -30,7 +32,7 @@ class Sites:
     def __init__(self, east: SimCluster, seed: int, tuning: Tuning) -> None:
         self.east, self.loop = east, east.loop
         east.monitor.has_queue_models = False  # They do not know imports.
-        self.west = Site(east.loop, seed, tuning)
+        self.west = Site(east.loop, seed, tuning, Setup(east.setup.has_users))
         self.west.fabric = east.fabric
         self.west.bootstrap([WEST], groups=2)
         self.mirror: StandbyMirror | None = None
@@ -43,7 +45,8 @@ class Sites:
 
         async def main() -> Result:
             # The clients end with their process.
-            east, west = (AsyncClient(site.url, outside=outside) for site in (self.east, self.west))
+            urls = self.east.url_for(LOAD if host == LOAD else ADMIN), self.west.url
+            east, west = (AsyncClient(url, outside=outside) for url in urls)
             return await work(east, west)
 
         return process.spawn(main())

@@ -32,6 +32,8 @@ from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.routing.request import Request
 from raftq.sim.deployment.monitor import Monitor
 from raftq.sim.deployment.replacement import Operator
+from raftq.sim.deployment.setup import OPEN, Setup
+from raftq.sim.deployment.users import ADMIN, Grants, create_users
 from raftq.sim.environment.disk import UNLIMITED_BYTES
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.hardware import Hardware
@@ -48,6 +50,7 @@ CLIENT_PORT = 7400
 PEER_PORT = 7500
 START_PAUSE_SECONDS = 0.5
 START_PAUSE_MICROS = 500_000
+SETUP_SECONDS = 300
 
 SEGMENT_BYTES = (16 * KIB, 64 * KIB, 256 * KIB)
 RESERVE_BYTES = 1 * MIB
@@ -91,7 +94,9 @@ class SimCluster:
         clients: int,
         groups: int,
         tuning: Tuning = DEFAULT_TUNING,
+        setup: Setup = OPEN,
     ) -> None:
+        self.setup = setup
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed)
         self.monitor = Monitor(loop)
@@ -103,6 +108,9 @@ class SimCluster:
         self.held_level = 1
         self.held_back: set[str] = set()
         """Nodes that start with support for `held_level` only."""
+        if setup.needs_upgrade:
+            self.held_level = setup.level
+            self.held_back.add(generator(seed, "held back").choice(self.nodes))
         self.joining: set[str] = set()
         self.removing: set[str] = set()
         self.removed: set[str] = set()
@@ -128,7 +136,19 @@ class SimCluster:
 
     @property
     def url(self) -> str:
-        return "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in self.nodes)
+        return self.url_for(ADMIN)
+
+    def url_for(self, user: str) -> str:
+        hosts = ",".join(f"{name}:{CLIENT_PORT}" for name in self.nodes)
+        return f"raftq://{self.setup.login(user)}{hosts}"
+
+    async def create_users(self, grants: Grants) -> None:
+        """Create these users, if the cluster is secured."""
+        if self.setup.has_users:
+            process, outside = self.add_machine(ADMIN).start()
+            admin = process.call(AsyncClient, self.url, outside=outside, timeout=SETUP_SECONDS)
+            await process.spawn(create_users(admin, grants))
+            self.machine(ADMIN).kill()
 
     def add_machine(self, name: str) -> Hardware:
         self._machines[name] = Hardware(self.loop, self.fabric, name, seed=self._seed)
@@ -180,6 +200,7 @@ class SimCluster:
             groups=self._groups,
             tuning=self._tuning,
             hooks=self.monitor,
+            admin_verifier=None if joins else self.setup.admin_verifier,
         )
         while True:
             level = self.held_level if name in self.held_back else FEATURE_LEVEL
@@ -238,15 +259,28 @@ class SimCluster:
         process, environment = self._machines[node].start()
         process.spawn(self._run(node, environment))
 
-    def upgrade(self, node: str) -> None:
-        """The node reconnects with support for every level. No restart, so it fits any other fault."""
-        self.loop.record("is upgraded", node)
-        self.held_back.discard(node)
-        if node in self.servers:
-            self.servers[node].host.links.supported_level = FEATURE_LEVEL
-        for other in self.nodes:
-            if other != node:
-                self.fabric.reset_connections(node, other)
+    def upgrade(self) -> None:
+        """The nodes that were held back support every level from now on, and their peers know it.
+
+        Nothing restarts or reconnects, so this fits any fault and excuses no delay.
+        """
+        for name in sorted(self.held_back):
+            self.loop.record("is upgraded", name)
+        self.held_back.clear()
+        self._spread_level()
+
+    def _spread_level(self) -> None:
+        """Repeats, because a handshake with the old level may be under way."""
+        for server in self.servers.values():
+            links = server.host.links
+            links.supported_level = FEATURE_LEVEL
+            links.peer_levels.update(dict.fromkeys(links.peer_levels, FEATURE_LEVEL))
+        for name in self.serving():
+            process = self._machines[name].process
+            assert process is not None
+            process.call(self.servers[name].host.levels.advance)
+        if len(self.servers) < len(self.nodes) - len(self.removed) or not self.is_upgraded:
+            self.loop.call_after(START_PAUSE_MICROS, self._spread_level)
 
     @property
     def is_upgraded(self) -> bool:

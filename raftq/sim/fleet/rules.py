@@ -226,6 +226,8 @@ class Rules:
         configs = self._configs[queue]
         if not configs or (not number and configs[-1][1] != partition.config):
             configs.append((self._clock(), partition.config))
+        if queue not in self.names:
+            return  # A system queue, or one that is being created.
         for offset in range(self._published[where], partition.next_offset):
             is_apart = partition.config.ordering == BY_KEY
             key = (queue, number if is_apart else None, partition.keys[offset])

@@ -11,9 +11,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from raftq import levels
 from raftq.client.client import AsyncClient
 from raftq.ids import QueueId
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.fleet.members import SPAWN_SECONDS, Handlers, work
@@ -23,6 +25,9 @@ from raftq.sim.progress.conditions import Cost
 from raftq.sim.progress.phases import MAIN
 from raftq.sim.progress.testbed import SimTestbed, set_client_link
 from raftq.sim.run import Result, simulation, violations_of
+
+WORKER: Final = "worker"
+"""The user of all workers."""
 
 FETCH: Final = Cost(trips=3, commits=3)
 """A receive that is under way, an ack, and the next receive."""
@@ -49,6 +54,7 @@ def run_fleet(seed: int, plan: FleetPlan | None = None, *, table: bool = False) 
             "acknowledged": len(plan.jobs),
             "delivered": fleet.rules.deliveries,
             "faults": len(plan.events),
+            **fleet.cluster.setup.counters(),
         }
         violations = [*fleet.rules.violations.values(), *fatal]
         return Result.of(loop, seed, plan.conditions.nodes, violations, counters)
@@ -66,7 +72,9 @@ class _Fleet:
 
     def __init__(self, loop: SimLoop, seed: int, plan: FleetPlan) -> None:
         self._loop, self._seed, self._plan = loop, seed, plan
-        self._testbed = SimTestbed(loop, seed, plan.conditions)
+        self._testbed = SimTestbed(
+            loop, seed, plan.conditions, draw_setup(seed, levels.FAIR_QUEUES)
+        )
         self.cluster = self._testbed.cluster
         self._fetch = plan.conditions.need(FETCH)
         self.rules = Rules(self.cluster.monitor.homes, loop.time, loop.record, self._fetch)
@@ -78,10 +86,17 @@ class _Fleet:
         plan, testbed, clock = self._plan, self._testbed, self._loop.time
         testbed.slow_down()
         testbed.start()
+        await self.cluster.create_users(
+            {MAIN: {"*": "send manage"}, WORKER: dict.fromkeys(plan.queues, "receive")}
+        )
         client = testbed.new_client(MAIN, STALL_SECONDS)
         await testbed.spawn(MAIN, self._create_queues(client))
         for index in range(len(plan.workers)):
             self._hire(index)
+        last = max((job.at for job in plan.jobs), default=0)
+        self._loop.call_later(
+            generator(self._seed, "upgrade").uniform(0, last), self.cluster.upgrade
+        )
         tasks: list[asyncio.Future[None]] = []
         tasks += [asyncio.ensure_future(self._perform(client, each)) for each in plan.events]
         numbers = sorted(range(len(plan.jobs)), key=lambda number: plan.jobs[number][:2])
@@ -145,7 +160,7 @@ class _Fleet:
         name = f"w{len(self.rules.workers) + 1}"
         process, environment = cluster.add_machine(name).start()
         set_client_link(cluster.fabric, self._plan.conditions, name, cluster.nodes)
-        client = process.call(AsyncClient, cluster.url, outside=environment)
+        client = process.call(AsyncClient, cluster.url_for(WORKER), outside=environment)
         ready_at = loop.time() + SPAWN_SECONDS + OPEN_FETCHES * len(plan.queues) * self._fetch
         worker, stop = Seen(name, plan, client._sessions.owns, ready_at), asyncio.Event()  # noqa: SLF001
         self.rules.workers.append(worker)

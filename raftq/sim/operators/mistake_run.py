@@ -3,9 +3,11 @@
 from collections.abc import Sequence
 from typing import Final
 
+from raftq import levels
 from raftq.ids import Micros
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import draw_tuning
+from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.faults.plan import ALL_KINDS, count_faults
@@ -32,10 +34,13 @@ class MistakeRun:
     ) -> None:
         self._choose = choose = generator(seed, "mistakes")
         self.initial_nodes = nodes or choose.choice(NODES)
-        self._site = Site(loop, seed, draw_tuning(generator(seed, "tuning")))
+        self._site = Site(
+            loop, seed, draw_tuning(generator(seed, "tuning")), draw_setup(seed, levels.LINEAGE)
+        )
         self._load = SiteLoad(self._site)
         self._mistakes = Mistakes(self._site, self._load, choose)
         self._plan = choose.choices([each for each in MISTAKES if each in kinds], k=count)
+        self._upgrade_before = generator(seed, "upgrade").randrange(count or 1)
         self._begun: list[str] = []
 
     def execute(self) -> None:
@@ -57,7 +62,10 @@ class MistakeRun:
             await site.until(f"{name} to join", lambda name=name: name in site.servers)  # type: ignore[misc]
         await site.call("a rebalance", lambda client: client.cluster.rebalance())
         load.start()
-        for kind in self._plan:
+        for number, kind in enumerate(self._plan):
+            if site.setup.needs_upgrade and number == self._upgrade_before:
+                await self._mistakes.settle()
+                await site.upgrade()
             await self._mistakes.settle()
             await load.progress()
             site.loop.record(f"mistake: {kind}")
@@ -75,4 +83,9 @@ class MistakeRun:
 
     def counters(self) -> dict[str, int]:
         sends = len(self._load.acknowledged)
-        return {"operations": sends, "acknowledged": sends, **count_faults(self._begun)}
+        return {
+            "operations": sends,
+            "acknowledged": sends,
+            **count_faults(self._begun),
+            **self._site.setup.counters(),
+        }

@@ -16,9 +16,12 @@ from raftq.errors import RaftqError
 from raftq.host import Member
 from raftq.host.tuning import Tuning
 from raftq.ids import Micros
+from raftq.limits import FEATURE_LEVEL
 from raftq.server import Address, Node, NodeConfig
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT, PEER_PORT
+from raftq.sim.deployment.setup import OPEN, Setup
+from raftq.sim.deployment.users import ADMIN
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
@@ -48,7 +51,8 @@ class CommandLine:
 class Site:
     """Machines by host name. `nodes` are the hosts of the cluster under test."""
 
-    def __init__(self, loop: SimLoop, seed: int, tuning: Tuning) -> None:
+    def __init__(self, loop: SimLoop, seed: int, tuning: Tuning, setup: Setup = OPEN) -> None:
+        self.setup = setup
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed)
         self.nodes: Sequence[str] = ()
@@ -70,8 +74,9 @@ class Site:
     def url(self) -> str:
         return self.url_of(self.nodes)
 
-    def url_of(self, hosts: Sequence[str]) -> str:
-        return "raftq://" + ",".join(f"{host}:{CLIENT_PORT}" for host in hosts or self.nodes)
+    def url_of(self, hosts: Sequence[str], user: str = ADMIN) -> str:
+        addresses = ",".join(f"{host}:{CLIENT_PORT}" for host in hosts or self.nodes)
+        return f"raftq://{self.setup.login(user)}{addresses}"
 
     def bootstrap(
         self, hosts: Sequence[str], joiners: Sequence[str] = (), *, groups: int = 0
@@ -87,6 +92,8 @@ class Site:
                 groups=groups,
                 is_joining=host in joiners,
                 tuning=self._tuning,
+                max_feature_level=self.setup.level if host == hosts[0] else FEATURE_LEVEL,
+                admin_verifier=None if host in joiners else self.setup.admin_verifier,
             )
             self.commands[host] = CommandLine(
                 config, self.url_of(hosts) if host in joiners else None
@@ -195,6 +202,21 @@ class Site:
             stopping = process.spawn(server.stop())
             await self.until(f"{host} to stop", stopping.done)
         self.kill(host)
+
+    async def upgrade(self) -> None:
+        """Restart the node that holds the feature level back, and wait until all have the newest."""
+        for host in self.nodes:
+            line = self.commands[host]
+            if line.config.max_feature_level < FEATURE_LEVEL:
+                config = replace(line.config, max_feature_level=FEATURE_LEVEL)
+                self.commands[host] = replace(line, config=config)
+                await self.stop(host)
+                self.start(host)
+
+        def is_upgraded(host: str) -> bool:
+            return host in self.servers and self.servers[host].host.identity.level == FEATURE_LEVEL
+
+        await self.until("the newest feature level", lambda: all(map(is_upgraded, self.nodes)))
 
     def jump_wall(self, node: str, by: Micros) -> None:
         self.machine(node).clock.jump_wall(by)

@@ -9,8 +9,10 @@ from raftq.client.client import AsyncClient
 from raftq.env import Environment
 from raftq.errors import RaftqError
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.users import create_users
 from raftq.sim.operators.site import Site
 
+PRODUCER: Final = "producer"
 QUEUE: Final = "orders"
 EXPIRING: Final = "expiring"
 TIMERS: Final = "timers"
@@ -34,6 +36,8 @@ class SiteLoad:
 
     async def create(self, partitions: int) -> None:
         async def create(client: AsyncClient) -> None:
+            if self._site.setup.has_users:
+                await create_users(client, {PRODUCER: {QUEUE: "send"}})
             await client.create_queue(QUEUE, partitions=partitions)
             await client.create_queue(TIMERS)
             await client.create_queue(EXPIRING, message_ttl=TTL_SECONDS)
@@ -42,17 +46,18 @@ class SiteLoad:
         await self._site.call("the queues", create)
 
     def start(self) -> None:
-        process, environment = self._site.machine("producer").start()
+        process, environment = self._site.machine(PRODUCER).start()
         process.spawn(self._produce(environment))
 
     def stop(self) -> None:
-        self._site.machine("producer").kill()
+        self._site.machine(PRODUCER).kill()
 
     async def _produce(self, environment: Environment) -> None:
         """Send through short-lived clients, as during deploys. Each discovers the cluster afresh."""
         while True:
+            url = self._site.url_of((), PRODUCER)
             with suppress(RaftqError):
-                async with AsyncClient(self._site.url, timeout=2, outside=environment) as client:
+                async with AsyncClient(url, timeout=2, outside=environment) as client:
                     for number in itertools.islice(self._numbers, SENDS_PER_CLIENT):
                         body = b"order %06d" % number
                         await client.send(QUEUE, body, key=body)

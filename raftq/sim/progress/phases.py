@@ -92,14 +92,21 @@ class Phases:
         """None while nothing is slow."""
         self._allowed = ELECTIONS_MAX
 
-    async def run(self, fast: Conditions) -> None:
-        """`fast` gives the bounds after the slowness. Raises: ViolationError."""
+    async def run(
+        self, fast: Conditions, prepare: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
+        """`fast` gives the bounds after the slowness. `prepare` runs once the nodes are up.
+
+        Raises: ViolationError.
+        """
         conditions, testbed = self._conditions, self._testbed
         if not conditions.onset:
             self._slow_down({})
         testbed.start()
         starting = until("the nodes to start", conditions.bound(START), self._is_up)
         await self._finish(asyncio.ensure_future(starting))
+        if prepare is not None:
+            await self._finish(asyncio.ensure_future(prepare()))
         await self._finish(testbed.spawn(BYSTANDER, self._create_queues()))
         if conditions.onset:
             await self._finish(testbed.spawn(MAIN, self._perform(conditions.onset)))

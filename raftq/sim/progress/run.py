@@ -12,12 +12,14 @@ from functools import partial
 from typing import Final
 
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.setup import draw_setup
+from raftq.sim.deployment.users import EVERYTHING
 from raftq.sim.environment.entropy import generator
 from raftq.sim.final import compare, has_converged
 from raftq.sim.progress.calls import CallHistory, EndedCall
 from raftq.sim.progress.conditions import Conditions, draw_conditions
 from raftq.sim.progress.exercises import EXERCISES, Exercise
-from raftq.sim.progress.phases import Phases, until
+from raftq.sim.progress.phases import SLOW_SECONDS_MIN, Phases, until
 from raftq.sim.progress.testbed import SimTestbed
 from raftq.sim.run import Result, simulation, violations_of
 
@@ -51,9 +53,13 @@ def run_progress(
     """Run one seed, which draws the conditions unless they are given."""
     conditions = conditions or draw_conditions(seed)
     with simulation(seed, table=table) as loop:
-        testbed, calls = SimTestbed(loop, seed, conditions), CallHistory(conditions, loop.time)
+        setup = draw_setup(seed)
+        testbed, calls = (
+            SimTestbed(loop, seed, conditions, setup),
+            CallHistory(conditions, loop.time),
+        )
         phases = Phases(testbed, calls, generator(seed, "progress"), exercises)
-        work = partial(loop.run_until_complete, _run(phases, testbed.cluster, calls))
+        work = partial(loop.run_until_complete, _run(seed, phases, testbed.cluster, calls))
         violations = violations_of(loop, work, testbed.cluster.monitor.violations, conditions)
         ended, (elections, transfers) = tuple(calls.ended), phases.worst
         counters = {
@@ -63,6 +69,7 @@ def run_progress(
             "faults": int(conditions.ending != "none"),
             "elections": elections,
             "transfers": transfers,
+            **setup.counters(),
         }
         result = ProgressResult.of(loop, seed, conditions.nodes, violations, counters)
     return replace(
@@ -70,11 +77,17 @@ def run_progress(
     )
 
 
-async def _run(phases: Phases, cluster: SimCluster, calls: CallHistory) -> None:
+async def _run(seed: int, phases: Phases, cluster: SimCluster, calls: CallHistory) -> None:
     async def are_equal() -> bool:
-        return len(cluster.serving()) == len(cluster.nodes) and has_converged(cluster)
+        are_up = len(cluster.serving()) == len(cluster.nodes)
+        return are_up and cluster.is_upgraded and has_converged(cluster)
 
-    await phases.run(calls.conditions.fast())
+    async def prepare() -> None:
+        await cluster.create_users({host: {"*": EVERYTHING} for host in cluster.clients})
+        after = generator(seed, "upgrade").uniform(0, SLOW_SECONDS_MIN)
+        cluster.loop.call_later(after, cluster.upgrade)
+
+    await phases.run(calls.conditions.fast(), prepare)
     for host in cluster.clients:
         cluster.machine(host).kill()
     await until("equal replicas", CONVERGE_SECONDS_MAX, are_equal)

@@ -9,6 +9,7 @@ from typing import Any
 from raftq.client.client import AsyncClient
 from raftq.ids import Micros
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.setup import OPEN, Setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import MICROS, SimLoop
@@ -23,9 +24,11 @@ STALLED_SYNCS = 1_000
 class SimTestbed:
     """The `Testbed` of the simulator."""
 
-    def __init__(self, loop: SimLoop, seed: int, conditions: Conditions) -> None:
+    def __init__(
+        self, loop: SimLoop, seed: int, conditions: Conditions, setup: Setup = OPEN
+    ) -> None:
         self.cluster = cluster = SimCluster(
-            loop, seed, nodes=conditions.nodes, clients=2, groups=conditions.groups
+            loop, seed, nodes=conditions.nodes, clients=2, groups=conditions.groups, setup=setup
         )
         self._conditions = conditions
         self._choose = generator(seed, "slowness")
@@ -37,7 +40,9 @@ class SimTestbed:
 
     def new_client(self, host: str, timeout: float) -> AsyncClient:
         process, environment = self._hosts[host]
-        return process.call(AsyncClient, self.cluster.url, outside=environment, timeout=timeout)
+        return process.call(
+            AsyncClient, self.cluster.url_for(host), outside=environment, timeout=timeout
+        )
 
     def spawn(self, host: str, work: Coroutine[Any, Any, Outcome]) -> "asyncio.Future[Outcome]":
         return self._hosts[host][0].spawn(work)

@@ -41,6 +41,7 @@ from raftq.sim.checks.ledger import ATTEMPT_SEPARATOR, Availability, Delivery, L
 from raftq.sim.checks.register import NameHistory
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.users import EVERYTHING, Grants
 from raftq.sim.environment.clock import EPOCH
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS
@@ -51,6 +52,12 @@ SEPARATOR = b" "
 
 CLIENT_SECONDS = (4.0, 8.0, 20.0)
 """Client timeouts: some expire during a fault, and some outlast it."""
+
+PERMISSIONS = {"c1": EVERYTHING, "c2": "send", "c3": EVERYTHING, "c4": "receive manage"}
+"""What each host's user may do with the shared queues."""
+
+OWN_QUEUES = "*-*"
+"""The names of the queues that workers create. Every host may do everything with them."""
 
 CATCH_UP_FACTOR = 0.25
 """Pauses are multiplied by this while the run is behind schedule or draining."""
@@ -151,10 +158,16 @@ class Workload:
             payloads = self._payloads[run] = Payloads(self, run, choose, ordered=ordered)
         return payloads
 
-    def client(self, environment: Environment, choose: random.Random) -> AsyncClient:
-        return AsyncClient(
-            self.cluster.url, outside=environment, timeout=choose.choice(CLIENT_SECONDS)
-        )
+    @property
+    def grants(self) -> Grants:
+        return {
+            host: {OWN_QUEUES: EVERYTHING} | {plan.name: permissions for plan in self.queues}
+            for host, permissions in PERMISSIONS.items()
+        }
+
+    def client(self, environment: Environment, host: str) -> AsyncClient:
+        timeout = self.generator(host).choice(CLIENT_SECONDS)
+        return AsyncClient(self.cluster.url_for(host), outside=environment, timeout=timeout)
 
     # --- Reporting results ---------------------------------------------------------------------
 

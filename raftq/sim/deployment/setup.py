@@ -1,0 +1,41 @@
+"""How a seed's cluster is deployed, in every mode: with or without users, and at which feature level."""
+
+from typing import Final, NamedTuple
+
+from raftq import levels
+from raftq.limits import FEATURE_LEVEL
+from raftq.sim.deployment import users
+from raftq.sim.environment.entropy import generator
+
+
+class Setup(NamedTuple):
+    """One node holds the cluster at `level` until the run upgrades it."""
+
+    has_users: bool = False
+    level: int = FEATURE_LEVEL
+
+    @property
+    def needs_upgrade(self) -> bool:
+        return self.level < FEATURE_LEVEL
+
+    @property
+    def admin_verifier(self) -> str | None:
+        return users.verifier() if self.has_users else None
+
+    def login(self, user: str) -> str:
+        """What precedes the hosts in that user's URL."""
+        return f"{user}:{users.PASSWORD}@" if self.has_users else ""
+
+    def counters(self) -> dict[str, int]:
+        return {"secured": int(self.has_users), "upgrades": int(self.needs_upgrade)}
+
+
+OPEN: Final = Setup()
+
+
+def draw_setup(seed: int, needs: levels.Rule = levels.BASE) -> Setup:
+    """Any four successive seeds have every combination. `needs` applies from the start."""
+    has_users, is_old = seed % 2 == 0, seed % 4 >= 2
+    lowest = max(needs.level, (levels.USERS if has_users else levels.BASE).level)
+    level = generator(seed, "level").choice((lowest, *range(lowest, FEATURE_LEVEL)))
+    return Setup(has_users, level if is_old else FEATURE_LEVEL)

@@ -1,0 +1,48 @@
+"""The users of a secured cluster. They share one password and salt, so a process derives one key."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from functools import cache
+from typing import Final
+from unittest import mock
+
+from scramp.core import Nonce
+
+from raftq.client.client import AsyncClient
+from raftq.security import scram
+from raftq.sim.environment.entropy import generator
+from raftq.wire import operations as ops
+
+ADMIN: Final = "admin"
+PASSWORD: Final = "simulated"  # noqa: S105
+EVERYTHING: Final = "send receive manage"
+
+Grants = Mapping[str, Mapping[str, str]]
+"""Each user's permissions, by queue pattern."""
+
+
+@cache
+def verifier() -> str:
+    return scram.make_verifier(PASSWORD, bytes(scram.SALT_BYTES), scram.TOKEN_ITERATIONS)
+
+
+async def create_users(admin: AsyncClient, grants: Grants) -> None:
+    """Create the users with their permissions. This can be repeated."""
+
+    async def create(user: str) -> None:
+        await admin._call(ops.CREATE_USER(user=user, verifier=verifier()))  # noqa: SLF001
+        for pattern, permissions in grants[user].items():
+            await admin.grant(user, permissions, pattern)
+
+    await asyncio.gather(*map(create, grants))
+
+
+def seeded_logins(seed: int) -> AbstractContextManager[object]:
+    """Draw the nonces of logins from the seed, because the trace covers every byte on the network."""
+    choose = generator(seed, "nonces")
+
+    def create() -> Nonce:
+        return Nonce(choose.randbytes(16).hex())
+
+    return mock.patch.object(Nonce, "create", create)
