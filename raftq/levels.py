@@ -155,3 +155,6 @@ DEDUP_LOOKUPS: Final = Rule(4, "looking up a dedup id")
 """A leader names the original of a dedup id, so that SQS retries are found after a change of scope."""
 
 # --- Level 5, release 0.5.0 --------------------------------------------------------------------
+
+TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
+"""Two nodes whose link is cut connect through a third."""

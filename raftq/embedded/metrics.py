@@ -73,6 +73,11 @@ class NodeCollector(Collector):
             value=len(list(node.host.links.up())),
         )
         yield GaugeMetricFamily(
+            "raftq_node_cut_links",
+            "Peer nodes that are connected only through another node.",
+            value=len(node.host.links.tunnelled()),
+        )
+        yield GaugeMetricFamily(
             "raftq_client_connections",
             "Open client connections.",
             value=len(node.listener.connections),

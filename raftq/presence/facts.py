@@ -3,6 +3,7 @@
     load                                 Load
     trouble/GROUP                        text: what is wrong with the node's replica
     trouble/slow/KIND[/PEER]             text: its disk, process or link to a peer is slow
+    trouble/cut/PEER                     text: the node through which it reaches that peer
     rates/QUEUE/PARTITION                Rates of a partition that it leads
     demand/QUEUE                         number: its intake for an elastic queue, in bytes a second
     backlog/QUEUE                        number: unacknowledged bytes that it leads, if the queue
@@ -24,6 +25,7 @@ NUMBER_MAX: Final = 1 << 56
 LOAD: Final = "load"
 TROUBLE: Final = "trouble"
 SLOW: Final = f"{TROUBLE}/slow"
+CUT: Final = f"{TROUBLE}/cut"
 RATES: Final = "rates"
 DEMAND: Final = "demand"
 BACKLOG: Final = "backlog"
@@ -142,6 +144,13 @@ def slow_in(facts: Facts) -> Iterator[tuple[str, str | None, str]]:
         if name.startswith(f"{SLOW}/"):
             kind, _, peer = name.removeprefix(f"{SLOW}/").partition("/")
             yield kind, peer or None, text
+
+
+def cuts_in(facts: Facts) -> Iterator[tuple[str, str]]:
+    """Each peer that the node reaches only through another node, and that node."""
+    for name, via in facts.items():
+        if name.startswith(f"{CUT}/"):
+            yield name.removeprefix(f"{CUT}/"), via
 
 
 def rounded(value: float) -> float:

@@ -28,6 +28,7 @@ Peer port
     73 REPAIR                             entries or a snapshot to repair (`repair_messages.py`)
     74 PRESENCE                           the node status table (`presence_messages.py`)
     75 QUIET                              the groups whose heartbeats it replaces (`raft_messages.py`)
+    76 TUNNEL                             a connection through a third node (`tunnels.py`)
      9 PING                               a keepalive that both ends send and neither answers
 
 `frames.py` splits the byte stream, `connection.py` checks the order of client frames, `cbor.py` is

@@ -89,6 +89,7 @@ class FrameKind:
     REPAIR: Final = 73
     PRESENCE: Final = 74
     QUIET: Final = 75
+    TUNNEL: Final = 76
 
 
 KIND_NAMES: Final[dict[int, str]] = {

@@ -6,4 +6,5 @@ liveness     whether a connection's peer is slow or dead
 peers        the table of links, and which nodes may connect
 link         the outgoing frames and forwarded requests for one peer
 probe        a handshake that does not become a link
+tunnels      connections through a third node, while the direct link is cut
 """

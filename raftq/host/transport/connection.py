@@ -21,6 +21,7 @@ from raftq.errors import AuthenticationFailed, ClusterMismatch, ProtocolError, R
 from raftq.host.transport.link import FULL_BYTES, Link
 from raftq.host.transport.liveness import TICK_MICROS, Liveness
 from raftq.host.transport.peers import Handshake, Peers
+from raftq.host.transport.tunnels import Route, Tunnels
 from raftq.limits import HANDSHAKE_MICROS, SECOND
 from raftq.pending import Stage
 from raftq.wire import errors, forwarding, handshake, raft_messages, repair_messages
@@ -45,7 +46,11 @@ class PeerConnection(BufferedProtocol):
         dialled: str | None,
         connections: dict["PeerConnection", None],
         redial: Callable[[str], None],
+        tunnels: Tunnels,
     ) -> None:
+        self._tunnels = tunnels
+        self._route: Route | None = None
+        """Set if the transport is a tunnel."""
         self._peers = peers
         self._connections = connections
         self._redial = redial
@@ -61,6 +66,7 @@ class PeerConnection(BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("Transport", transport)
+        self._route = transport.get_extra_info("route")
         self._connections[self] = None
         loop = self._peers.loop
         limit = HANDSHAKE_MICROS + 2 * self._peers.delays.commit_micros()
@@ -71,6 +77,10 @@ class PeerConnection(BufferedProtocol):
         for other in self._peers.pending.evict(keep=self._peers.pending_limit - 1):
             other.abort("too many connections have not finished their handshake")
         self._peers.pending.add(self, self._host())
+
+    def is_greeting(self, node: str) -> bool:
+        """Whether this connection was made to the node, and awaits its handshake."""
+        return self._dialled == node and self._link is None
 
     def tls_started(self) -> None:
         self._peers.pending.advance(self, Stage.TLS)
@@ -167,6 +177,8 @@ class PeerConnection(BufferedProtocol):
             events.bootstrap(node, body)
         elif kind == FrameKind.PRESENCE:
             events.presence(node, body)
+        elif kind == FrameKind.TUNNEL:
+            self._tunnels.received(self._link, frame.stream, body)
         elif kind == FrameKind.PING:
             self._liveness.beat = kind
         else:
@@ -175,7 +187,9 @@ class PeerConnection(BufferedProtocol):
     def _on_handshake(self, frame: Frame) -> None:
         if self._held is not None:
             raise ProtocolError("a peer sent more before its handshake was answered")
-        if self._dialled is None:
+        if self._route is not None and self._peers.link(self._route.peer).is_responsive:
+            self.abort("the tunnel is not needed")
+        elif self._dialled is None:
             if frame.kind == FrameKind.HELLO:
                 raise ProtocolError(
                     "this is the peer port; clients use the port of --listen (with raftq dev "
@@ -228,7 +242,10 @@ class PeerConnection(BufferedProtocol):
         self._deadline.cancel()
         link = self._peers.link(hello.node)
         if link.drop():
-            self._peers.events.link_lost(hello.node)
+            self._peers.lost(hello.node)
+        if self._route is not None and link.via is None:
+            link.silent_since = None  # The link was cut; the peer did not pause.
+        link.via = self._route.neighbour if self._route else None
         self._link = link
         self._liveness = Liveness(link, self._peers.delays, self._peers.events.peer_delayed)
         link.attach(self, hello.lineage.run if hello.lineage else 0)
@@ -238,8 +255,12 @@ class PeerConnection(BufferedProtocol):
     def _check_certificate(self, node: str) -> None:
         """A caller over TLS must hold a certificate for the host of the member it claims to be.
 
+        For a tunnel, the node that it passes through has checked that.
+
         Raises: AuthenticationFailed.
         """
+        if self._route is not None and self._route.peer != node:
+            raise AuthenticationFailed(f"node {self._route.peer!r} claims to be {node!r}")
         assert self._transport is not None
         tls = self._transport.get_extra_info("ssl_object")
         member = self._peers.identity.member(node)
@@ -315,7 +336,7 @@ class PeerConnection(BufferedProtocol):
         if self._deadline is not None:
             self._deadline.cancel()
         if self._link is not None and self._link.detach(self):
-            self._peers.events.link_lost(self._link.node)
+            self._peers.lost(self._link.node)
         if self._dialled is not None:
             self._redial(self._dialled)
         elif self._link is not None:

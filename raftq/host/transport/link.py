@@ -54,6 +54,8 @@ class Link:
         """The id of the linked process; 0 while there is none, and below feature level 3."""
         self.silent_since: int | None = None
         """If the last connection was lost while the peer was silent: when it was last heard."""
+        self.via: str | None = None
+        """If the last connection is or was a tunnel: the node that it passes through."""
         self.has_sent_beat = False
         """Whether heartbeats, their responses or a QUIET frame were sent since the connection last reset this."""
         self.is_full = False
@@ -72,6 +74,10 @@ class Link:
     @property
     def is_up(self) -> bool:
         return self._connection is not None
+
+    @property
+    def is_direct(self) -> bool:
+        return self.is_up and self.via is None
 
     @property
     def is_responsive(self) -> bool:

@@ -1,4 +1,8 @@
-"""Listens on the peer port and dials the other members. The node whose name sorts first dials."""
+"""Listens on the peer port and dials the other members. The node whose name sorts first dials.
+
+While a link is down, that node also seeks the peer through its neighbours. If the peer responds there
+and a fresh dial still fails, the link is cut, and a tunnel replaces it until a dial succeeds.
+"""
 
 import asyncio
 from asyncio import AbstractEventLoop
@@ -13,6 +17,7 @@ from raftq.host.identity import Identity, Member
 from raftq.host.transport.connection import PeerConnection
 from raftq.host.transport.peers import Events, Handshake, Peers
 from raftq.host.transport.probe import ProbeConnection
+from raftq.host.transport.tunnels import Tunnels
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.limits import FEATURE_LEVEL, SECOND
 from raftq.observability.logs import logger
@@ -31,6 +36,9 @@ PROBE_SECONDS = 2.0
 REVERSE_DIAL_SECONDS = 2.0
 """A node dials a member that has not dialled it for this long: it may be unknown there, have a new
 address, or have been removed."""
+
+SEEK_SECONDS = 0.3
+"""The interval between searches for a peer, and then the head start of a dial over a tunnel."""
 
 
 class Links(Peers):
@@ -57,9 +65,15 @@ class Links(Peers):
         """All open connections, including those still in their handshake."""
         self._dialling: set[str] = set()
         self._probes: dict[ProbeConnection, None] = {}
+        self._tunnels = Tunnels(self, self._connection, self._found)
+        self._searches: dict[str, asyncio.TimerHandle] = {}
+        self._paths: dict[str, str] = {}
+        """The neighbour through which each node has responded, until its tunnel is opened."""
+        self._probe_seconds: dict[str, float] = {}
+        """How long the probe took that ended each node's tunnel. The dial after it takes as long."""
 
     def _connection(self, dialled: str | None) -> PeerConnection:
-        return PeerConnection(self, dialled, self.connections, self.redial)
+        return PeerConnection(self, dialled, self.connections, self.redial, self._tunnels)
 
     async def listen(self, host: str, port: int) -> tuple[str, int]:
         """Open the peer port, unless it is open; returns its address."""
@@ -118,12 +132,13 @@ class Links(Peers):
         for name in sorted(self._dialling - known):
             if self.identity.name < name:
                 self._dial(name)
+                self._search_later(name)
 
     def _dial_back(self, overdue: list[tuple[str, int]]) -> None:
         """Dial the members that should have dialled this node during the last period."""
         identity = self.identity
         links = [self.link(each.name) for each in identity.members if each.name < identity.name]
-        down = [(link.node, link.epoch) for link in links if not link.is_up]
+        down = [(link.node, link.epoch) for link in links if not link.is_direct]
         for node, epoch in down:
             if (node, epoch) in overdue and (
                 identity.state == "empty" or levels.REVERSE_DIALS.at(identity.level)
@@ -148,21 +163,62 @@ class Links(Peers):
     def established(self, hello: Handshake) -> None:
         self._pauses.pop(hello.node, None)
         self._timeouts.pop(hello.node, None)
+        self._paths.pop(hello.node, None)
+        self._probe_seconds.pop(hello.node, None)
         super().established(hello)
+
+    def lost(self, node: str) -> None:
+        self._tunnels.link_lost(node)
+        self._search_later(node)
+        super().lost(node)
+
+    def _search_later(self, node: str) -> None:
+        if timer := self._searches.pop(node, None):
+            timer.cancel()
+        if self.identity.name < node and not self.is_closed:
+            seconds = SEEK_SECONDS * self.delays.slowdown + self._probe_seconds.pop(node, 0)
+            self._searches[node] = self.loop.call_later(seconds, self._search, node)
+
+    def _search(self, node: str) -> None:
+        via = self._paths.pop(node, None)
+        if self.link(node).is_up or self.identity.member(node) is None:
+            return
+        if via is None:
+            self._tunnels.seek(node)
+        else:
+            self._tunnels.open(node, via)
+        self._search_later(node)
+
+    def _found(self, node: str, via: str) -> None:
+        """The node is alive. It may just have returned, so dial it afresh before opening a tunnel."""
+        if self.link(node).is_up or node in self._paths or self._tunnels.leads_to(node):
+            return
+        self._paths[node] = via
+        self._search_later(node)
+        if not any(each.is_greeting(node) for each in self.connections):
+            for attempt in (self._timers.pop(node, None), self._dials.pop(node, None)):
+                if attempt is not None:
+                    attempt.cancel()
+            self._dial(node)
 
     def _dial(self, node: str) -> None:
         self._timers.pop(node, None)
-        if self.link(node).is_up:
+        if self.is_closed or self.link(node).is_direct:
             return
-        if not self.is_closed and node not in self._dials:
-            task = self.loop.create_task(self._connect(node))
-            self._dials[node] = task
-            task.add_done_callback(lambda _: self._dials.pop(node, None))
+        if node not in self._dials or self._dials[node].done():
+            self._dials[node] = self.loop.create_task(self._connect(node))
 
     async def _connect(self, node: str) -> None:
         member = self.identity.member(node)
         if member is None:
             return
+        if self.link(node).is_up:
+            # A greeting ends the tunnel even if its response is lost, so test both directions first.
+            began = self.loop.time()
+            if await self.probe(member) is None or self.link(node).is_direct:
+                self.redial(node)
+                return
+            self._probe_seconds[node] = self.loop.time() - began
         try:
             await self._open(member, lambda: self._connection(node))
         except OSError as error:
@@ -184,7 +240,7 @@ class Links(Peers):
         self.is_closed = True
         if self._listener is not None:
             self._listener.close()
-        for timer in self._timers.values():
+        for timer in (*self._timers.values(), *self._searches.values()):
             timer.cancel()
         for task in list(self._dials.values()):
             task.cancel()

@@ -154,6 +154,13 @@ class Peers:
     def up(self) -> list[str]:
         return [name for name, link in self._links.items() if link.is_up]
 
+    def direct(self) -> list[str]:
+        return [name for name, link in self._links.items() if link.is_direct]
+
+    def tunnelled(self) -> dict[str, str]:
+        """The peers that are linked only through another node, and that node."""
+        return {name: link.via for name, link in self._links.items() if link.is_up and link.via}
+
     def check(self, hello: Handshake, dialled: str | None) -> None:
         """Raises: ClusterMismatch if the peer may not be linked to this node."""
         identity = self.identity
@@ -207,8 +214,12 @@ class Peers:
     def established(self, hello: Handshake) -> None:
         self.peer_levels[hello.node] = level_of(hello.features)
         self._incarnations[hello.node] = hello.incarnation
-        self.log_event("link up", hello.node, hello.node)
+        via = self.link(hello.node).via
+        self.log_event("link up", hello.node, hello.node, **({"via": via} if via else {}))
         self.events.link_up(hello.node)
+
+    def lost(self, node: str) -> None:
+        self.events.link_lost(node)
 
     def log_event(self, event: str, peer: str, host: str, **keys: str) -> None:
         """Log a link event, at most `LINES_PER_MINUTE` times a minute for each host."""

@@ -190,13 +190,19 @@ class StatusOperations:
         records = machine.groups() if machine else ()
         end = max([*context.host.groups, *(each.group for each in records)], default=0) + 1
         page = range(end) if after is None else range(after + 1, after + 1 + PAGE_GROUPS)
+        cut_links = self._stats.cut_links()
         status: ops.Status = {
             "cluster": f"{identity.cluster:032x}" if identity.cluster else "",
             "node": identity.name,
             "version": VERSION,
             "feature_level": active_level(machine.level, identity.level) if machine else None,
             "state": identity.state,
-            "warnings": [*context.host.warnings(), *_fewer_replicas(context)],
+            "warnings": [
+                *context.host.warnings(),
+                *_fewer_replicas(context),
+                *map(_cut_text, cut_links),
+            ],
+            "cut_links": cut_links,
             "slow": self._stats.slowness(),
             "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
             "nodes": [
@@ -263,6 +269,13 @@ def _fewer_replicas(context: NodeContext) -> list[str]:
         f"--replication-factor {factor}, or run: raftq cluster configure --replication-factor {wanted}"
     )
     return [warning]
+
+
+def _cut_text(link: ops.CutLink) -> str:
+    return (
+        f"the link between {' and '.join(link['nodes'])} is cut; their traffic passes through "
+        f"{link['via']}. Check the network and their peer addresses"
+    )
 
 
 def _disk_problem(context: NodeContext) -> str | None:

@@ -9,7 +9,7 @@ not urgent, and must not cost more than it gains.
 2. Both nodes must have seen no leader change and no lost link for `calm_micros`. A transfer
    restarts that period.
 3. The transferee has caught up and has an intact log. Its node reaches every node that the current
-   leader reaches.
+   leader reaches. Tunnels do not count.
 4. The transferee's node decides, because it knows its own load and free space. After anything slow
    there, or a lost leadership, it declines for `RECOVERY_CALMS` such periods: the cause may recur,
    and leadership would flap.
@@ -106,7 +106,7 @@ class LeaderBalancer:
 
     def _candidates(self) -> list[tuple[str, Group]]:
         """Each node with one group that it could lead now, those that lead fewest first."""
-        up = self._context.host.links.up()
+        up = self._context.host.links.direct()
         loads = {name: load_of(row.facts) for name, row in self._stats.rows().items()}
         known = [(load.leads, name) for name, load in loads.items() if load and name in up]
         led = self._led()
@@ -123,7 +123,7 @@ class LeaderBalancer:
         for name, group in candidates:
             if not self._is_calm():
                 return
-            reaches = sorted(self._context.host.links.up())
+            reaches = sorted(self._context.host.links.direct())
             offer = ops.TAKES_GROUP(leads=len(self._led()), reaches=reaches)
             reply = (await self._calls.responding([name], offer)).get(name)
             if reply is None or not reply["takes"]:
@@ -146,7 +146,9 @@ class LeaderBalancer:
             not (own and own.departure)
             and self._is_calm()
             and context.now() >= self._accepts_at
-            and {context.host.identity.name, *context.host.links.up()}.issuperset(fields["reaches"])
+            and {context.host.identity.name, *context.host.links.direct()}.issuperset(
+                fields["reaches"]
+            )
             and len(self._led()) + 2 <= fields["leads"]
             and self._disk_pressure.has_room()
         )

@@ -14,6 +14,7 @@ from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
 from raftq.presence import TICK_MICROS, Row, StatusReplica, prepare
 from raftq.presence.facts import (
+    CUT,
     LOAD,
     RATES,
     SLOW,
@@ -21,6 +22,7 @@ from raftq.presence.facts import (
     TROUBLE,
     Facts,
     Load,
+    cuts_in,
     key,
     load_of,
     rates_in,
@@ -179,6 +181,7 @@ class NodeStats:
         return {
             LOAD: list(load),
             **self._own_slowness(),
+            **{key(CUT, peer): via for peer, via in context.host.links.tunnelled().items()},
             **{key(TROUBLE, group): text[:TEXT_MAX] for group, text in troubles.items() if text},
             **consumers.facts_of(receivers),
             **self.elastic.facts(),
@@ -205,15 +208,29 @@ class NodeStats:
         load = load_of(self._replica.row(node).facts) if self._replica is not None else None
         return load is not None and bool(load.is_full)
 
-    def slowness(self) -> list[ops.Slow]:
-        """What this node and the nodes that it reaches find slow. A link is named once."""
-        host = self._context.host
-        facts: dict[str, Facts] = {host.identity.name: self._own_slowness()}
-        for name in host.links.up() if self._replica is not None else ():
+    def _peer_facts(self) -> dict[str, Facts]:
+        """The fresh rows of the nodes that this one reaches."""
+        facts = {}
+        for name in self._context.host.links.up() if self._replica is not None else ():
             assert self._replica is not None
             row = self._replica.row(name)
             if row.age_micros is not None and row.age_micros <= FRESH_MICROS:
                 facts[name] = row.facts
+        return facts
+
+    def cut_links(self) -> list[ops.CutLink]:
+        """The pairs of nodes that reach each other only through a third."""
+        host = self._context.host
+        own, up = host.identity.name, host.links.up()
+        cuts = [(own, peer, via) for peer, via in host.links.tunnelled().items()]
+        for name, facts in self._peer_facts().items():
+            cuts += [(name, peer, via) for peer, via in cuts_in(facts) if peer in up]
+        pairs = {tuple(sorted(ends)): via for *ends, via in cuts}
+        return [{"nodes": list(ends), "via": via} for ends, via in sorted(pairs.items())]
+
+    def slowness(self) -> list[ops.Slow]:
+        """What this node and the nodes that it reaches find slow. A link is named once."""
+        facts = {self._context.host.identity.name: self._own_slowness(), **self._peer_facts()}
         found: dict[tuple[str, frozenset[str | None]], ops.Slow] = {}
         for name, each in facts.items():
             for kind, peer, text in slow_in(each):

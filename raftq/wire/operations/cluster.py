@@ -161,6 +161,13 @@ class BusyPartition(Rates):
     partition: int
 
 
+class CutLink(TypedDict):
+    """Two nodes that reach each other only through the node `via`."""
+
+    nodes: list[str]
+    via: str
+
+
 class Slow(TypedDict):
     """`kind` is "disk", "process", or "link" with the `peer` at its other end."""
 
@@ -180,6 +187,7 @@ class Status(TypedDict):
     state: str
     warnings: NotRequired[list[str]]
     slow: NotRequired[list[Slow]]
+    cut_links: NotRequired[list[CutLink]]
     problem: str | None
     nodes: list[NodeStatus]
     groups: list[GroupStatus]
