@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 
 from raftq.batch import Batch, read_header
 from raftq.client.client import AsyncClient
-from raftq.client.consuming.reader import fetch
 from raftq.client.encryption import Open
 from raftq.client.message import BaseMessage, Source, Target, messages_of
 from raftq.client.options import OFFSET_MAX
 from raftq.client.ports import SECOND_US
+from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
@@ -173,7 +173,7 @@ class Browser:
         while pending:
             offset = Offset(pending[0].start)
             yield Position(partition, offset), None
-            reply = await fetch(self._router, info, partition, offset, self._seconds)
+            reply = await QueueReads(self._router, info, self._seconds).read(partition, offset)
             if not reply.batches:
                 return
             for stored in reply.batches:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from ssl import SSLContext
-from typing import Final, Generic, Self, Unpack
+from typing import Final, Generic, Literal, Self, Unpack
 
 from raftq.batch import Headers
 from raftq.client import tracing
@@ -28,8 +28,10 @@ from raftq.client.lifetime import ManagedClient, Resources
 from raftq.client.message import AnyMessage, BaseMessage, Message, Settler, WrapSettler
 from raftq.client.options import ManyOptions, MessageOptions, Start, visibility_us
 from raftq.client.ports import Outside, real_outside
+from raftq.client.producing.many import check_extras
 from raftq.client.producing.producer import DEFAULT_WINDOW, Producer
 from raftq.client.producing.receipts import Receipt, Receipts
+from raftq.client.reading.partition import Unpacking
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.transaction import Transaction
 from raftq.client.transport.credentials import Credentials
@@ -40,6 +42,7 @@ from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.parsing import Duration, Size, parse_duration
+from raftq.placement.partitioner import partition_for
 from raftq.wire.control import check_subscription
 
 DEFAULT_TIMEOUT: Final = 30.0
@@ -402,36 +405,60 @@ class BaseClient(
         self,
         queue: str,
         *,
-        partition: int = 0,
+        partition: int | Literal["all"] = 0,
         start: Start = "earliest",
         cursor: str | None = None,
         follow: bool = True,
+        skip_duplicates: bool = False,
+        reconnect: bool = False,
     ) -> Reader[AnyMessage]:
-        """Read one partition without consuming: `async for message in client.reader("orders")`.
+        """Read messages without consuming: `async for message in client.reader("orders")`.
 
         Args:
             queue: The name of the queue.
-            partition: The number of the partition.
-            start: "earliest", "latest", an offset (int), or a time (an aware `datetime`, or seconds
-                since 1970 as a float).
+            partition: The number of a partition, or "all", which includes those added later.
+            start: "earliest", "latest", an offset (int) of one partition, or a time (an aware
+                `datetime`, or seconds since 1970 as a float). "latest" is the end when the reader
+                is opened: by this call of a blocking client, otherwise by `Reader.open`,
+                `async with` or the first read.
             cursor: Resume from the last `commit` under this name; `start` applies if there is none.
-            follow: Wait for new messages at the end of the partition. False stops there.
+            follow: Wait for new messages at the end. With False, each loop over the reader stops
+                at the end that it saw when it began.
+            skip_duplicates: Leave out the messages that would have `duplicate` set.
+            reconnect: Wait through an outage of any length instead of raising after the client's
+                timeout. Warnings go to the logger `raftq.consumer`.
 
         Raises:
             InvalidArgument: An argument is invalid.
         """
         return Reader(
             self._router,
-            self._times,
             queue,
-            partition,
-            start,
-            self._kind,
-            self._wrap_settler(self),
+            Unpacking(self._kind, self._wrap_settler(self), self._times, skip_duplicates),
+            partition=partition,
+            start=start,
             cursor=cursor,
             follow=follow,
+            reconnect=reconnect,
             seconds=self.timeout,
         )
+
+    async def partition_of(self, queue: str, key: bytes) -> int:
+        """Return the partition for messages with this key. Adding partitions moves some keys.
+
+        Args:
+            queue: The name of the queue.
+            key: A key, as for `send`.
+
+        Raises:
+            InvalidArgument: The key is empty, too long or not bytes.
+            QueueNotFound: The queue does not exist.
+        """
+        check_extras([key], None)
+        if not key:
+            raise InvalidArgument("a message without a key may go to any partition; give a key")
+        info = await self._router.recent_queue(queue, self.timeout)
+        return partition_for(key, len(info.groups))
 
     def transaction(self) -> Transaction[AnyMessage]:
         """Commit acks and sends atomically: `async with client.transaction() as tx`.

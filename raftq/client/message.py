@@ -9,7 +9,7 @@ Rules:
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Container, Coroutine, Iterator, Sequence
 from itertools import repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict, TypeVar, Unpack
@@ -100,6 +100,9 @@ class Source:
         "target",
     )  # fmt: skip
 
+    duplicates: Container[int] = ()
+    """The offsets that deduplication has dropped. No delivery has any."""
+
     def __init__(
         self,
         target: Target,
@@ -189,6 +192,11 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
     def delivery_count(self) -> int:
         """Deliveries so far, including this one and prefetches; 0 for a message from a reader."""
         return self.source.delivery_count
+
+    @property
+    def duplicate(self) -> bool:
+        """Whether it repeats an earlier `dedup_id`, so that only readers get it."""
+        return self.offset in self.source.duplicates
 
     @property
     def receipt(self) -> DeliveryReceipt:

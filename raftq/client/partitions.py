@@ -7,13 +7,13 @@ from typing import Final, NamedTuple
 
 from raftq.batch import EncodedHeaders, encode, read_header
 from raftq.client.client import AsyncClient
-from raftq.client.consuming.reader import fetch
 from raftq.client.encryption import Keyring
 from raftq.client.options import Shared
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import Identity
 from raftq.client.producing.outbox import Outbox
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -67,9 +67,8 @@ class PartitionClient(AsyncClient):
         return self._outside.clock.wall()
 
     async def queue_info(self, name: str) -> QueueInfo:
-        """Look a queue up, bypassing the cache. Raises: QueueNotFound."""
-        self._router.forget(name)
-        return await self._router.queue(name, self.timeout)
+        """Look a queue up on the metadata leader. Raises: QueueNotFound."""
+        return await self._router.current_queue(name, self.timeout)
 
     async def call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         """Run a repeatable CONTROL operation."""
@@ -105,8 +104,8 @@ class PartitionClient(AsyncClient):
 
         Each comes with whether everything since that time is known to be retained.
         """
-        reply = await self._call(ops.OFFSETS_AT(name=queue.name, time=time_us))
-        return [(offset, is_complete) for _, offset, is_complete in reply["offsets"]]
+        rows = await QueueReads(self._router, queue, self.timeout).offsets_at(time_us)
+        return [(offset, is_complete) for _, offset, is_complete in rows]
 
     async def batches(
         self, queue: QueueInfo, partition: int, offsets: range
@@ -131,7 +130,8 @@ class PartitionClient(AsyncClient):
             await cancel_all([ahead])
 
     async def _fetch(self, queue: QueueInfo, partition: int, offset: int) -> Batches:
-        return await fetch(self._router, queue, Partition(partition), Offset(offset), self.timeout)
+        reads = QueueReads(self._router, queue, self.timeout)
+        return await reads.read(Partition(partition), Offset(offset))
 
     async def writer(
         self, queue: QueueInfo, partition: int, name: str | None, *, min_sequence: int = 0

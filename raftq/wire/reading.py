@@ -39,7 +39,8 @@ class Read(NamedTuple):
     """Replay one partition from an offset on, consuming nothing.
 
     At the end of the log it waits up to `wait_us` for new messages. An offset past the end, such as
-    LATEST, is answered at once with no batch. One below the first retained offset starts there.
+    LATEST, does not wait and gets no batch. One below the first retained offset starts there.
+    At or past the end, a request that does not wait is a linearizable read.
     """
 
     queue: QueueId

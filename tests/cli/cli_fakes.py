@@ -278,6 +278,12 @@ class FakeReader:
         self.client = client
         self.left = list(client.messages)
 
+    async def open(self):
+        return self
+
+    async def close(self):
+        pass
+
     def __aiter__(self):
         return self
 

@@ -1,11 +1,9 @@
 """Goal: what goes in as arguments, files or lines comes out as messages, and the other way round."""
 
-import dataclasses
 import json
 from datetime import UTC, datetime
 
-import cli_fakes
-from cli_fakes import DESCRIPTION, make_messages
+from cli_fakes import make_messages
 
 
 def sent(client):
@@ -148,16 +146,13 @@ def test_a_new_subscription_is_named_with_how_to_end_it(client, run):
     assert run("receive", "orders", "-s", "default").stderr == "nothing is ready in orders\n"
 
 
-def test_tail_reads_all_partitions_unless_one_is_named(client, run, monkeypatch):
-    rows = tuple(dataclasses.replace(DESCRIPTION.partitions[0], partition=n) for n in range(3))
-    described = dataclasses.replace(DESCRIPTION, partitions=rows)
-    monkeypatch.setattr(cli_fakes, "DESCRIPTION", described)
-    client.messages = make_messages([b"one"])
+def test_tail_reads_all_partitions_unless_one_is_named(client, run):
+    client.messages = make_messages([b"one"] * 3)
     result = run("tail", "orders", "--no-follow", "--start", "earliest")
     assert result.exit_code == 0
     assert result.stdout == "one\n" * 3
     read = [options["partition"] for name, _, options in client.calls if name == "reader"]
-    assert read == [0, 1, 2]
+    assert read == ["all"]
     assert run("tail", "orders", "-n", "2", "--start", "earliest").stdout == "one\n" * 2
     assert run("tail", "orders", "--start", "5").exit_code == 2
 
@@ -168,6 +163,7 @@ def test_tail_reads_without_taking(client, run):
     assert result.exit_code == 0
     assert [json.loads(line)["body"] for line in result.stdout.splitlines()] == ["one", "two"]
     options = {"partition": 1, "start": 10, "cursor": None, "follow": False}
+    options |= {"skip_duplicates": False, "reconnect": False}
     assert client.calls == [("reader", ("orders",), options)]
     assert client.acked == client.committed == []
 

@@ -39,7 +39,7 @@ INTERNAL = {
 ASYNC_ONLY = {"open"}
 ONE_CLUSTER_ONLY = {
     *("transaction", "reader", "cursors", "drop_cursor", "cancel", "why", "queue_stats"),
-    *("cluster", "replace_node", "largest_keys"),
+    *("cluster", "replace_node", "largest_keys", "partition_of"),
     *(name for name in vars(UserAdministration) if not name.startswith("_")),
 }
 FEDERATION_ONLY = {"add_cluster", "drain_cluster", "remove_cluster", "move_queue", "cancel_move"}
@@ -213,6 +213,24 @@ def is_federated(kind):
 def stored(node, queue):
     with node.client() as client:
         return sorted(message.body for message in client.reader(queue, follow=False))
+
+
+def test_a_blocking_reader_opens_in_the_call_and_closes_from_another_thread(node, queue):
+    with node.client() as client, ThreadPoolExecutor() as pool:
+        missing = client.reader("missing", start="latest")
+        with pytest.raises(raftq.QueueNotFound):
+            next(missing)
+        client.send(queue, b"before")
+        reader = client.reader(queue, start="latest", cursor="c")
+        client.send(queue, b"after")
+        assert next(reader).body == b"after"
+        rest = pool.submit(list, reader)
+        assert stored(node, queue) == [b"after", b"before"]
+        reader.close()
+        assert rest.result() == []
+        reader.commit()
+        assert client.cursors(queue) == {"c": reader.positions} == {"c": {0: 2}}
+    reader.close()
 
 
 def test_sending_and_settling(client, run, queue):

@@ -80,7 +80,7 @@ def test_blocks_equal_the_clients_decoding_for_any_mix_of_batches():
 
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 def test_each_message_is_read_once(cluster, compression, monkeypatch):
-    monkeypatch.setattr("raftq.client.consuming.reader.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
     name = cluster.queue(500, partitions=3, compression=compression)
     cluster.fill(name, range(500, 600))
     cluster.client.send(name, b"")
@@ -231,7 +231,7 @@ def test_explicit_offsets_that_are_gone_are_an_error(cluster):
 
 
 def test_retention_that_overtakes_a_running_task_is_an_error(cluster, monkeypatch):
-    monkeypatch.setattr("raftq.client.consuming.reader.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
     name = cluster.queue(retain="log")
     for number in range(4):
         cluster.fill(name, [number])

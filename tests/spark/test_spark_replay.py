@@ -234,7 +234,7 @@ def test_a_killed_export_continues(source, tmp_path, monkeypatch):
     name = source.queue()
     for number in range(5):
         source.fill(name, [number])
-    monkeypatch.setattr("raftq.client.consuming.reader.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
     monkeypatch.setattr(archive, "FILE_BYTES", 1)
     calls = kill_at(monkeypatch, archive, "_commit", 4)
     assert export(source.url, tmp_path, queues=[name]).messages == 5

@@ -75,7 +75,7 @@ def test_an_interrupted_export_continues_despite_its_lock(cluster, s3, s3_proxy,
     name, uploads, is_down = cluster.queue(), count(1), False
     for number in range(5):
         cluster.fill(name, [number])
-    monkeypatch.setattr("raftq.client.consuming.reader.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
     monkeypatch.setattr(archive, "FILE_BYTES", 1)
 
     def failing(_method, path):

@@ -1,6 +1,5 @@
 """`raftq receive`, which consumes messages, and `raftq tail`, which only reads them."""
 
-import asyncio
 import sys
 from typing import Annotated, Any
 
@@ -28,7 +27,6 @@ from raftq.cli.framework.output import (
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.message import BaseMessage, Message
-from raftq.client.options import Start
 
 COMMIT_MESSAGES = 1_000
 """The interval of cursor commits, and so the most messages that are printed again after a crash."""
@@ -149,6 +147,12 @@ def tail(
     follow: Annotated[
         bool, typer.Option("--follow/--no-follow", help="Wait for new messages.")
     ] = True,
+    skip_duplicates: Annotated[
+        bool, typer.Option("--skip-duplicates", help="Leave out what deduplication dropped.")
+    ] = False,
+    reconnect: Annotated[
+        bool, typer.Option("--reconnect", help="Wait through an outage instead of failing.")
+    ] = False,
     max_messages: Annotated[
         int, typer.Option("--max", "-n", min=0, help="Stop after this many; 0: no limit.")
     ] = 0,
@@ -157,7 +161,7 @@ def tail(
 ) -> None:
     """Print messages as they arrive, without consuming them. Ctrl-C stops it.
 
-    Messages are in order within a partition; partitions are interleaved.
+    Messages are in order within a partition; there is no order between partitions.
 
     ```
     raftq tail orders
@@ -170,41 +174,22 @@ def tail(
     first = read_start(start)
     if partition is None and isinstance(first, int):
         raise typer.BadParameter("an offset needs --partition")
-    printer = _Printer(max_messages, has_cursor=cursor is not None, as_json=as_json)
 
     async def work(client: AsyncClient) -> None:
-        tasks: list[asyncio.Task[None]] = []
-
-        def read(number: int, start: Start) -> None:
-            reader = client.reader(
-                queue, partition=number, start=start, cursor=cursor, follow=follow
-            )
-            tasks.append(asyncio.create_task(printer.print_all(reader)))
-
-        async def read_new_partitions(start: Start) -> None:
-            described = await client.describe_queue(queue)
-            for number in range(len(tasks), len(described.partitions)):
-                read(number, start)
-
         if cursor is not None and first != "latest":
             await _warn_if_started(client, queue, cursor, as_json=as_json)
-        if partition is None:
-            await read_new_partitions(first)
-        else:
-            read(partition, first)
-        try:
-            while follow and partition is None:
-                done, _ = await asyncio.wait(tasks, timeout=2, return_when=asyncio.FIRST_COMPLETED)
-                if done:
-                    break
-                await read_new_partitions("earliest")
-            await asyncio.gather(*tasks)
-        except _LimitReached:
-            pass
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        reader = client.reader(
+            queue,
+            partition="all" if partition is None else partition,
+            start=first,
+            cursor=cursor,
+            follow=follow,
+            skip_duplicates=skip_duplicates,
+            reconnect=reconnect,
+        )
+        await _print_all(
+            await reader.open(), max_messages, commits=cursor is not None, as_json=as_json
+        )
 
     with_client(servers, work)
 
@@ -215,36 +200,25 @@ async def _warn_if_started(client: AsyncClient, queue: str, cursor: str, *, as_j
         print_warning(text, as_json=as_json)
 
 
-class _LimitReached(Exception):
-    """--max messages were printed."""
-
-
-class _Printer:
-    """Prints the messages of all partitions' readers, up to a shared limit."""
-
-    def __init__(self, max_messages: int, *, has_cursor: bool, as_json: bool) -> None:
-        self._left = max_messages or -1
-        self._has_cursor = has_cursor
-        self._as_json = as_json
-
-    async def print_all(self, reader: Reader[Message]) -> None:
-        is_printed = True
-        try:
-            async for message in reader:
-                is_printed = False
-                if not self._left:
-                    raise _LimitReached  # Another partition had the last one.
-                _print_message(message, as_json=self._as_json)
-                sys.stdout.flush()
-                is_printed = True
-                self._left -= 1
-                if not self._left:
-                    raise _LimitReached
-                if self._has_cursor and not message.offset % COMMIT_MESSAGES:
-                    await reader.commit()
-        finally:
-            if self._has_cursor and is_printed:
+async def _print_all(reader: Reader[Message], most: int, *, commits: bool, as_json: bool) -> None:
+    count, is_printed = 0, True
+    try:
+        async for message in reader:
+            is_printed = False
+            if as_json:
+                print_json(message_map(message) | {"duplicate": message.duplicate})
+            else:
+                print_body(message.body)
+            sys.stdout.flush()
+            count, is_printed = count + 1, True
+            if count == most:
+                break
+            if commits and not count % COMMIT_MESSAGES:
                 await reader.commit()
+    finally:
+        await reader.close()  # The last commit must not wait through an outage.
+        if commits and is_printed:
+            await reader.commit()
 
 
 def _print_message(message: BaseMessage, *, as_json: bool) -> None:

@@ -125,6 +125,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
 
     send = blocking(AsyncClient.send)
     send_many = blocking(AsyncClient.send_many)
+    partition_of = blocking(AsyncClient.partition_of)
     cancel = blocking(AsyncClient.cancel)
     ack = blocking(AsyncClient.ack)
     nack = blocking(AsyncClient.nack)

@@ -1,265 +1,321 @@
-"""The reader: replays one partition's messages in order, without consuming them.
+"""The reader: replays the messages of one partition or of all, without consuming them.
 
 Rules:
 
-1. A gap is never skipped silently. Reading offsets that are no longer retained raises
+1. Opening fixes the queue and the position in each partition. One that is added later is read whole.
+2. A gap is never skipped silently. Reading offsets that are no longer retained raises
    OffsetOutOfRange, which names them, and the next read continues after the gap.
-2. At the end of the log a reader waits for more, unless `follow=False`.
-3. A cursor is a position that the cluster stores: after the last message yielded before `commit`.
+3. With `follow=False`, each loop is a *pass*. It asks for the ends first, and then reads the
+   partitions up to them in ascending order, which is the direction in which growth moves keys.
+4. A cursor is a position that the cluster stores: after the last message yielded before `commit`.
    It does not delay retention, so messages removed meanwhile are a gap.
-4. Batches are unpacked one at a time, because compressed ones may expand greatly.
 """
 
+import asyncio
 from collections import deque
-from typing import Final, Generic, Self
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from operator import index
+from types import TracebackType
+from typing import Final, Generic, Literal, Self
 
-from raftq.batch import Batch
-from raftq.client.encryption import Open
-from raftq.client.hybrid_clock import HybridClock
-from raftq.client.message import (
-    AnyMessage,
-    Settler,
-    Source,
-    Target,
-    messages_of,
-)
+from raftq.client.consuming.reconnect import Reconnect
+from raftq.client.message import AnyMessage
 from raftq.client.options import Start, read_start
 from raftq.client.ports import SECOND_US
-from raftq.client.transport.queue_info import QueueInfo, queue_info
-from raftq.client.transport.retry import RetryDeadline
-from raftq.client.transport.routing import QUEUE_CACHE_US, Router
-from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError, QueueNotFound
-from raftq.ids import Offset, Partition, QueueId, SessionId
-from raftq.wire import operations as ops
-from raftq.wire import reading
+from raftq.client.reading.partition import Beginning, PartitionReader, Unpacking
+from raftq.client.reading.requests import QueueReads
+from raftq.client.transport.routing import Router
+from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
+from raftq.ids import Partition
+from raftq.tasks import cancel_all, finish_all, together
 from raftq.wire.control import check_cursor
-from raftq.wire.frames import FrameKind
-from raftq.wire.reading import LATEST, Batches, Read
 
-READ_BYTES: Final = 1024 * 1024
 WAIT_SECONDS: Final = 2.0
 """Shorter than one attempt, so that a long poll is never mistaken for an unresponsive node."""
+GROWTH_POLL_SECONDS: Final = 2.0
 
 
 class Reader(Generic[AnyMessage]):
-    """An iterator over one partition; see `AsyncClient.reader`.
+    """An iterator over a queue's stored messages; see `AsyncClient.reader`.
 
     Iteration raises `OffsetOutOfRange` if the position is outside the retained log, and
-    `QueueNotFound` if the queue does not exist.
+    `QueueNotFound` if the queue does not exist or was created again. Entering the block opens the
+    reader, and leaves any error to iteration. Leaving it closes the reader, and does not commit.
     """
 
     def __init__(
         self,
         router: Router,
-        times: HybridClock,
         queue: str,
-        partition: int,
-        start: Start,
-        kind: type[AnyMessage],
-        settler: Settler,
+        unpacking: Unpacking[AnyMessage],
         *,
+        partition: int | Literal["all"],
+        start: Start,
         cursor: str | None,
         follow: bool,
+        reconnect: bool,
         seconds: float,
     ) -> None:
         self.queue = queue
-        self.partition = Partition(partition)
+        self.partition = _read_partition(partition)
         self.cursor = None if cursor is None else check_cursor(cursor)
         self._start = read_start(start)
+        if partition == "all" and isinstance(self._start, int) and self._start:
+            raise InvalidArgument(
+                "an offset belongs to one partition; with partition='all', start must be "
+                "'earliest', 'latest' or a time"
+            )
+        self.starts_latest = self._start == "latest"
         self._router = router
-        self._times = times
-        self._kind = kind
-        self._settler = settler
+        self._unpacking = unpacking
         self._follow = follow
         self._seconds = seconds
-        self._gaps_allowed = False
-        self._open: Open | None = None
-        self._queue_id: QueueId | None = None
-        """Detects a recreated queue, in which the old offsets mean nothing."""
-        self._next: Offset | None = None
-        """None until the start position is resolved."""
+        self._wait_us = int(min(WAIT_SECONDS, seconds / 2) * SECOND_US)
+        self._reconnect = Reconnect(router.outside, queue, enabled=reconnect)
+        self._reads: QueueReads | None = None
+        self._partitions: dict[int, PartitionReader[AnyMessage]] = {}
+        self._turns: deque[PartitionReader[AnyMessage]] = deque()
+        """The partitions that are left in this pass; with `follow`, those that may have messages."""
         self._ready: deque[AnyMessage] = deque()
-        self._stored: deque[tuple[reading.StoredBatch, Target]] = deque()
-        """Batches that were read and not yet unpacked."""
-        self._gap = ""
-        """The text of the OffsetOutOfRange to raise before the next message, if any."""
+        """The unpacked messages of the partition whose turn it is."""
+        self._is_in_pass = False
+        self._is_closed = False
+        self._opening, self._fetching = asyncio.Lock(), asyncio.Lock()
+        self._polls: dict[int | None, asyncio.Task[None]] = {}
+        """While following all: the request for each partition, and under None that for new ones."""
+        self._waits: dict[asyncio.Timeout, asyncio.AbstractEventLoop] = {}
 
     @property
     def next_offset(self) -> int | None:
-        """The offset at which the next read begins, or None if it is not known yet."""
-        if self._ready:
-            return self._ready[0].offset
-        return None if self._next == LATEST else self._next
+        """The offset at which the next read begins. None until it is open, and for "all"."""
+        return None if self.partition == "all" else self.positions.get(self.partition)
+
+    @property
+    def positions(self) -> dict[int, int]:
+        """By partition, the offset at which the next read begins. Empty until it is open."""
+        return {number: each.position for number, each in self._partitions.items()}
+
+    # --- Opening and closing -----------------------------------------------------------------
+
+    async def open(self) -> Self:
+        """Fix the start position now, and return the reader. Otherwise the first read does.
+
+        Raises:
+            QueueNotFound: The queue does not exist.
+            InvalidArgument: It has no such partition.
+        """
+        await self._until_closed(self._open)
+        return self
+
+    async def __aenter__(self) -> Self:
+        with suppress(RaftqError):
+            await self._open(hides_error=True)
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """End the iteration, also one that waits in another task or thread. `commit` still works."""
+        self._is_closed, self._reconnect.enabled = True, False
+        self._ready = deque()
+        for wait, loop in list(self._waits.items()):
+            loop.call_soon_threadsafe(self._interrupt, wait)
+        for poll in list(self._polls.values()):
+            if not poll.done():
+                poll.get_loop().call_soon_threadsafe(poll.cancel)
+
+    def _interrupt(self, wait: asyncio.Timeout) -> None:
+        if self._waits.pop(wait, None):
+            wait.reschedule(0)
+
+    async def _until_closed(self, work: Callable[[], Awaitable[object]]) -> None:
+        wait = asyncio.timeout(None)
+        try:
+            async with wait:
+                self._waits[wait] = asyncio.get_running_loop()
+                if not self._is_closed:
+                    await self._reconnect.run(work)
+        except TimeoutError:
+            if not wait.expired():
+                raise
+        finally:
+            self._waits.pop(wait, None)
+
+    async def _open(self, *, hides_error: bool = False) -> QueueReads:
+        if self._reads is not None:
+            return self._reads
+        began = self._router.outside.clock.wall()
+        async with self._opening:
+            try:
+                self._reads = self._reads or await self._find_queue()
+            except RaftqError as error:
+                # The caller takes the reader for open, so a later end would skip messages.
+                is_hidden = hides_error or (self._reconnect.enabled and error.retriable)
+                if is_hidden and self._start == "latest":
+                    is_missing = isinstance(error, QueueNotFound | InvalidArgument)
+                    self._start = 0 if is_missing else {"time": began}
+                raise
+        return self._reads
+
+    async def _find_queue(self) -> QueueReads:
+        router, number = self._router, self.partition
+        look_up = router.current_queue if number == "all" else router.recent_queue
+        reads = QueueReads(router, await look_up(self.queue, self._seconds), self._seconds)
+        if number != "all" and number >= len(reads.info.groups):
+            await reads.refresh()
+            if number >= (count := len(reads.info.groups)):
+                raise InvalidArgument(
+                    f"{self.queue!r} has {count} partitions; there is no partition {number}"
+                )
+        await self._add_partitions(reads, self._start)
+        return reads
+
+    async def _add_partitions(self, reads: QueueReads, start: str | int | dict[str, int]) -> None:
+        """Begin in the partitions that have no position yet: at the cursor, or else at `start`."""
+        wanted = range(len(reads.info.groups)) if self.partition == "all" else [self.partition]
+        numbers = [Partition(each) for each in wanted if each not in self._partitions]
+        stored = await reads.cursor(self.cursor) if numbers and self.cursor else {}
+        if stored and self.partition == "all" and (self.starts_latest or start == "earliest"):
+            start = 0  # A commit covers every partition, so the others were added since.
+        found = {number: Beginning(offset) for number, offset in stored.items()}
+        if missing := [each for each in numbers if each not in stored]:
+            found.update(zip(missing, await _beginnings(reads, missing, start), strict=True))
+        added = [PartitionReader(reads, each, found[each], self._unpacking) for each in numbers]
+        # A new dict, because other threads may be reading `positions`.
+        self._partitions = self._partitions | {each.number: each for each in added}
+        if self._follow:
+            self._turns += added
+
+    async def _grow(self, reads: QueueReads, pause: float = 0) -> None:
+        await asyncio.sleep(pause)
+        await reads.refresh()
+        await self._add_partitions(reads, 0)
 
     async def commit(self) -> None:
-        """Store the position after the last yielded message in the reader's cursor.
+        """Store the position after the last yielded message of each partition in the cursor.
 
         A cursor only moves forward. `AsyncClient.drop_cursor` resets it.
 
         Raises:
             InvalidArgument: The reader has no cursor.
+            QueueNotFound: The queue was deleted, even if another now has its name.
         """
         if self.cursor is None:
             raise InvalidArgument("this reader has no cursor; open it with cursor='NAME'")
-        while self.next_offset is None:
-            await self._fill()
-        request = ops.COMMIT_CURSOR(
-            name=self.queue, partition=self.partition, cursor=self.cursor, offset=self.next_offset
-        )
-        await self._router.call(request, self._seconds)
+        await self._reconnect.run(self._open)
+        commits = [partial(p.commit, self.cursor, p.position) for p in self._partitions.values()]
+        await finish_all(map(self._reconnect.run, commits))
+
+    # --- Iterating ---------------------------------------------------------------------------
 
     def __aiter__(self) -> Self:
+        if not self._follow:
+            self._end_pass()
         return self
 
     async def __anext__(self) -> AnyMessage:
         while not self._ready:
-            if self._gap:
-                gap, self._gap = self._gap, ""
-                raise OffsetOutOfRange(gap)
-            if not await self._fill():
+            if self._is_closed:
                 raise StopAsyncIteration
+            if self._unpack():
+                break
+            if self._is_in_pass and not self._turns:
+                self._end_pass()
+                raise StopAsyncIteration
+            await self._until_closed(self._fetch)
         return self._ready.popleft()
 
     def put_back(self, message: AnyMessage) -> None:
         """Internal: the application did not get this message, so it is the next one again."""
-        self._ready.appendleft(message)
+        partition = self._partitions[message.partition]
+        partition.ready.appendleft(message)
+        if self._follow or self._is_in_pass:
+            self._turns.appendleft(partition)
 
-    async def _fill(self) -> bool:
-        """Unpack a batch or read more. Returns False at the end of the log without `follow`."""
-        if self._stored:
-            self._take(*self._stored[0])
-            return True
-        info = await self._router.queue(self.queue, self._seconds, refresh=self._queue_id is None)
-        if self._router.keyring.may_decrypt(info):
-            self._open = await self._router.keyring.opener(
-                info, lambda request: self._router.call(request, self._seconds)
-            )
-        if self._queue_id not in (None, info.id):
-            raise QueueNotFound(
-                f"queue {self.queue!r} was deleted and recreated; open another reader"
-            )
-        self._queue_id = info.id
-        if self.partition >= len(info.groups):
-            # The queue may have grown since the responding node or this client cached it.
-            request = ops.METADATA(queue=self.queue, fresh=True)
-            fresh = queue_info((await self._router.call(request, self._seconds))["queues"][0])
-            info = fresh if fresh.id == info.id else info
-        if self.partition >= len(info.groups):
-            raise InvalidArgument(
-                f"{self.queue!r} has {len(info.groups)} partitions; there is no partition {self.partition}"
-            )
-        if self._next is None:
-            await self._find_start()
-            if self._gap:
+    def _end_pass(self) -> None:
+        self._is_in_pass, self._ready = False, deque()
+        self._turns.clear()
+
+    def _unpack(self) -> bool:
+        """Whether a message is ready without a request."""
+        while self._turns:
+            partition = self._turns[0]
+            if partition.unpack():
+                self._ready = partition.ready
                 return True
-        assert self._next is not None
-        begin = self._next
-        try:
-            reply = await self._read(info, begin)
-        except QueueNotFound:
-            self._router.forget(self.queue)  # It may have been recreated.
-            raise
-        if begin == LATEST:
-            self._next = reply.end_offset
-            return self._follow
-        if begin > reply.end_offset:
-            raise OffsetOutOfRange(
-                f"offset {begin} of {self.queue!r}/{self.partition} does not exist yet; the log ends at "
-                f"{reply.end_offset}"
-            )
-        if begin < reply.first_offset:
-            self._skip(begin, reply.first_offset)
-            if self._gap:
-                return True
-        target = Target(self.queue, info.id, "", info.groups[self.partition], SessionId(0))
-        self._stored += [(stored, target) for stored in reply.batches]
-        if not reply.batches and begin < reply.end_offset:
-            # Everything up to the end of the log has been truncated.
-            self._skip(begin, reply.end_offset)
-            return True
-        return bool(reply.batches) or self._follow
+            if not self._follow and partition.position < partition.end:
+                break
+            self._turns.popleft()
+        return False
 
-    async def _find_start(self) -> None:
-        """Resolve the start position: the stored cursor, or else `start`."""
-        if self.cursor is not None:
-            stored = await self._router.call(ops.CURSORS(name=self.queue), self._seconds)
-            offsets = {row[0]: row[1] for row in stored["cursors"].get(self.cursor, ())}
-            if self.partition in offsets:
-                self._next = Offset(offsets[self.partition])
+    async def _fetch(self) -> None:
+        """Take the next step that needs the cluster, or wait while another caller does."""
+        async with self._fetching:
+            is_new = self._reads is None
+            reads = await self._open()
+            if self._is_closed or self._unpack():
                 return
-        start = self._start
-        if isinstance(start, dict):
-            request = ops.OFFSETS_AT(name=self.queue, time=start["time"])
-            reply = await self._router.call(request, self._seconds)
-            _, offset, is_complete = reply["offsets"][self.partition]
-            if not is_complete:
-                self._gap = (
-                    f"messages before offset {offset} of {self.queue!r}/{self.partition} are "
-                    "no longer retained, and some may be newer than the start time; resume "
-                    f"from {offset}"
-                )
-            self._next = Offset(offset)
-        elif isinstance(start, int):
-            self._next = Offset(start)
-        else:
-            self._gaps_allowed = start == "earliest"
-            self._next = Offset(0) if self._gaps_allowed else LATEST
+            if not (self._follow or self._is_in_pass):
+                if self.partition == "all" and not is_new:
+                    await self._grow(reads)
+                await together(each.find_end() for each in self._partitions.values())
+                self._is_in_pass, self._turns = True, deque(self._partitions.values())
+            elif not self._follow:
+                if self._turns:
+                    await self._turns[0].fetch(wait_us=self._wait_us)
+            elif self.partition == "all":
+                await self._poll_all(reads)
+            else:
+                await self._poll(self._partitions[self.partition])
 
-    def _skip(self, first: Offset, last: Offset) -> None:
-        if not self._gaps_allowed:
-            self._gap = (
-                f"offsets {first} to {last - 1} of {self.queue!r}/{self.partition} are no "
-                f"longer retained; resume from {last}"
-            )
-        self._next = last
+    async def _poll(self, partition: PartitionReader[AnyMessage]) -> None:
+        await partition.fetch(wait_us=self._wait_us, share=len(self._partitions))
+        self._turns.append(partition)
 
-    def _take(self, stored: reading.StoredBatch, target: Target) -> None:
-        """Unpack the next batch, unless a gap before it must be reported first."""
-        batch = Batch(bytes(stored.data))
-        if (batch.header.queue, batch.header.partition) != (target.queue_id, self.partition):
-            raise ProtocolError("a batch of another queue was read")
-        assert self._next is not None
-        end = Offset(stored.base_offset + batch.count)
-        if stored.base_offset > self._next:
-            self._skip(self._next, stored.base_offset)
-            if self._gap:
-                return
-        self._stored.popleft()
-        if end <= self._next:
-            return
-        source = Source(target, self._settler, batch, stored, 0, 0, self._next, end)
-        self._times.saw(source.latest_us)
-        messages = messages_of(source, self._kind)
-        if self._open is not None:
-            for message in messages:
-                message.body = self._open(message.body)
-        self._ready.extend(messages)
-        self._next = end
-        self._gaps_allowed = False
-
-    async def _read(self, info: QueueInfo, offset: Offset) -> Batches:
-        wait_us = int(WAIT_SECONDS * SECOND_US) if self._follow else 0
-        return await fetch(self._router, info, self.partition, offset, self._seconds, wait_us)
+    async def _poll_all(self, reads: QueueReads) -> None:
+        """Wait for the first response. The other requests go on, and only this call renews them."""
+        polls, router = self._polls, self._router
+        if router.is_closed:
+            raise router.closed_error()
+        for poll in [polls.pop(key) for key, poll in list(polls.items()) if poll.done()]:
+            if not poll.cancelled() and (error := poll.exception()):
+                # The others would report the same outage, perhaps after its end.
+                self._polls = {}
+                await cancel_all(polls.values())
+                raise error
+        for number, partition in self._partitions.items():
+            if number not in polls:
+                polls[number] = router.in_background(self._poll(partition))
+        if None not in polls:
+            polls[None] = router.in_background(self._grow(reads, GROWTH_POLL_SECONDS))
+        await asyncio.wait(polls.values(), return_when=asyncio.FIRST_COMPLETED)
 
 
-async def fetch(
-    router: Router,
-    info: QueueInfo,
-    partition: Partition,
-    offset: Offset,
-    seconds: float,
-    wait_us: int = 0,
-) -> Batches:
-    """One READ from the partition's leader, retried for up to `seconds`. A slow download takes longer."""
-    group = router.latest(info).groups[partition]
+async def _beginnings(
+    reads: QueueReads, numbers: list[Partition], start: str | int | dict[str, int]
+) -> list[Beginning]:
+    if isinstance(start, dict):
+        rows = await reads.offsets_at(start["time"])
+        if numbers[-1] >= len(rows):  # Only an older node responds before it knows them.
+            raise Busy(f"partitions are being added to queue {reads.info.name!r}")
+        return [Beginning(*rows[number][1:]) for number in numbers]
+    if start == "latest":
+        return [Beginning(held.stop) for held in await together(map(reads.held, numbers))]
+    return [Beginning(start if isinstance(start, int) else None)] * len(numbers)
 
-    async def attempt(deadline: RetryDeadline) -> Batches:
-        connection = await router.to_leader(group, deadline.left())
-        parts = reading.encode_read(Read(info.id, partition, offset, READ_BYTES, wait_us))
-        frame = await connection.request(FrameKind.READ, parts, deadline.left(), is_patient=True)
-        if frame.was_forwarded:
-            router.find_leader_later(group)
-            router.suspect_move(info.name, QUEUE_CACHE_US)
-        return reading.decode_batches(frame.body)
 
-    return await router.with_retries(attempt, seconds, group=group)
+def _read_partition(partition: int | Literal["all"]) -> int | Literal["all"]:
+    if partition == "all":
+        return partition
+    with suppress(TypeError):
+        if (number := index(partition)) >= 0:
+            return number
+    raise InvalidArgument(f"partition must be a number from 0, or 'all', not {partition!r:.100}")

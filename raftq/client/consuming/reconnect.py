@@ -1,4 +1,4 @@
-"""Waiting through an outage, for consumers with `reconnect=True`."""
+"""Waiting through an outage, for consumers and readers with `reconnect=True`."""
 
 import asyncio
 import logging
@@ -20,7 +20,7 @@ _STALL_US: Final = 2 * SECOND_US
 
 
 class Reconnect:
-    """Retries one consumer's requests, and logs an outage once a minute."""
+    """Retries the requests of one consumer or reader, and logs an outage once a minute."""
 
     def __init__(self, outside: Outside, queue: str, *, enabled: bool) -> None:
         self.enabled = enabled

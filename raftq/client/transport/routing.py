@@ -155,7 +155,7 @@ class Router(ConnectionPool):
                 if not is_open and address is not None and not self._is_avoided(address):
                     self._open(address)
 
-        self._in_background(lookup())
+        self.in_background(lookup())
 
     async def learn_nodes(self, seconds: float) -> None:
         """Learn every member's address now. Raises: RaftqError."""
@@ -163,7 +163,7 @@ class Router(ConnectionPool):
 
     def _discover(self) -> None:
         if not self.is_closed:
-            self._in_background(self._fetch_metadata(None))
+            self.in_background(self._fetch_metadata(None))
 
     async def _control(
         self,
@@ -232,7 +232,7 @@ class Router(ConnectionPool):
         known = self._queues.get(queue)
         self._queues_checked[queue] = self.outside.clock.monotonic()
 
-        self._in_background(self._refresh_queue(queue, known, self.allow(REFRESH_SECONDS)))
+        self.in_background(self._refresh_queue(queue, known, self.allow(REFRESH_SECONDS)))
 
     async def _refresh_queue(self, name: str, known: QueueInfo | None, seconds: float) -> None:
         # On failure, keep the cached entry; a request that uses it reports the error.
@@ -242,11 +242,37 @@ class Router(ConnectionPool):
             if self._queues.get(name) is known:
                 self._learn(reply)
 
-    def _in_background(self, lookup: Coroutine[Any, Any, None]) -> None:
-        """Run a lookup in the background until the client closes."""
-        task = asyncio.get_running_loop().create_task(lookup)
+    def in_background(self, request: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a request until the client closes. Nobody has to collect a RaftqError of it."""
+
+        def ended(task: asyncio.Task[None]) -> None:
+            self._lookups.pop(task, None)
+            with suppress(RaftqError, asyncio.CancelledError):
+                task.result()
+
+        task = asyncio.get_running_loop().create_task(request)
         self._lookups[task] = None
-        task.add_done_callback(lambda _: self._lookups.pop(task, None))
+        task.add_done_callback(ended)
+        return task
+
+    async def current_queue(self, name: str, seconds: float) -> QueueInfo:
+        """A queue's metadata with every change acknowledged before this call. Raises as `queue`."""
+        self._learn(
+            await self.call(ops.METADATA(queue=check_queue_name(name), fresh=True), seconds)
+        )
+        return self._queues[name]
+
+    async def recent_queue(self, name: str, seconds: float) -> QueueInfo:
+        """As `current_queue` if the metadata leader responds soon, and otherwise as `queue`."""
+        soon = min(seconds / 4, self.allow(REFRESH_SECONDS / 2))
+        try:
+            return await self.current_queue(name, soon)
+        except RaftqError as error:
+            if not error.retriable:
+                raise
+        if known := self._queues.get(name):
+            await self._refresh_queue(name, known, soon)
+        return await self.queue(name, seconds)
 
     async def queue(self, name: str, seconds: float, *, refresh: bool = False) -> QueueInfo:
         """Return a queue's metadata, from the cache if possible.

@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Any
 
-from raftq.errors import OffsetOutOfRange
+from raftq.errors import Busy, OffsetOutOfRange, QueueNotFound
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
@@ -17,9 +17,20 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
 
+def _known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
+    """The queue as its caller knows it. Ids ascend. Raises: QueueNotFound, Busy."""
+    queue = call.queue(fields["name"])
+    wanted = fields.get("id") or queue.queue
+    if queue.queue > wanted:
+        call.fail(QueueNotFound(f"queue {queue.name!r} was deleted and recreated"))
+    if queue.queue < wanted or len(queue.groups) < (fields.get("partitions") or 0):
+        raise Busy(f"this node does not know the latest change of queue {queue.name!r} yet")
+    return queue
+
+
 @serves(ops.OFFSETS_AT)
 async def _offsets_at(call: ServerCall, fields: ops.FindOffsets) -> ops.FoundOffsets:
-    rows = await _find_offsets(call, call.queue(fields["name"]), fields["time"])
+    rows = await _find_offsets(call, _known_queue(call, fields), fields["time"])
     return {"offsets": [row[:3] for row in rows]}
 
 
@@ -80,7 +91,7 @@ async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
 
 @serves(ops.CURSORS)
 async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
-    queue, after = call.queue(fields["name"]), fields.get("after")
+    queue, after = _known_queue(call, fields), fields.get("after")
     parts, found = by_group(queue), ops.Cursors(cursors={})
     if after is not None:
         last = after + PAGE_CURSOR_PARTITIONS
@@ -95,7 +106,7 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
 
 @serves(ops.COMMIT_CURSOR)
 async def _commit_cursor(call: ServerCall, fields: ops.CommitCursor) -> ops.Empty:
-    queue, number = call.queue(fields["name"]), Partition(fields["partition"])
+    queue, number = _known_queue(call, fields), Partition(fields["partition"])
     check_partitions(queue, [number])
     header = _set_cursor(queue, fields["cursor"], fields["offset"], number)
     await call.cluster.gather([ops.GROUP_PROPOSE(group=queue.groups[number], header=header)])

@@ -2,6 +2,9 @@
 
 Only applied, hence committed, offsets are served. A reader at the end of the partition waits until
 the next publish is applied, and follows the partition if it moves meanwhile.
+
+A response without batches tells its reader where the log ends, so the leadership is confirmed first.
+A wait that runs out is exempt: its reader asks again, and an idle group can stay quiet.
 """
 
 from asyncio import TimerHandle
@@ -41,9 +44,24 @@ class ReadHandler:
         group = self._router.lead_partition(request, group_id, read.queue, read.partition)
         if group is None:
             return
-        at_end = read.wait_us <= 0 or request.is_cancelled
-        if not self._serve(group, request, read, at_end=at_end):
+        end = machine_of(group).next_offset(read.queue, read.partition)
+        if end is None or read.offset < end:
+            self._serve(group, request, read)
+        elif read.offset == end and read.wait_us and not request.is_cancelled:
             self._wait(group, request, read)
+        else:
+            self._serve_confirmed(group, request, read)
+
+    def _serve_confirmed(self, group: Group, request: Request, read: reading.Read) -> None:
+        def confirmed(error: object, _position: object) -> None:
+            if isinstance(error, RaftqError):
+                request.fail(error)
+            elif machine_of(group).next_offset(read.queue, read.partition) is None:
+                self._router.handle(request)  # It was moved or deleted meanwhile.
+            else:
+                self._serve_or_fail(group, request, read)
+
+        group.read(confirmed)
 
     def _wait(self, group: Group, request: Request, read: reading.Read) -> None:
         key = (read.queue, read.partition)
@@ -54,10 +72,7 @@ class ReadHandler:
                 readers.pop(request)[1].cancel()
                 if not readers:
                     del partitions[key]
-            try:
-                self._serve(group, request, read, at_end=True)
-            except RaftqError as error:
-                request.fail(error)
+            self._serve_or_fail(group, request, read)
 
         seconds = min(read.wait_us, MAX_WAIT_MICROS) / 1_000_000
         timer = self._context.loop.call_later(seconds, stop_waiting)
@@ -78,11 +93,8 @@ class ReadHandler:
                 timer.cancel()
                 if machine_of(group).unavailable(*key):
                     self._route_again(request, read, timer.when() - self._context.loop.time())
-                    continue
-                try:
-                    self._serve(group, request, read, at_end=True)
-                except RaftqError as error:
-                    request.fail(error)
+                else:
+                    self._serve_or_fail(group, request, read)
 
     def _route_again(self, request: Request, read: reading.Read, seconds_left: float) -> None:
         rest = read._replace(wait_us=max(int(seconds_left * 1_000_000), 0))
@@ -103,8 +115,13 @@ class ReadHandler:
                     timer.cancel()
         self._waiting.clear()
 
-    def _serve(self, group: Group, request: Request, read: reading.Read, *, at_end: bool) -> bool:
-        """Respond if there are messages, or with none if `at_end`; returns whether it responded."""
+    def _serve_or_fail(self, group: Group, request: Request, read: reading.Read) -> None:
+        try:
+            self._serve(group, request, read)
+        except RaftqError as error:
+            request.fail(error)
+
+    def _serve(self, group: Group, request: Request, read: reading.Read) -> None:
         machine = machine_of(group)
         next_offset = machine.next_offset(read.queue, read.partition)
         if next_offset is None:
@@ -112,8 +129,6 @@ class ReadHandler:
         end = Offset(next_offset)
         first = first_readable(group, read.queue, read.partition, end)
         if read.offset >= end:
-            if not at_end and read.offset == end:
-                return False
             found = []
         else:
             limit = min(max(read.max_bytes, 1), MAX_RECEIVE_BYTES)
@@ -128,7 +143,6 @@ class ReadHandler:
         )
         reply = reading.Batches(first, end, batches)
         request.answer(FrameKind.BATCHES, *reading.encode_batches(reply))
-        return True
 
 
 def first_readable(group: Group, queue: QueueId, partition: Partition, end: Offset) -> Offset:

@@ -451,12 +451,22 @@ Cancelled = TypedDict("Cancelled", {"cancelled": int})
 CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders")
 """Returns how many of these scheduled messages will not be delivered."""
 
-FindOffsets = TypedDict("FindOffsets", {"name": QueueName, "time": Timestamp})
+
+class KnownQueue(QueueRequest, total=False):
+    id: Annotated[QueueId, Field(low=1, high=U32_MAX)] | None
+    partitions: U32 | None
+
+
+class FindOffsets(KnownQueue):
+    time: Timestamp
+
+
 FoundOffset = Annotated[tuple[int, int, bool], "partition, offset, complete"]
 FoundOffsets = TypedDict("FoundOffsets", {"offsets": list[FoundOffset]})
 OFFSETS_AT = Operation("offsets_at", FindOffsets, FoundOffsets, "receive", "all group leaders")
 """The first message at or after `time`, or the end. If `complete` is false, earlier matching messages
-may no longer be retained."""
+may no longer be retained. With `id`, a queue that was created again is not found. A node that does not
+know that queue yet, or knows fewer than `partitions` of it, responds with `Busy`."""
 
 
 class Subscribe(OfSubscription):
@@ -471,7 +481,9 @@ UNSUBSCRIBE = Operation(
 )
 """Deletes a subscription with its unsettled messages."""
 
-GetCursors = TypedDict("GetCursors", {"name": QueueName, "after": NotRequired[PageStart | None]})
+
+class GetCursors(KnownQueue):
+    after: NotRequired[PageStart | None]
 
 
 class Cursors(TypedDict):
@@ -480,17 +492,19 @@ class Cursors(TypedDict):
 
 
 CURSORS = Operation("cursors", GetCursors, Cursors, "receive", "all group leaders")
-"""The committed positions of readers, by cursor. Paged by partition."""
+"""The committed positions of readers, by cursor. Paged by partition. `id` and `partitions` are as in
+`offsets_at`."""
 
 
-class CommitCursor(QueueRequest):
+class CommitCursor(KnownQueue):
     partition: PartitionNumber
     cursor: CursorName
     offset: int
 
 
 COMMIT_CURSOR = Operation("commit_cursor", CommitCursor, Empty, "receive", "any node")
-"""`offset` is the next message to read. A cursor never moves back and does not extend retention."""
+"""`offset` is the next message to read. A cursor never moves back and does not extend retention.
+`id` and `partitions` are as in `offsets_at`."""
 
 DropCursor = TypedDict("DropCursor", {"name": QueueName, "cursor": CursorName})
 DROP_CURSOR = Operation("drop_cursor", DropCursor, Empty, "receive", "all group leaders")

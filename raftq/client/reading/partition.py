@@ -1,0 +1,173 @@
+"""A reader's position in one partition, and the batches that it has fetched there.
+
+Rules:
+
+1. The position moves only past a message that is taken, a skipped duplicate, or a gap as it is raised.
+   A failed or cancelled call changes nothing.
+2. Batches are unpacked one at a time, because compressed ones may expand greatly.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Generic, NamedTuple
+
+from raftq.batch import DEDUP, Batch, read_header
+from raftq.client.encryption import Open
+from raftq.client.hybrid_clock import HybridClock
+from raftq.client.message import AnyMessage, Settler, Source, Target, messages_of
+from raftq.client.reading.duplicates import Duplicates
+from raftq.client.reading.requests import QueueReads
+from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
+from raftq.ids import Offset, Partition, SessionId
+from raftq.wire.reading import LATEST, StoredBatch
+
+
+class Unpacking(NamedTuple, Generic[AnyMessage]):
+    """How a reader turns batches into messages."""
+
+    kind: type[AnyMessage]
+    settler: Settler
+    times: HybridClock
+    skips_duplicates: bool
+
+
+class Beginning(NamedTuple):
+    """Where a reader begins. None is the first message that is retained when it reads."""
+
+    offset: int | None
+    is_complete: bool = True
+    """False if messages since the start time may be gone."""
+
+
+class _ReadSource(Source):
+    __slots__ = ("duplicates",)
+
+
+class PartitionReader(Generic[AnyMessage]):
+    """`fetch` gets batches, and `unpack` moves their messages to `ready`, up to the offset `end`."""
+
+    def __init__(
+        self,
+        reads: QueueReads,
+        number: Partition,
+        beginning: Beginning,
+        unpacking: Unpacking[AnyMessage],
+    ) -> None:
+        self.number = number
+        self.ready: deque[AnyMessage] = deque()
+        self.end: int = LATEST
+        self._reads = reads
+        self._unpacking = unpacking
+        info = reads.info
+        self._name = f"{info.name!r}/{number}"
+        self._target = Target(info.name, info.id, "", info.groups[number], SessionId(0))
+        self._duplicates = Duplicates(reads, number, are_skipped=unpacking.skips_duplicates)
+        self._open: Open | None = None
+        self._next = beginning.offset or 0
+        """The offset after those in `ready`."""
+        self._seeks_earliest = beginning.offset is None
+        self._is_complete = beginning.is_complete
+        self._retained_from = 0
+        self._stored: deque[StoredBatch] = deque()
+
+    @property
+    def position(self) -> int:
+        return self.ready[0].offset if self.ready else self._next
+
+    async def commit(self, cursor: str, position: int) -> None:
+        if self._seeks_earliest:  # A cursor at 0 would report what was gone before as a gap.
+            held = await self._reads.held(self.number)
+            position = held.start if self._seeks_earliest else position
+        await self._reads.commit(cursor, self.number, position)
+
+    async def find_end(self) -> None:
+        """Stop at the partition's present end."""
+        held = await self._reads.held(self.number)
+        self._check_exists(held.stop)
+        self.end = held.stop
+        if not held:
+            self._note_retained(held.stop)
+
+    async def fetch(self, *, wait_us: int, share: int = 1) -> None:
+        """Get the next batches, once `unpack` has returned False."""
+        reads, start = self._reads, Offset(self._next)
+        self._open = await reads.opener()
+        reply = await reads.read(self.number, start, wait_us=wait_us, share=share)
+        self._check_exists(reply.end_offset)
+        batches = reply.batches
+        first: int = max(
+            reply.first_offset, batches[0].base_offset if batches else reply.end_offset
+        )
+        if (stop := _end_of_ids(batches)) > self._duplicates.known_until:
+            first = max(first, await self._duplicates.learn(start, stop))
+        self._note_retained(first)
+        self._stored.extend(batches)
+
+    def _check_exists(self, end: int) -> None:
+        if self._next > end:
+            raise OffsetOutOfRange(
+                f"offset {self._next} of {self._name} does not exist yet; the log ends at {end}"
+            )
+
+    def _note_retained(self, first: int) -> None:
+        if self._seeks_earliest:
+            self._next, self._seeks_earliest = first, False
+        if not self._stored:
+            self._retained_from = first
+
+    def unpack(self) -> bool:
+        """Whether a message is `ready`. Raises: OffsetOutOfRange once for each gap."""
+        if not self._is_complete:
+            self._is_complete = True
+            raise OffsetOutOfRange(
+                f"messages before offset {self._next} of {self._name} are no longer retained, "
+                f"and some may be newer than the start time; resume from {self._next}"
+            )
+        stored = self._stored
+        while not self.ready and self._next < self.end:
+            first = max(self._retained_from, stored[0].base_offset if stored else 0)
+            if first > self._next:
+                missing, self._next = self._next, first
+                raise OffsetOutOfRange(
+                    f"offsets {missing} to {first - 1} of {self._name} are no longer retained; "
+                    f"resume from {first}"
+                )
+            if not stored:
+                break
+            try:
+                self._take(stored[0])
+            except RaftqError:
+                stored.clear()  # The next attempt fetches the batch again.
+                raise
+            stored.popleft()
+        return bool(self.ready)
+
+    def _take(self, stored: StoredBatch) -> None:
+        kind, settler, times, skips_duplicates = self._unpacking
+        batch = Batch(bytes(stored.data))
+        header = batch.header
+        if (header.queue, header.partition) != (self._target.queue_id, self.number):
+            raise ProtocolError("a batch of another queue was read")
+        start, stop = Offset(self._next), Offset(stored.base_offset + header.count)
+        if stop <= start:
+            return
+        source = _ReadSource(self._target, settler, batch, stored, 0, 0, start, stop)
+        found = self._duplicates.among(header, start, stop) if header.flags & DEDUP else ()
+        source.duplicates = found
+        times.saw(source.latest_us)
+        messages = messages_of(source, kind)
+        if found and skips_duplicates:
+            messages = [each for each in messages if each.offset not in found]
+        if self._open is not None:
+            for message in messages:
+                message.body = self._open(message.body)
+        self.ready.extend(messages)
+        self._next = stop
+
+
+def _end_of_ids(batches: Sequence[StoredBatch]) -> int:
+    """The offset after the last batch that has dedup ids, or 0."""
+    for stored in reversed(batches):
+        if (header := read_header(stored.data)).flags & DEDUP:
+            return stored.base_offset + header.count
+    return 0

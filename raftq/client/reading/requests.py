@@ -1,0 +1,124 @@
+"""The requests of readers. Each is for one queue, and never reaches another of the same name."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from raftq.client.compat import older_nodes
+from raftq.client.encryption import Open
+from raftq.client.transport.paging import fetch_pages
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.routing import QUEUE_CACHE_US, Router
+from raftq.errors import Busy, InvalidArgument, QueueNotFound
+from raftq.ids import Offset, Partition
+from raftq.wire import operations as ops
+from raftq.wire import reading
+from raftq.wire.frames import FrameKind
+from raftq.wire.reading import LATEST, Batches, Read
+
+Result = TypeVar("Result")
+
+READ_BYTES: Final = 1024 * 1024
+_BUFFER_BYTES: Final = 16 * READ_BYTES
+"""For all partitions that are read at once. Each gets at least one batch."""
+
+
+class QueueReads:
+    """Requests for the queue `info`. Each is retried for `seconds`; a slow download takes longer."""
+
+    def __init__(self, router: Router, info: QueueInfo, seconds: float) -> None:
+        self.info = info
+        self._router = router
+        self._seconds = seconds
+
+    async def refresh(self) -> None:
+        """Learn of every partition that was added before this call. Raises: QueueNotFound."""
+        info = await self._router.current_queue(self.info.name, self._seconds)
+        if info.id != self.info.id:
+            raise QueueNotFound(f"queue {info.name!r} was deleted and recreated")
+        if len(info.groups) >= len(self.info.groups):  # Concurrent calls end in any order.
+            self.info = info
+
+    async def read(
+        self, partition: Partition, offset: Offset, *, wait_us: int = 0, share: int = 1
+    ) -> Batches:
+        """One READ from the partition's leader, as one of `share` that run at once."""
+        max_bytes = min(READ_BYTES, _BUFFER_BYTES // share)
+        router, info = self._router, self.info
+        group = router.latest(info).groups[partition]
+        parts = reading.encode_read(Read(info.id, partition, offset, max_bytes, wait_us))
+
+        async def attempt(deadline: RetryDeadline) -> Batches:
+            leader = await router.to_leader(group, deadline.left())
+            frame = await leader.request(FrameKind.READ, parts, deadline.left(), is_patient=True)
+            if frame.was_forwarded:
+                router.find_leader_later(group)
+                router.suspect_move(info.name, QUEUE_CACHE_US)
+            return reading.decode_batches(frame.body)
+
+        return await self._once_open(
+            partial(router.with_retries, attempt, self._seconds, group=group)
+        )
+
+    async def held(self, partition: Partition) -> range:
+        """The readable offsets. They end after every message acknowledged before this call."""
+        reply = await self.read(partition, LATEST)
+        return range(reply.first_offset, reply.end_offset)
+
+    async def opener(self) -> Open | None:
+        """The function that decrypts bodies, if any may be encrypted."""
+        keyring = self._router.keyring
+        return (
+            await keyring.opener(self.info, self._call) if keyring.may_decrypt(self.info) else None
+        )
+
+    async def unsettled(self, partition: Partition, start: int) -> ops.Unsettled:
+        """This goes by name, so the response counts only once a later `held` has succeeded."""
+        request = ops.UNSETTLED(name=self.info.name, partition=partition, start=start)
+        group = self._router.latest(self.info).groups[partition]
+        return await self._once_open(
+            partial(self._router.call, request, self._seconds, group=group)
+        )
+
+    async def offsets_at(self, time_us: int) -> list[ops.FoundOffset]:
+        return (await self._pinned(ops.OFFSETS_AT(name=self.info.name, time=time_us)))["offsets"]
+
+    async def cursor(self, name: str) -> dict[int, int]:
+        """The cursor's offsets, by partition."""
+        pages = await fetch_pages(self._pinned, ops.CURSORS(name=self.info.name))
+        return {row[0]: row[1] for page in pages for row in page["cursors"].get(name, ())}
+
+    async def commit(self, cursor: str, partition: Partition, offset: int) -> None:
+        await self._pinned(
+            ops.COMMIT_CURSOR(
+                name=self.info.name, partition=partition, cursor=cursor, offset=offset
+            )
+        )
+
+    async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        return await self._router.call(request, self._seconds)
+
+    async def _pinned(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        """Send a request with the fields of `ops.KnownQueue`."""
+        pinned = ops.Call[ops.Reply](request, id=self.info.id, partitions=len(self.info.groups))
+        try:
+            return await self._once_open(lambda: self._call(pinned))
+        except InvalidArgument as error:
+            if not older_nodes.lacks_field(error):
+                raise
+        await self.refresh()
+        return await self._call(request)
+
+    async def _once_open(self, request: Callable[[], Awaitable[Result]]) -> Result:
+        """Nodes also report a new partition as missing, until they have heard of it and opened it."""
+        deadline = self._router.deadline(self._seconds)
+        while True:
+            try:
+                return await request()
+            except QueueNotFound as error:
+                self._router.forget(self.info.name)
+                if " has moved to " in str(error):
+                    raise
+                await self.refresh()
+                await deadline.after(Busy(str(error)))
