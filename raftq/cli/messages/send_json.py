@@ -22,7 +22,7 @@ _NAMES: Final = {
     "at": "deliver_at",
     "header": "headers",
 }
-_POSITION: Final = ("queue", "partition", "offset", "timestamp", "delivery_count")
+_POSITION: Final = ("queue", "partition", "offset", "timestamp", "delivery_count", "duplicate")
 _RECEIVED: Final = frozenset({*_POSITION, "reason", "error", "died_at", "history"})
 """What `receive`, `tail` and `dead peek` write about the stored copy of a message."""
 
