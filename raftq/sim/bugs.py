@@ -19,6 +19,7 @@ from raftq.sim.fleet.run import run_fleet
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
 from raftq.sim.quiet_scenario import quiet_leader_fails
+from raftq.sim.reader_scenario import reader_stays_with_old_leader
 from raftq.sim.run import Plan, Result, run_plan
 from raftq.sim.scenario import ScenarioDriver
 from raftq.storage.sizes import Sizes
@@ -317,6 +318,13 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan]] = {
     "answered-before-commit": _plan(scenario=nothing_fails),
     "quiet-after-step-down": _plan(scenario=quiet_leader_fails),
     "quiet-without-beats": _plan(scenario=quiet_leader_fails),
+    "end-not-confirmed": _plan(scenario=reader_stays_with_old_leader, operations=2_000, terms=60),
+    "pass-chases-end": _plan(scenario=nothing_fails, operations=2_000),
+    "latest-at-first-read": _plan(scenario=nothing_fails, operations=2_000),
+    "error-drops-batch": _plan(scenario=nothing_fails),
+    "cursor-by-name": _plan(scenario=nothing_fails),
+    "close-leaves-waiting": _plan(scenario=nothing_fails, operations=2_000),
+    "duplicates-unmarked": _plan(scenario=nothing_fails, operations=2_000, features=("ids",)),
     "fixed-silence-limit": Conditions.parse("groups=1 client_round_trip=700ms"),
     "upload-not-reported": Conditions.parse("groups=1 client_mbit=4 message=400KB"),
     "fixed-attempt-limit": Conditions.parse("groups=1 client_mbit=4 message=4MB"),

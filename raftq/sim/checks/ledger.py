@@ -19,6 +19,7 @@ Rules
 6. With key order, requeuing a message also requeues the later messages of its key in the same
    delivery: the application no longer receives them from that delivery.
 7. A reader resumes at its last acknowledged commit, or at a later one whose outcome is unknown.
+8. A reader marks a message as a duplicate exactly if its receipt named another message's position.
 """
 
 from collections.abc import Callable, Container, Iterable
@@ -59,6 +60,9 @@ class Ledger:
         self.delivered_count = 0
         self._attempted: dict[str, str] = {}
         self._acknowledged: dict[tuple[str, Partition], dict[Offset, str]] = {}
+        self._numbers: dict[str, int] = {}
+        """For each payload, how many were attempted before it."""
+        self._receipts: dict[str, Position] = {}
         self._refused: dict[str, bool] = {}
         self._positions: dict[str, Position] = {}
         self._payloads: dict[Position, str] = {}
@@ -80,6 +84,7 @@ class Ledger:
         if payload in self._attempted and not again:
             raise ViolationError(f"the workload generated payload {payload} twice")
         self._attempted[payload] = queue
+        self._numbers.setdefault(payload, len(self._numbers))
 
     def sent(self, queue: str) -> int:
         """The number of sends to the queue that have begun."""
@@ -89,10 +94,12 @@ class Ledger:
         """Record a send that was acknowledged at this position."""
         self._observe(position, payload, "acknowledged")
         self._acknowledged.setdefault(position[:2], {})[position.offset] = payload
+        self._receipts[payload] = position
         self.acknowledged_count += 1
 
     def duplicate(self, position: Position, payload: str) -> None:
         """Record a send that was acknowledged as a duplicate of the message at this position."""
+        self._receipts[payload] = position
         dedup_id = _dedup_id(payload)
         if self._originals.setdefault(position, dedup_id) != dedup_id:
             raise ViolationError(
@@ -270,6 +277,34 @@ class Ledger:
         where = self._positions.setdefault(payload, position)
         if where != position:
             raise ViolationError(f"{payload} was {verb} at {position}, and before at {where}")
+
+    # --- Readers ------------------------------------------------------------------------------
+
+    def ends(self, queue: str) -> dict[int, int]:
+        """By partition, the offset after the last acknowledged message."""
+        return {
+            at: max(each) + 1 for (name, at), each in self._acknowledged.items() if name == queue
+        }
+
+    @property
+    def attempts(self) -> int:
+        return len(self._numbers)
+
+    def is_newer(self, position: Position, attempts: int) -> bool:
+        """Whether the message is known to have been sent after the first `attempts`."""
+        return position in self._payloads and self._numbers[self._payloads[position]] >= attempts
+
+    def marked(self, position: Position, *, is_duplicate: bool) -> None:
+        """Check a reader's verdict on a message, if the message and its receipt are known."""
+        payload = self._payloads.get(position, "")
+        receipt = self._receipts.get(payload)
+        if ATTEMPT_SEPARATOR in payload and position.queue in self._expiring_ids:
+            return  # The receipt of a retried batch names only the ids that are still known.
+        if receipt is not None and is_duplicate != (receipt != position):
+            raise ViolationError(
+                f"a reader took {payload} at {position} for duplicate={is_duplicate}, but its "
+                f"receipt names {receipt}"
+            )
 
     # --- Cursors ------------------------------------------------------------------------------
 

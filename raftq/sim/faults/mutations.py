@@ -16,9 +16,13 @@ from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import Cut
 from raftq.client.consuming import scheduler
 from raftq.client.consuming.feed import Feed
+from raftq.client.consuming.reader import Reader
+from raftq.client.reading.duplicates import Duplicates
+from raftq.client.reading.partition import PartitionReader
+from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.watchdog import Watchdog
-from raftq.errors import SessionExpired
+from raftq.errors import ProtocolError, SessionExpired
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.group import Group
 from raftq.host.leader import transfer
@@ -42,11 +46,13 @@ from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
 from raftq.server.controller.partition_moves import PartitionMover
+from raftq.server.handlers.read import ReadHandler
 from raftq.server.listener import ClientConnection
 from raftq.server.metadata_view import MetadataView
 from raftq.storage import recovery
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
+from raftq.wire.reading import LATEST
 
 Function = Callable[..., Any]
 
@@ -248,6 +254,20 @@ def _open_unfinished(original: Function, view: MetadataView) -> bool:
     return has_changed
 
 
+async def _moves_end(fetch: Function, partition: PartitionReader[Any], **options: int) -> None:
+    if partition.end != LATEST:
+        await partition.find_end()
+    await fetch(partition, **options)
+
+
+def _drops_batch(take: Function, partition: PartitionReader[Any], stored: object) -> None:
+    try:
+        take(partition, stored)
+    except ProtocolError:
+        partition._next += 1
+        raise
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -372,6 +392,22 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # A worker always prefers the same queue.
     "first_queue_first": [Wrap(scheduler.Scheduler, "_rank", lambda _, __, feed: (0, feed.queue))],
+    # A leader reports the end of a partition without confirming that it still leads.
+    "end_not_confirmed": [
+        Wrap(ReadHandler, "_serve_confirmed", lambda _, it, *args: it._serve(*args))
+    ],
+    # A pass takes a new end with every request.
+    "pass_chases_end": [Wrap(PartitionReader, "fetch", _moves_end)],
+    # Opening a reader does not fix its position.
+    "latest_at_first_read": [Wrap(Reader, "open", lambda _, it: asyncio.sleep(0, it))],
+    # A reader goes on after a batch that it could not decrypt.
+    "error_drops_batch": [Wrap(PartitionReader, "_take", _drops_batch)],
+    # A cursor is committed to whichever queue has the name.
+    "cursor_by_name": [Wrap(QueueReads, "_pinned", lambda _, it, request: it._call(request))],
+    # A waiting reader does not notice that it is closed.
+    "close_leaves_waiting": [Wrap(Reader, "close", lambda *_: asyncio.sleep(0))],
+    # A reader takes duplicates for new messages.
+    "duplicates_unmarked": [Wrap(Duplicates, "among", _returns(()))],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

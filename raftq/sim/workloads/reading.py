@@ -1,19 +1,26 @@
 """Workers that read or describe queues without consuming."""
 
+import asyncio
+from contextlib import suppress
 from typing import Final
 
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
+from raftq.client.encryption import MARK
 from raftq.client.message import Message
-from raftq.errors import OffsetOutOfRange, RaftqError
+from raftq.errors import OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.ids import Offset, Partition
 from raftq.sim.checks.ledger import Position
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import SUBSCRIPTION, Workload, position_of
 
 EMPTY_TIMES: Final = 2
 """All queues must be found empty this many times in a row, because a retry may still arrive."""
+PASSES: Final = 8
+CLOSE_ITERATIONS: Final = 50
+"""A closed reader ends within this many iterations of the loop."""
 
 
 class Replayer(WorkloadWorker):
@@ -92,6 +99,167 @@ class CursorReader(WorkloadWorker):
         ledger.committing(self.name, position)
         if await self.call_ok("commit", reader.commit()):
             ledger.committed(self.name, position)
+
+
+class QueueReader(WorkloadWorker):
+    """Opens a whole queue at "latest", and then reads it in passes or follows it."""
+
+    name = "passer"
+    share = 0.01
+
+    async def work(self) -> None:
+        plan, ledger = self.queue(), self.workload.ledger
+        follow, skips = not self.choose.randrange(4), not self.choose.randrange(3)
+        reader = self.client.reader(
+            plan.name,
+            partition="all",
+            start="latest",
+            follow=follow,
+            skip_duplicates=skips,
+            reconnect=follow,
+        )
+        ends = ledger.ends(plan.name)
+        if not await self.call_ok("read", reader.open()):
+            return
+        if not follow:  # After an outage, one that reconnects begins at a time.
+            _check_reached(reader, ends, 'opening at "latest"')
+        offsets = ReadOffsets(self.workload, plan, reader, skips_duplicates=skips)
+        if follow:
+            await self._follow(reader, offsets)
+            return
+        for _ in range(PASSES):
+            await asyncio.sleep(self.choose.random() / 4)
+            try:
+                await self._pass(reader, offsets)
+            except OffsetOutOfRange as error:
+                offsets.gap(error)
+            except RaftqError as error:
+                self.failed("read", error)
+                offsets.check()
+
+    async def _pass(self, reader: Reader[Message], offsets: "ReadOffsets") -> None:
+        ledger = self.workload.ledger
+        ends, attempts = ledger.ends(reader.queue), None
+        async for message in reader:
+            offsets.read(message)
+            if attempts is None:
+                attempts = ledger.attempts
+                await asyncio.sleep(self.choose.random() / 10)
+            elif ledger.is_newer(position_of(message), attempts):
+                raise ViolationError(f"a pass went on to {message}, which was sent after it began")
+        offsets.check()
+        _check_reached(reader, ends, "a pass")
+
+    async def _follow(self, reader: Reader[Message], offsets: "ReadOffsets") -> None:
+        """Any error but a gap fails the run, because the reader reconnects."""
+
+        async def read() -> None:
+            while True:
+                try:
+                    async for message in reader:
+                        offsets.read(message)
+                except OffsetOutOfRange as error:
+                    offsets.gap(error)
+                else:
+                    return
+
+        reading = asyncio.ensure_future(read())
+        await asyncio.sleep(self.choose.choice((0.5, 0.5, 1.0, 5.0)))
+        await reader.close()
+        for _ in range(CLOSE_ITERATIONS):
+            await asyncio.sleep(0)
+        if not reading.done():
+            raise ViolationError(f"a closed reader of {reader.queue} is still waiting")
+        reading.result()
+        offsets.check()
+
+
+def _check_reached(reader: Reader[Message], ends: dict[int, int], what: str) -> None:
+    if any(reader.positions.get(partition, 0) < end for partition, end in ends.items()):
+        raise ViolationError(
+            f"{what} left a reader of {reader.queue} at {reader.positions}, but messages up to "
+            f"{ends} were acknowledged before"
+        )
+
+
+class ReadOffsets:
+    """Checks that an open reader passes no offset, except skipped duplicates and reported gaps."""
+
+    def __init__(
+        self,
+        workload: Workload,
+        plan: QueuePlan,
+        reader: Reader[Message],
+        *,
+        skips_duplicates: bool,
+    ) -> None:
+        self._workload = workload
+        self._plan = plan
+        self._reader = reader
+        self._skips = skips_duplicates and "dedup_window" in plan.options
+        self._expected = reader.positions
+
+    def read(self, message: Message) -> None:
+        self._workload.read(message)
+        self._workload.ledger.marked(position_of(message), is_duplicate=message.duplicate)
+        if self._skips and message.duplicate:
+            raise ViolationError(f"a reader did not skip the duplicate {message}")
+        self._advance(message.partition, message.offset)
+        self._expected[message.partition] += 1
+
+    def gap(self, error: OffsetOutOfRange) -> None:
+        if not self._plan.messages_expire or "does not exist yet" in str(error):
+            raise ViolationError(f"a reader reported a false gap: {error}") from error
+        self._expected = self._reader.positions
+
+    def check(self) -> None:
+        for partition, offset in self._reader.positions.items():
+            self._advance(Partition(partition), offset)
+
+    def _advance(self, partition: Partition, offset: int) -> None:
+        queue, expected = self._plan.name, self._expected.get(partition, 0)
+        if offset < expected or (offset > expected and not self._skips):
+            raise ViolationError(
+                f"a reader of {queue}/{partition} went from {expected} to {offset}"
+            )
+        for skipped in map(Offset, range(expected, offset)):
+            self._workload.ledger.marked(Position(queue, partition, skipped), is_duplicate=True)
+        self._expected[partition] = offset
+
+
+class LogRecreator(WorkloadWorker):
+    """Reads a log of its own up to an unreadable message, creates the log again, and commits."""
+
+    name = "recreator"
+    share = 0.002
+    produces = True
+
+    async def work(self) -> None:
+        # A new name each time, because a call that timed out may still be applied.
+        name = f"log-{self.done}"
+        await self.call("recreate", self._recreate(name), (QueueNotFound,))
+        await self.call(
+            "delete_queue", self.client.delete_queue(name, force=True), (QueueNotFound,)
+        )
+
+    async def _recreate(self, name: str) -> None:
+        client = self.client
+        # With this label, a body that starts with MARK has to be decrypted.
+        await client.create_queue(name, retain="log", labels={"aws:CreatedTimestamp": "0"})
+        for body in (b"plain", MARK, b"plain"):
+            await client.send(name, body)
+        reader = client.reader(name, cursor=self.name, follow=False)
+        for _ in range(3):
+            with suppress(ProtocolError, OffsetOutOfRange):
+                await anext(reader, None)
+            if reader.next_offset != 1:
+                raise ViolationError(f"an error moved a reader of {name} to {reader.next_offset}")
+        await client.delete_queue(name, force=True)
+        await client.create_queue(name, retain="log")
+        with suppress(QueueNotFound):
+            await reader.commit()
+        if await client.cursors(name):
+            raise ViolationError(f"a cursor was committed into another queue named {name}")
 
 
 class Describer(WorkloadWorker):
