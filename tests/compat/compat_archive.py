@@ -1,6 +1,7 @@
 """The stored data of a release from 0.2.0 on: two clusters, a Spark checkpoint, an export and backups.
 
-Everything exists twice, in a snapshot and only in the log. Under the release, with Java:
+Everything in them exists twice, in a snapshot and only in the log. From 0.4.0 on, there are also the
+clusters of `compat_registry.py` and `compat_patches.py`. Under the release, with Java:
 
     python compat_archive.py ARCHIVE
 """
@@ -16,6 +17,9 @@ from pathlib import Path
 from unittest import mock
 
 import compat_features
+import compat_patches
+import compat_registry
+from compat_processes import clock_set_to, run_django
 from compat_services import services
 from compat_site import PASSWORD, Site, command, drain, numbered
 
@@ -50,22 +54,6 @@ def replayed(data, group, index):
             replay.apply(found.entry)
     assert replay.index == index
     return replay.machine
-
-
-@contextmanager
-def clock_set_to(wall_ns):
-    """A context in which the nodes and clients of this process see another, running, wall clock."""
-    real, shift = time.time_ns, wall_ns - time.time_ns()
-
-    def shifted():
-        return real() + shift
-
-    # Release 0.2.0 reads `time.time_ns`. Later code reads past mocks of it.
-    with (
-        mock.patch("time.time_ns", shifted),
-        mock.patch("raftq.env.clock._wall_nanos", shifted, create=True),
-    ):
-        yield
 
 
 @contextmanager
@@ -147,6 +135,8 @@ def _fill(spark, site, root, phase):
     _fill_spark(spark, site, root, phase)
     if FEATURE_LEVEL == 2:
         _fill_interrupted_mirror(site, f"interrupted-{phase}")
+    if FEATURE_LEVEL >= 4:
+        run_django(Path(raftq.__file__).parents[1], "enqueue", site.east_url, f"django-{phase}-")
     pairs = services(FEATURE_LEVEL)
     kept = {name: fill(site, f"{name}-{phase}") for name, (fill, _) in pairs.items()}
     queue_features(compat_features.fill, site.east_url, phase)
@@ -177,6 +167,10 @@ def _write(spark, root):
                 _back_up(site)
         east.kill()
         west.kill()
+    if FEATURE_LEVEL >= 4:
+        sharded = compat_registry.fill(root / "registry")
+        groups |= {f"registry/{name}": {0: own[0]} for name, own in sharded.items()}
+        compat_patches.fill(root / "patched")
     digests = {
         name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
         for name, own in groups.items()

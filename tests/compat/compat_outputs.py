@@ -59,6 +59,10 @@ THIRD_COMMANDS = """
     mirror fair --to {url} --target-queue held --once | mirror fair --list
     mirror fair --to {west} --standby --once
 """
+SHARD_COMMANDS = """
+    federation add shard {shard} | federation create sharded --cluster shard
+    federation shard add shard | federation status
+"""
 STANDBY_COMMANDS = "queue describe fair --url {west} | queue promote fair --url {west}"
 
 
@@ -231,6 +235,17 @@ def _third_release(recorder, node, west, backup):
         recorder.commands(west.url, STANDBY_COMMANDS, **values)
 
 
+def _fourth_release(recorder, home, shard):
+    """The registry gets a shard and loses it again, and a dedup id is looked up."""
+    recorder.commands(home.url, SHARD_COMMANDS, shard=shard.url)
+    call = recorder.operations(shard.url)
+    call("shard_state")
+    call("federation", after=0)
+    call("find_original", name="sharded", partition=0, dedup_hash=bytes(16))
+    recorder.pages("node", f"http://{shard.admin_address}")
+    recorder.commands(home.url, "federation shard remove shard")
+
+
 def _add_a_node(recorder, node, data):
     recorder.commands(node.url, "cluster configure --replication-factor 1 --no-auto-rebalance")
     recorder.enter_context(Node("n2", data=data, join=node.url)).ready()
@@ -287,6 +302,13 @@ def observe(root):
             with Node(data=root / "east", groups=2, admin_listen="127.0.0.1:0") as east:
                 east.ready()
                 _third_release(recorder, east, west, root / "backup")
+        if FEATURE_LEVEL >= 4:
+            with (
+                Node(data=root / "home") as home,
+                Node(data=root / "shard", admin_listen="127.0.0.1:0") as shard,
+            ):
+                _fourth_release(recorder, home, shard)
+            recorder.commands(cluster.url, "cluster wait-to-stop n3")
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")
         tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"

@@ -5,16 +5,18 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import raftq
 from raftq.embedded.address import format_address, free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-FIRST, SECOND, THIRD = RELEASES = ("94e7496", "8541a1b", "4ecd4dd1")
-"""The commits of the releases 0.1.0, 0.2.0 and 0.3.0."""
-LEVELS = {FIRST: 1, SECOND: 2, THIRD: 3}
+FIRST, SECOND, THIRD, FOURTH = RELEASES = ("94e7496", "8541a1b", "4ecd4dd1", "3ae7be90")
+"""The commits of the releases 0.1.0 to 0.4.0."""
+LEVELS = {FIRST: 1, SECOND: 2, THIRD: 3, FOURTH: 4}
 """The highest feature level of each."""
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]
@@ -36,6 +38,27 @@ def run_script(tree, name, *arguments):
             process.kill()
     assert process.returncode == 0, output
     return output
+
+
+def run_django(tree, action, url, *prefixes):
+    """Runs `compat_django.py` with the wall clock of this process."""
+    run_script(tree, "compat_django.py", action, url, time.time_ns(), *prefixes)
+
+
+@contextmanager
+def clock_set_to(wall_ns):
+    """A context in which the nodes and clients of this process see another, running, wall clock."""
+    real, shift = time.time_ns, wall_ns - time.time_ns()
+
+    def shifted():
+        return real() + shift
+
+    # Release 0.2.0 reads `time.time_ns`. Later code reads past mocks of it.
+    with (
+        mock.patch("time.time_ns", shifted),
+        mock.patch("raftq.env.clock._wall_nanos", shifted, create=True),
+    ):
+        yield
 
 
 def wait_for(what, condition):

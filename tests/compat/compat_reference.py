@@ -11,6 +11,7 @@ import pkgutil
 import runpy
 import tempfile
 import typing
+from argparse import ArgumentParser
 from pathlib import Path
 
 import compat_outputs
@@ -20,6 +21,7 @@ import raftq
 from raftq.gateway.app import create_app
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.endpoint import OPERATIONS
+from raftq.limits import FEATURE_LEVEL
 
 REPORTS = (
     "raftq.spark.pipeline.export.ExportReport",
@@ -67,6 +69,19 @@ def _gateway():
         yield f"SQS {name}", request.__struct_encode_fields__
 
 
+def _django():
+    from raftq.contrib.django.management.commands.raftq_worker import Command
+    from raftq.contrib.django.messages import Call
+
+    parser = ArgumentParser()
+    Command().add_arguments(parser)
+    yield (
+        "manage.py raftq_worker",
+        [flag for each in parser._actions for flag in each.option_strings],
+    )
+    yield "Django task message", Call.__struct_encode_fields__
+
+
 def _tables():
     from raftq.spark import tables
     from raftq.spark.pipeline import live
@@ -87,6 +102,8 @@ def declared(*, spark):
     found = {
         name: facts for name, facts in earlier if name.startswith(kinds) or "is Exception" in facts
     }
+    if FEATURE_LEVEL >= 4:
+        found.update(_django())
     return {**found, **dict(_reference(spark=False)), **dict(_gateway())}
 
 

@@ -4,13 +4,26 @@ import json
 import time
 
 import compat_features
+import compat_registry
 import pytest
-from compat_archive import PHASES, clock_set_to, clusters, queue_features, replayed, stream, unpack
-from compat_processes import HERE, LEVELS, SECOND, THIRD, wait_for
+from compat_archive import PHASES, clusters, queue_features, replayed, stream, unpack
+from compat_patches import EVENTS, PINNED, is_only_in_a_patch
+from compat_processes import (
+    CURRENT,
+    FOURTH,
+    HERE,
+    LEVELS,
+    SECOND,
+    THIRD,
+    clock_set_to,
+    run_django,
+    wait_for,
+)
 from compat_services import check_mirror, check_users, services
-from compat_site import Site, command, numbered
+from compat_site import Site, command, drain, numbered
 from compat_third_services import check_paused
 
+import raftq
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
 pytestmark = pytest.mark.timeout(300)
@@ -18,7 +31,7 @@ pytestmark = pytest.mark.timeout(300)
 A_MINUTE_NS = 60 * 10**9
 
 
-@pytest.fixture(params=[SECOND, THIRD])
+@pytest.fixture(params=[SECOND, THIRD, FOURTH])
 def commit(request):
     return request.param
 
@@ -35,14 +48,14 @@ def levels(node):
 
 
 def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path):
-    assert {name: len(groups) for name, groups in notes["digests"].items()} == {
-        "east": 5,
-        "west": 2,
-    }
+    sharded = ["registry/home", "registry/a", "registry/b"] if commit == FOURTH else []
+    counts = {"east": 5, "west": 2} | dict.fromkeys(sharded, 1)
+    assert {name: len(groups) for name, groups in notes["digests"].items()} == counts
     for name, groups in notes["digests"].items():
+        level = LEVELS[commit] if name in sharded else min(LEVELS[commit], 3)
         for group, (index, digest) in groups.items():
             machine = replayed(tmp_path / name, int(group), index)
-            assert (machine.level, machine.digest().hex()) == (LEVELS[commit], digest)
+            assert (machine.level, machine.digest().hex()) == (level, digest)
             machine.restore(machine.snapshot())
             assert machine.digest().hex() == digest
 
@@ -50,10 +63,14 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "level"),
-    [(each, level) for each in (SECOND, THIRD) for level in sorted({LEVELS[each], FEATURE_LEVEL})],
+    [
+        (each, level)
+        for each in (SECOND, THIRD, FOURTH)
+        for level in sorted({LEVELS[each], FEATURE_LEVEL})
+    ],
 )
 def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path, level):
-    assert len(list(tmp_path.glob("*/group-*/snapshot-*"))) == 6
+    assert sum(len([*tmp_path.glob(f"{name}/*/snapshot-*")]) for name in ("east", "west")) == 6
     with (
         clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
         clusters(tmp_path, max_feature_level=level) as (east, west),
@@ -69,6 +86,57 @@ def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("commit", [FOURTH])
+def test_queued_django_tasks_run(notes, tmp_path):
+    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+        run_django(CURRENT, "work", east.url, *(f"django-{phase}-" for phase in PHASES))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("notes")
+@pytest.mark.parametrize("commit", [FOURTH])
+def test_a_sharded_registry_hands_its_records_over(tmp_path):
+    assert len([*tmp_path.glob("registry/*/group-0/snapshot-*")]) == 3
+    with (
+        compat_registry.running(tmp_path / "registry") as nodes,
+        raftq.FederatedClient(compat_registry.url_of("b"), timeout=60) as client,
+    ):
+        compat_registry.check_queues(client)
+        [left] = client.remove_shard("a")
+        assert left["records"] == len(compat_registry.QUEUES)
+        assert [levels(node) for node in nodes.values()] == [{3, 4}] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("notes")
+@pytest.mark.parametrize("commit", [FOURTH])
+def test_a_lost_shard_is_rebuilt_from_the_released_notes(tmp_path):
+    with (
+        compat_registry.running(tmp_path / "registry", ("home", "a")),
+        raftq.FederatedClient(
+            compat_registry.url_of("home"), timeout=60, cluster_options={"b": {"timeout": 0.2}}
+        ) as client,
+    ):
+        client.remove_shard("b", force=True)
+        compat_registry.check_queues(client)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("notes")
+@pytest.mark.parametrize("commit", [FOURTH])
+def test_messages_are_read_from_repaired_and_packed_patches(tmp_path):
+    for body in EVENTS[20], PINNED[3]:
+        assert is_only_in_a_patch(tmp_path / "patched", body)
+    with (
+        compat_registry.running(tmp_path, ["patched"], peer_listen="127.0.0.1:0") as nodes,
+        nodes["patched"].client(timeout=60) as client,
+    ):
+        assert [each.body for each in client.reader("events", follow=False)] == EVENTS
+        assert drain(client, "pinned", len(PINNED)) == PINNED
+        assert not any(group["holes"] for group in client.status()["groups"])
+
+
+@pytest.mark.slow
 def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, tmp_path):
     assert time.time_ns() - notes["stopped_at_ns"] > 30 * 24 * 60 * A_MINUTE_NS
     with clusters(tmp_path) as (east, west), Site(east.url, west.url, tmp_path) as site:
@@ -77,7 +145,7 @@ def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [THIRD])
+@pytest.mark.parametrize("commit", [THIRD, FOURTH])
 def test_backups_restore_every_feature_into_new_clusters(notes, tmp_path):
     passphrase = ("--passphrase-file", tmp_path / "passphrase")
     with clusters(tmp_path / "new") as (east, west), Site(east.url, west.url, tmp_path) as site:

@@ -24,6 +24,8 @@ def test_every_released_client_module_imports(tree):
         name = ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__init__")
         module, source = import_module(name), path.read_text()
         for public in raftq.__all__:
+            if (name, public) == ("raftq.client.transport.connection", "Attempt"):
+                continue  # An internal class with the name of a public one.
             if f"\nclass {public}(" in source or f"\nclass {public}:" in source:
                 assert getattr(module, public) is getattr(raftq, public)
 

@@ -15,12 +15,14 @@ from compat_load import check_healthy, is_serving, levels, restart, under_load, 
 from compat_moves import with_pipelines
 from compat_processes import (
     CURRENT,
+    FOURTH,
     HERE,
     LEVELS,
     SECOND,
     THIRD,
     WAIT_SECONDS,
     Nodes,
+    run_django,
     run_script,
     spawn,
     wait_for,
@@ -37,7 +39,7 @@ from raftq.limits import FEATURE_LEVEL
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
 def test_the_released_client_works_against_current_nodes(tree_of, commit, tmp_path):
     with clusters(tmp_path) as (east, west), east.client() as client:
         wait_for("the current level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
@@ -89,6 +91,16 @@ def test_the_released_audit_accepts_current_nodes(tree_of, tmp_path):
         assert run_python(tree_of(THIRD), "-c", IDENTIFY_NODES, url) == "[('', 3)]\n"
 
 
+def test_the_tools_of_level_4_accept_a_current_shard(tree_of, tmp_path):
+    with with_a_fair_queue(tmp_path) as url, raftq.FederatedClient(url) as client:
+        client.add_cluster("home", url)
+        client.add_shard("home")
+        script = IDENTIFY_NODES.replace("raftq.spark.remote", "raftq.spark.files.remote")
+        assert run_python(tree_of(FOURTH), "-c", script, url) == "[('', 4)]\n"
+        history = ("queue", "history", "fair", "--offset", 0, "--url", url)
+        assert "acknowledged" in run_python(tree_of(FOURTH), "-m", "raftq", *history)
+
+
 def test_the_released_audit_refuses_nodes_with_more_queues(tree_of, tmp_path, monkeypatch):
     """The history of a message needs only the log of its group, which stays at level 3."""
     monkeypatch.setattr("raftq.metadata.queues.FORMER_MAX_QUEUES", 1)
@@ -100,7 +112,7 @@ def test_the_released_audit_refuses_nodes_with_more_queues(tree_of, tmp_path, mo
         assert "acknowledged" in run_python(tree_of(THIRD), "-m", "raftq", *history)
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
 def test_the_current_client_works_against_released_nodes(tree_of, commit, tmp_path):
     password = tmp_path / "password"
     password.write_text(PASSWORD)
@@ -363,6 +375,40 @@ def test_a_rolling_upgrade_from_level_3_loses_nothing(tree_of, tmp_path):
             step("n3", CURRENT)
             wait_for_level(nodes, FEATURE_LEVEL)
             progress()
+        check_healthy(nodes)
+        check_refuses_the_data(nodes, "n3", released)
+
+
+def test_a_rolling_upgrade_from_level_4_loses_nothing(tree_of, tmp_path):
+    """The cluster is a federation's home and a shard. Each version runs the other's Django tasks."""
+    released = tree_of(FOURTH)
+    with Nodes(tmp_path, 3) as nodes, Node(data=tmp_path / "other") as other:
+        for name in nodes.names:
+            nodes.start(name, released)
+        wait_for_level(nodes, 4)
+        run_django(released, "enqueue", nodes.url, "old-")
+        run_django(CURRENT, "enqueue", nodes.url, "new-")
+        with (
+            raftq.FederatedClient(nodes.url, timeout=WAIT_SECONDS) as federation,
+            with_backlog(nodes.url),
+            under_load(nodes.url) as progress,
+        ):
+            for name, url in ("home", nodes.url), ("other", other.url):
+                federation.add_cluster(name, url)
+                federation.add_shard(name)
+            steps = [("n1", CURRENT), ("n2", CURRENT), ("n1", released), ("n1", CURRENT)]
+            for number, (name, tree) in enumerate([*steps, ("n3", CURRENT)]):
+                assert all(levels(nodes, each) <= {3, 4} for each in nodes.names)
+                federation.create_queue(f"q{number}", clusters=["home"])
+                federation.send(f"q{number}", b"x")
+                restart(nodes, name, tree)
+                progress()
+            wait_for_level(nodes, FEATURE_LEVEL)
+            assert [each["records"] for each in federation.remove_shard("home")] == [5]
+            assert [drain(federation, f"q{number}", 1) for number in range(5)] == [[b"x"]] * 5
+            progress()
+        run_django(CURRENT, "work", nodes.url, "old-")
+        run_django(released, "work", nodes.url, "new-")
         check_healthy(nodes)
         check_refuses_the_data(nodes, "n3", released)
 

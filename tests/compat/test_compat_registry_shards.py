@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 import raftq
 from raftq.cli.main import app
 from raftq.embedded import Node
+from raftq.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
@@ -46,7 +47,7 @@ def test_a_released_client_follows_the_shards(tree_of, tmp_path):
                 client.add_shard("a")
             home.stop(name)
             home.start(name, CURRENT)
-        wait_for("level 4", lambda: home.status("n1").get("feature_level") == 4)
+        wait_for("the new level", lambda: home.status("n1").get("feature_level") == FEATURE_LEVEL)
 
         assert "100.0%" in command(home.url, "shard add a")
         shards = command(members["a"].url, "shard add b --json")["shards"]

@@ -9,6 +9,8 @@ from compat_load import check_healthy, restart, wait_for_level
 from compat_processes import CURRENT, THIRD, Nodes, spawn
 from compat_site import gateway, sqs
 
+from raftq.limits import FEATURE_LEVEL
+
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
 
@@ -44,7 +46,7 @@ def test_retries_are_found_once_every_node_is_upgraded(tree_of, tmp_path):
                 again = send(new, "a", str(number))
                 assert backlog[str(number)] != again == send(old, "a", str(number))
                 restart(nodes, name, CURRENT)
-            wait_for_level(nodes, 4)
+            wait_for_level(nodes, FEATURE_LEVEL)
             assert send(new, "a", "3") == backlog["3"]
             other = send(old, "b", "3")
             assert send(new, "b", "3") == other
@@ -53,7 +55,7 @@ def test_retries_are_found_once_every_node_is_upgraded(tree_of, tmp_path):
                 nodes.stop(name)
                 assert send(new, "b", "3") == other
                 nodes.start(name, CURRENT)
-                wait_for_level(nodes, 4)
+                wait_for_level(nodes, FEATURE_LEVEL)
             assert sqs(old, "ListQueueTags", QueueUrl="q.fifo") == {}
             found = sqs(old, "ReceiveMessage", QueueUrl="q.fifo", MaxNumberOfMessages=10)
         bodies = sorted(each["Body"] for each in found["Messages"])
