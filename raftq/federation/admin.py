@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Self, cast
@@ -21,6 +22,7 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
+from raftq.federation.adopting import Adoption, adopt, find_conflicts
 from raftq.federation.clusters.health import (
     ClusterRow,
     FederationStatus,
@@ -96,12 +98,17 @@ class FederationAdministration:
 
     _registry: Registry
 
-    async def add_cluster(self, name: str, url: str) -> ClusterRecord:
+    async def add_cluster(
+        self, name: str, url: str, *, adopted: Callable[[Adoption], None] | None = None
+    ) -> ClusterRecord:
         """Register a cluster and pin its id, or change the URL of a registered one.
+
+        If the registry has had shards, queues that were given up with a cluster are adopted.
 
         Args:
             name: 1 to 63 letters, digits, dots, hyphens and underscores.
             url: Its nodes. Credentials in it are used by this client and never stored.
+            adopted: Called with the adopted queues and the conflicts, which are otherwise logged.
 
         Raises:
             ConnectionFailed: The cluster is unreachable.
@@ -127,6 +134,7 @@ class FederationAdministration:
         await self._put(record)
         registry.remember_login(name, options)
         registry.learn_cluster(record)
+        await adopt(registry, name, adopted)
         return record
 
     async def _put(self, record: ClusterRecord, **changes: bool) -> None:
@@ -151,6 +159,7 @@ class FederationAdministration:
             if not (is_down or (shards and isinstance(problem, Busy))):
                 raise
             error = f"the queues cannot be listed: {problem}"
+        healthy = [each.name for each in clusters if each.healthy]
         return {
             "clusters": [cast("ClusterRow", asdict(each)) for each in clusters],
             "queues": [
@@ -163,6 +172,7 @@ class FederationAdministration:
                 for queue in queues
             ],
             "shards": shards,
+            "conflicts": await find_conflicts(registry, healthy, queues),
             "error": error,
         }
 

@@ -39,7 +39,7 @@ class RebuiltQueue(TypedDict):
     skipped: list[str]
 
 
-class _Held(NamedTuple):
+class Held(NamedTuple):
     """A queue on one member."""
 
     member: MemberClient
@@ -81,7 +81,7 @@ async def rebuild(
     surveyed = await _survey(registry, shards, lambda name: pair_of(name) in found)
     held, rows = _choose(surveyed, unnoted), list[RebuiltQueue]()
     for at, name in enumerate(sorted(held)):
-        if layout := _layout(held[name]):
+        if layout := layout_of(held[name]):
             found[pair_of(name)].append(QueueRecord(name, shards.rebuilt_revision + at, layout))
         skipped = _clusters(surveyed[name]) - _clusters(held[name])
         parts = sorted(layout.parts if layout else ())
@@ -96,7 +96,7 @@ async def rebuild(
         await _restore(registry, shards, lost, heir, b"[[],{}]", is_last=True)
     for record in (record for records in found.values() for record in records):
         if any(each.departure.destination or each.is_copy for each in held[record.name]):
-            await _end_move(registry, record, held[record.name])
+            await end_move(registry, record, held[record.name])
     if changed := {name for name, some in held.items() if not _is_noted(some)}:
         # For the next rebuild. Read them again: the lost shard may have handed true records over.
         with suppress(RaftqError):
@@ -105,19 +105,19 @@ async def rebuild(
     return rows
 
 
-def _clusters(held: list[_Held]) -> set[str]:
+def _clusters(held: list[Held]) -> set[str]:
     return {each.member.name for each in held}
 
 
-def _is_noted(held: list[_Held]) -> bool:
+def _is_noted(held: list[Held]) -> bool:
     return all(each.notes for each in held) and are_complete(_notes(held))
 
 
-def _notes(held: list[_Held]) -> list[Note]:
+def _notes(held: list[Held]) -> list[Note]:
     return [note for each in held for note in each.notes]
 
 
-def _choose(surveyed: dict[str, list[_Held]], unnoted: Unnoted) -> dict[str, list[_Held]]:
+def _choose(surveyed: dict[str, list[Held]], unnoted: Unnoted) -> dict[str, list[Held]]:
     """The queues that belong to the federation. Raises: InvalidArgument if only the operator can tell."""
     chosen, doubtful = {}, list[str]()
     for name, held in sorted(surveyed.items()):
@@ -149,23 +149,33 @@ async def _restore(
     )
 
 
+def may_be_part(queue: QueueSummary) -> bool:
+    return queue.name not in SYSTEM_QUEUES and queue.state not in {"standby", "deleting"}
+
+
+async def inspect(home: str, member: MemberClient, queue: QueueSummary) -> Held:
+    """Cancels an exact move of the queue that has not switched."""
+    departure = await member.departure(queue.name, queue.id)
+    if departure.move and not departure.has_left:  # A fenced queue does not list its cursors.
+        await ending.end_move(member, departure.move, switch=False)
+        departure = await member.departure(queue.name, queue.id)
+    found = Held(member, queue, departure, [], [], is_federated=True)
+    if not (found.is_copy or found.has_switched):
+        found.cursors.extend(await member.cursors(queue.name))
+        found.notes.extend(read_notes(home, member, queue.id, found.cursors))
+        if not (found.notes or departure.destination):
+            found = found._replace(is_federated=await is_unfinished_copy(member, queue.name))
+    return found
+
+
 async def _survey(
     registry: Registry, shards: ShardMap, is_wanted: Callable[[str], bool]
-) -> dict[str, list[_Held]]:
+) -> dict[str, list[Held]]:
     """Needs every member that is not lost, and the right to see all its queues."""
-    held: dict[str, list[_Held]] = {}
+    held: dict[str, list[Held]] = {}
 
-    async def inspect(member: MemberClient, queue: QueueSummary) -> None:
-        departure = await member.departure(queue.name, queue.id)
-        if departure.move and not departure.has_left:  # A fenced queue does not list its cursors.
-            await ending.end_move(member, departure.move, switch=False)
-            departure = await member.departure(queue.name, queue.id)
-        found = _Held(member, queue, departure, [], [], is_federated=True)
-        if not (found.is_copy or found.has_switched):
-            found.cursors.extend(await member.cursors(queue.name))
-            found.notes.extend(read_notes(shards.home, member, queue.id, found.cursors))
-            if not (found.notes or departure.destination):
-                found = found._replace(is_federated=await is_unfinished_copy(member, queue.name))
+    async def add(member: MemberClient, queue: QueueSummary) -> None:
+        found = await inspect(shards.home, member, queue)
         held.setdefault(queue.name, []).append(found)
 
     async def survey(member: MemberClient) -> None:
@@ -178,19 +188,15 @@ async def _survey(
             ) from error
         if not (await member.whoami()).may("admin"):
             raise AccessDenied(f"a rebuild needs the admin permission on cluster {member.name!r}")
-        queues = (
-            queue
-            for queue in await member.list_queues()
-            if queue.name not in SYSTEM_QUEUES and queue.state not in {"standby", "deleting"}
-        )
-        await at_most(_AT_ONCE, (inspect(member, each) for each in queues if is_wanted(each.name)))
+        queues = filter(may_be_part, await member.list_queues())
+        await at_most(_AT_ONCE, (add(member, each) for each in queues if is_wanted(each.name)))
 
     clusters = (await registry.list_clusters()).values()
     await together(survey(registry.member(c.name)) for c in clusters if c.id not in shards.lost)
     return held
 
 
-def _layout(held: list[_Held]) -> Layout | None:
+def layout_of(held: list[Held]) -> Layout | None:
     """A source that has switched stands in for its target, which takes its slots."""
     by_id = {(each.member.name, each.queue.id): each for each in held}
     chosen, switched = [each for each in held if not (each.is_copy or each.has_switched)], None
@@ -209,11 +215,11 @@ def _layout(held: list[_Held]) -> Layout | None:
     return msgspec.structs.replace(layout.replacing(*switched), move=move)
 
 
-def _creator(held: Iterable[_Held]) -> str | None:
+def _creator(held: Iterable[Held]) -> str | None:
     return min(filter(None, (each.queue.creator for each in held)), default=None)
 
 
-async def _end_move(registry: Registry, rebuilt: QueueRecord, held: list[_Held]) -> None:
+async def end_move(registry: Registry, rebuilt: QueueRecord, held: list[Held]) -> None:
     """The lost shard may have handed the true record over, which then stands."""
     queue = await registry.fetch(rebuilt.name)
     if queue != rebuilt:

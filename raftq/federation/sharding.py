@@ -10,6 +10,7 @@ from raftq.client.compat.older_nodes import lacks_operation, too_old
 from raftq.client.transport.retry import once_activated
 from raftq.client.transport.url import parse_url
 from raftq.errors import ClusterMismatch, ConnectionFailed, ProtocolError, RaftqError, Timeout
+from raftq.federation.adopting import Adoption, adopt
 from raftq.federation.clusters.health import ShardRow, probe_shards
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.moves.republishing import Progress
@@ -33,7 +34,12 @@ class ShardAdministration:
     _registry: Registry
 
     async def add_shard(
-        self, name: str, *, home_url: str | None = None, progress: Progress | None = None
+        self,
+        name: str,
+        *,
+        home_url: str | None = None,
+        progress: Progress | None = None,
+        adopted: Callable[[Adoption], None] | None = None,
     ) -> list[ShardRow]:
         """Make a member a shard of the registry, and wait until it holds its share. Returns the shards.
 
@@ -45,6 +51,7 @@ class ShardAdministration:
             home_url: Where the shards and their clients reach a home cluster that is no member. By
                 default the URL that they have, or for the first shard this client's.
             progress: Called with a description, the records on that cluster, and None.
+            adopted: As for `add_cluster`.
 
         Raises:
             UnsupportedVersion: It or the home cluster is below feature level 4.
@@ -69,6 +76,7 @@ class ShardAdministration:
             await member.call(ops.PREPARE_SHARD(**invitation))
         await self._ask_home(ops.ADD_SHARD(name=name))
         shards = await self._await_change(name, progress or _ignore)
+        await adopt(registry, name, adopted)
         with suppress(RaftqError):  # The notes only improve a rebuild.
             await self._note_all(progress or _ignore)
         return shards

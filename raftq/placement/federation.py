@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64_hexdigest, xxh3_64_intdigest
 
 from raftq.errors import InvalidArgument
 
@@ -15,6 +15,9 @@ NAME_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"
 MOVE_LABEL: Final = "raftq:move"
 """Marks the target queue of an exact move, which refuses publishes while it has this label. The value is
 the revision that identifies the attempt."""
+
+NOTE_PREFIX: Final = "raftq-slot-"
+"""Begins the cursors in which a part notes its place in the layout."""
 
 ClusterName = Annotated[str, Meta(pattern=NAME_PATTERN)]
 PublicUrl = Annotated[str, Meta(pattern=r"^raftqs?://[A-Za-z0-9_.:,%\[\]-]{1,1024}\Z")]
@@ -122,6 +125,19 @@ class QueueRecord(Struct, frozen=True, array_like=True):
     name: str
     revision: int
     layout: Layout
+
+
+def note_seal(home: str, cluster: ClusterRecord, part: int) -> str:
+    """Ends a note, which thus fits only one part. `home` is the id of the home cluster."""
+    return xxh3_64_hexdigest(f"{home}/{cluster.id}/{part}".encode())
+
+
+def note_cursors(home: str, cluster: ClusterRecord, layout: Layout) -> list[str]:
+    """The notes of the part on this cluster."""
+    own = [str(at) for at, owner in enumerate(layout.slots) if owner == cluster.name]
+    seal = note_seal(home, cluster, layout.parts[cluster.name])
+    rest = f"{len(layout.slots)}-{layout.prefer}-{seal}"
+    return [f"{NOTE_PREFIX}{at}-of-{rest}" for at in own or ["none"]]
 
 
 def unknown_cluster(name: object, known: Iterable[str]) -> InvalidArgument:

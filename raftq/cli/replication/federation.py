@@ -21,6 +21,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
+from raftq.federation.adopting import Adoption, conflict_text, warnings_of
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.health import FederationStatus, ShardRow
 from raftq.federation.rebuilding import RebuiltQueue
@@ -65,16 +66,35 @@ def add(
 ) -> None:
     """Register a cluster and pin its id, or change its URL. Credentials are never stored.
 
+    If the registry has had shards, this also adopts the queues of a cluster that was given up.
+
     ```
     raftq federation add east raftq://east-1:7400,east-2:7400 --url raftq://home:7400
     ```
     """
-    added = _run(servers, lambda client: client.add_cluster(name, cluster_url))
-    print_result(
-        as_json, f"added cluster {name} ({added.id})", name=name, id=added.id, url=added.url
+    found: list[Adoption] = []
+    added = _run(
+        servers, lambda client: client.add_cluster(name, cluster_url, adopted=found.append)
     )
+    print_result(
+        as_json,
+        f"added cluster {name} ({added.id})",
+        name=name,
+        id=added.id,
+        url=added.url,
+        **found[0],
+    )
+    if not as_json:
+        _print_adoption(found[0])
     if parse_url(cluster_url).user and not as_json:
         print_note(f"the credentials were not stored; other commands read {LOGINS_VARIABLE}")
+
+
+def _print_adoption(adoption: Adoption) -> None:
+    for name in adoption["adopted"]:
+        print_text(f"adopted queue {name}")
+    for warning in warnings_of(adoption):
+        print_note(warning)
 
 
 @app.command()
@@ -140,6 +160,8 @@ def _print_status(found: FederationStatus) -> None:
         _print_shards(found["shards"])
     if found["error"]:
         print_note(found["error"])
+    for conflict in found["conflicts"]:
+        print_note(conflict_text(conflict))
     moving = "{source} to {target}: {phase}".format_map
     rows = [
         (q["name"], ", ".join(q["clusters"]), q["prefer"], q["move"] and moving(q["move"]))
@@ -181,14 +203,17 @@ def add_shard(
     raftq federation shard add east
     ```
     """
+    found: list[Adoption] = []
     with ProgressBar() as progress:
         how: dict[str, Any] = {
+            "adopted": found.append,
             "home_url": home_url,
             "progress": None if as_json else steps(progress),
         }
         shards = _run(servers, lambda client: client.add_shard(name, **how))
-    print_result(as_json, f"added shard {name}", name=name, shards=shards)
+    print_result(as_json, f"added shard {name}", name=name, shards=shards, **found[0])
     if not as_json:
+        _print_adoption(found[0])
         _print_shards(shards)
 
 

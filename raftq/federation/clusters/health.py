@@ -73,6 +73,14 @@ class QueueRow(TypedDict):
     move: dict[str, str] | None
 
 
+class ConflictRow(TypedDict):
+    """A federated queue on `clusters`, whose name another one has that is `kept_on` other clusters."""
+
+    name: str
+    clusters: list[str]
+    kept_on: list[str]
+
+
 class ShardRow(TypedDict):
     """A cluster that holds a part of the registry.
 
@@ -101,6 +109,7 @@ class FederationStatus(TypedDict):
     clusters: list[ClusterRow]
     queues: list[QueueRow]
     shards: list[ShardRow]
+    conflicts: list[ConflictRow]
     error: str | None
 
 

@@ -8,14 +8,20 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
-from xxhash import xxh3_64_hexdigest
-
+from raftq.errors import AccessDenied
 from raftq.federation.member import MemberClient
-from raftq.placement.federation import MAX_CLUSTERS, Layout, Preference
+from raftq.placement.federation import (
+    MAX_CLUSTERS,
+    NOTE_PREFIX,
+    Layout,
+    Preference,
+    note_cursors,
+    note_seal,
+)
 from raftq.wire import operations as ops
 
 _NOTE: Final = re.compile(
-    r"raftq-slot-([0-9]{1,3}|none)-of-([1-9][0-9]{0,2})-(order|availability)-([0-9a-f]{16})"
+    NOTE_PREFIX + r"([0-9]{1,3}|none)-of-([1-9][0-9]{0,2})-(order|availability)-([0-9a-f]{16})"
 )
 
 
@@ -27,16 +33,17 @@ class Note(NamedTuple):
     prefer: Preference
 
 
-def _seal(home: str, member: MemberClient, part: int) -> str:
-    return xxh3_64_hexdigest(f"{home}/{member.record.id}/{part}".encode())
-
-
-async def write_notes(home: str, member: MemberClient, name: str, layout: Layout) -> None:
+async def write_notes(
+    home: str, member: MemberClient, name: str, layout: Layout, *, is_new: bool
+) -> None:
     """Bring the notes of the member's part up to date. `home` is the id of the home cluster."""
-    own = [str(at) for at, owner in enumerate(layout.slots) if owner == member.name]
-    rest = f"{len(layout.slots)}-{layout.prefer}-{_seal(home, member, layout.parts[member.name])}"
-    wanted = {f"raftq-slot-{at}-of-{rest}" for at in own or ["none"]}
-    present = set(filter(_NOTE.fullmatch, await member.cursors(name)))
+    wanted = set(note_cursors(home, member.record, layout))
+    try:
+        present = set(filter(_NOTE.fullmatch, await member.cursors(name)))
+    except AccessDenied:
+        if not is_new:
+            raise
+        present = set()
     for cursor in sorted(wanted - present):
         await member.call(ops.COMMIT_CURSOR(name=name, cursor=cursor, partition=0, offset=0))
     for cursor in sorted(present - wanted):
@@ -45,7 +52,7 @@ async def write_notes(home: str, member: MemberClient, name: str, layout: Layout
 
 def read_notes(home: str, member: MemberClient, part: int, cursors: Iterable[str]) -> list[Note]:
     """Those among a queue's cursors that were written for it."""
-    seal = _seal(home, member, part)
+    seal = note_seal(home, member.record, part)
     notes = (
         Note(None if each[1] == "none" else int(each[1]), int(each[2]), cast("Preference", each[3]))
         for each in map(_NOTE.fullmatch, sorted(cursors))

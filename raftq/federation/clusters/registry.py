@@ -417,10 +417,10 @@ class Registry:
         self._forget(name)
         if layout is not None:
             self._queues[name] = QueueRecord(name, new, layout), self.now()
-            await self.note(name, layout)
+            await self.note(name, layout, is_new=not revision)
         return new
 
-    async def note(self, name: str, layout: Layout) -> None:
+    async def note(self, name: str, layout: Layout, *, is_new: bool = False) -> None:
         """With shards, let the parts note their slots, as far as they are available and the user may."""
         if self.shards is None or not self.shards.shards or layout.move:
             return
@@ -428,7 +428,7 @@ class Registry:
 
         async def note_on(member: MemberClient) -> None:
             try:
-                await member.run(write_notes(home, member, name, layout))
+                await member.run(write_notes(home, member, name, layout, is_new=is_new))
             except RaftqError as error:
                 log.info(
                     "%r has not noted the layout of %r: %s", member.name, name, printable(error)

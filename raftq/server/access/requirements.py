@@ -2,6 +2,7 @@
 
 from typing import Any, Final, NamedTuple
 
+from raftq.placement.federation import NOTE_PREFIX
 from raftq.security.permissions import QUEUE_PERMISSIONS, SYSTEM_QUEUES
 from raftq.wire import control
 from raftq.wire import operations as ops
@@ -33,6 +34,8 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[N
         return [Need(permission)]
     if operation.cleans_system_queues and fields["name"] in SYSTEM_QUEUES:
         return [Need("admin")]
+    if operation is ops.COMMIT_CURSOR and fields["cursor"].startswith(NOTE_PREFIX):
+        permission = "manage"  # A note can put the queue into a federation's registry.
     needs = [Need(permission, queue) for queue in queues] or [Need("admin")]
     if operation not in (ops.CREATE_QUEUE, ops.UPDATE_QUEUE):
         return needs

@@ -7,8 +7,12 @@ from typing import cast
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from raftq.errors import Busy, InvalidArgument, QueueNotEmpty
+from raftq.errors import Busy, InvalidArgument, QueueNotEmpty, RaftqError
+from raftq.ids import Partition
 from raftq.metadata import Command, MetadataMachine, commands, encode
+from raftq.placement.federation import note_cursors
+from raftq.queue.commands import SESSIONLESS
+from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.server.admin.federation import registry_page
 from raftq.server.admin.tenants import creator_of
 from raftq.server.registry import forwarding
@@ -36,6 +40,24 @@ def _check_selection(fields: ops.GetRegistry) -> None:
 
 def _is_confirmed(metadata: MetadataMachine) -> bool:
     return not (metadata.shard_role and metadata.shard_role.unconfirmed)
+
+
+async def _note_own_part(call: ServerCall, put: commands.PutFederationQueue) -> None:
+    """Not every client writes notes, and if this shard was given up, nothing else outlasts the record."""
+    role, layout = call.metadata.shard_role, put.layout
+    if role is None or layout is None or role.own not in role.map.shards:
+        return
+    own = next(each for each in call.metadata.federation[0].values() if each.id == role.own)
+    with suppress(RaftqError):
+        if (
+            own.name in layout.parts
+            and (part := call.queue(put.name)).queue == layout.parts[own.name]
+        ):
+            for cursor in note_cursors(role.map.home, own, layout):
+                header = encode_set_cursor(
+                    SESSIONLESS, queue=part.queue, partition=Partition(0), cursor=cursor, offset=0
+                )
+                await call.cluster.gather([ops.GROUP_PROPOSE(group=part.groups[0], header=header)])
 
 
 class RegistryOperations:
@@ -82,7 +104,10 @@ class RegistryOperations:
             return {"revision": cast("int | None", await call.change(command))}
         page = self._own_page(call, selection)
         if "elsewhere" not in page:
-            return {"revision": cast("int | None", await call.change(command))}
+            revision = cast("int | None", await call.change(command))
+            if revision and not fields["revision"]:
+                await _note_own_part(call, cast("commands.PutFederationQueue", command))
+            return {"revision": revision}
         page = await forwarding.locate(self._links, page, selection)
         owner = forwarding.peers_in(page)[page["shard"]]
         return await self._links.call(owner, ops.SHARD_COMMAND(command=encode(command)))

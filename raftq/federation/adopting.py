@@ -1,0 +1,208 @@
+"""Finds queues that were federated and that the registry lacks, and registers them again.
+
+They are on a cluster that was removed by force, or a shard created them after it was given up. Their
+notes prove that they belong to this federation. No queue is deleted, and no record loses a part.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Final, TypedDict
+
+from raftq.client.results import QueueSummary
+from raftq.errors import QueueNotFound, RaftqError
+from raftq.federation.clusters.health import ConflictRow
+from raftq.federation.clusters.layout_notes import are_complete, read_notes
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.clusters.shards import ATTEMPT_SECONDS
+from raftq.federation.member import MemberClient, log
+from raftq.federation.moves import ending
+from raftq.federation.rebuilding import Held, end_move, inspect, layout_of, may_be_part
+from raftq.placement.federation import QueueRecord
+from raftq.redaction import printable
+from raftq.tasks import at_most, together
+from raftq.wire import operations as ops
+
+_AT_ONCE: Final = 32
+_FENCE_SECONDS: Final = 5.0
+_POLL_SECONDS: Final = 0.2
+
+
+class Adoption(TypedDict):
+    """The queues that were `adopted`, the names in conflict, and why the search is `incomplete`."""
+
+    adopted: list[str]
+    conflicts: list[ConflictRow]
+    incomplete: list[str]
+
+
+def conflict_text(row: ConflictRow) -> str:
+    return (
+        f"queue {row['name']!r} is federated on {', '.join(row['clusters'])}, and a conflicting one "
+        f"is kept on {', '.join(row['kept_on'])}; consume and delete it through that cluster's URL"
+    )
+
+
+def warnings_of(adoption: Adoption) -> list[str]:
+    repeat = "queues may be left to adopt, so repeat the command later: {}".format
+    return [*map(conflict_text, adoption["conflicts"]), *map(repeat, adoption["incomplete"])]
+
+
+async def adopt(registry: Registry, added: str, report: Callable[[Adoption], None] | None) -> None:
+    """After a cluster or shard was added, which stands whatever fails here. By default logs warnings."""
+    result: Adoption = {"adopted": [], "conflicts": [], "incomplete": []}
+
+    async def register(name: str, held: list[Held]) -> None:
+        try:
+            await _register(registry, name, held, result)
+        except RaftqError as error:
+            result["incomplete"].append(f"queue {name!r}: {printable(error)}")
+
+    if registry.shards is not None:
+        await _await_fence(registry, registry.member(added))
+        try:
+            clusters = await registry.list_clusters()
+            queues = await registry.list_queues(seconds=registry.home.allow(ATTEMPT_SECONDS))
+        except RaftqError as error:
+            result["incomplete"].append(printable(error))
+        else:
+            records = {queue.name: queue for queue in queues}
+            strays, result["incomplete"] = await _survey(registry, clusters, records, bool)
+            await at_most(_AT_ONCE, (register(*each) for each in sorted(strays.items())))
+    result["adopted"].sort()
+    result["conflicts"].sort(key=lambda row: row["name"])
+    if report is not None:
+        report(result)
+    else:
+        for text in warnings_of(result):
+            log.warning("%s", text)
+
+
+async def find_conflicts(
+    registry: Registry, clusters: Iterable[str], queues: list[QueueRecord]
+) -> list[ConflictRow]:
+    """On those of the clusters that respond. Changes nothing."""
+    if registry.shards is None or not queues:
+        return []
+    records = {queue.name: queue for queue in queues}
+    strays, _ = await _survey(registry, clusters, records, records.__contains__)
+    rows = (_conflict(records[name], held) for name, held in sorted(strays.items()))
+    return [row for row in rows if row["kept_on"]]
+
+
+def _conflict(queue: QueueRecord, held: list[Held]) -> ConflictRow:
+    kept = sorted(each.member.name for each in _rivals(queue, held))
+    return {"name": queue.name, "clusters": sorted(queue.layout.parts), "kept_on": kept}
+
+
+def _rivals(queue: QueueRecord, held: list[Held]) -> list[Held]:
+    """Without what a move has left behind."""
+    return [e for e in held if _is_stray(queue, e.member) and not (e.is_copy or e.has_switched)]
+
+
+def _is_stray(queue: QueueRecord | None, member: MemberClient) -> bool:
+    if queue is None:
+        return True
+    move = queue.layout.move
+    return member.name not in queue.layout.involved and not (move and move.source == member.name)
+
+
+async def _await_fence(registry: Registry, member: MemberClient) -> None:
+    """A shard goes on creating queues until it learns that it was given up."""
+    shards, deadline = registry.shards, registry.now() + _FENCE_SECONDS
+    with suppress(RaftqError):
+        while shards and registry.now() < deadline:
+            its = (await member.call_within(ops.FEDERATION(), ATTEMPT_SECONDS)).get("map")
+            if not its or its["home"] != shards.home or its["ring_epoch"] >= shards.ring_epoch:
+                return
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+async def _survey(
+    registry: Registry,
+    clusters: Iterable[str],
+    records: Mapping[str, QueueRecord],
+    is_wanted: Callable[[str], bool],
+) -> tuple[dict[str, list[Held]], list[str]]:
+    """This federation's queues that are not in their record, and the errors of the search."""
+    assert registry.shards is not None
+    home, strays, errors = registry.shards.home, dict[str, list[Held]](), list[str]()
+
+    async def look_at(member: MemberClient, queue: QueueSummary) -> None:
+        with suppress(QueueNotFound):
+            departure = await member.departure(queue.name, queue.id)
+            found = Held(member, queue, departure, [], [], is_federated=True)
+            if departure.destination:
+                if await registry.member_at(departure.destination) is None:
+                    return
+            elif not found.is_copy:
+                cursors = await member.cursors(queue.name)
+                found.notes.extend(read_notes(home, member, queue.id, cursors))
+                if not found.notes:
+                    return
+            strays.setdefault(queue.name, []).append(found)
+
+    async def search(member: MemberClient) -> None:
+        try:
+            await member.reach()
+            queues = (
+                each
+                for each in filter(may_be_part, await member.run(member.list_queues()))
+                if is_wanted(each.name) and _is_stray(records.get(each.name), member)
+            )
+            await at_most(_AT_ONCE, (look_at(member, each) for each in queues))
+        except RaftqError as error:
+            errors.append(f"cluster {member.name!r}: {printable(error)}")
+
+    await together(search(registry.member(each)) for each in clusters)
+    return strays, sorted(errors)
+
+
+async def _register(registry: Registry, name: str, held: list[Held], result: Adoption) -> None:
+    """Reads the record again, because another client may be creating, moving or deleting the queue."""
+    try:
+        queue = await registry.fetch(name)
+    except QueueNotFound:
+        if await _create_record(registry, name, held):
+            result["adopted"].append(name)
+        return
+    if not (rivals := _rivals(queue, held)):
+        return
+    if await _rejoin(registry, queue, rivals):
+        result["adopted"].append(name)
+    else:
+        result["conflicts"].append(_conflict(queue, rivals))
+
+
+async def _create_record(registry: Registry, name: str, held: list[Held]) -> bool:
+    assert registry.shards is not None
+    held = [
+        await inspect(registry.shards.home, each.member, each.queue)
+        for each in held
+        if (now := await ending.find_queue(each.member, name)) and now.id == each.queue.id
+    ]
+    if (layout := layout_of(held)) is None:
+        return False
+    queue = QueueRecord(name, await registry.write(name, 0, layout), layout)
+    if any(each.departure.destination or each.is_copy for each in held):
+        await end_move(registry, queue, held)
+    return True
+
+
+async def _rejoin(registry: Registry, queue: QueueRecord, held: list[Held]) -> bool:
+    """Add former parts of a split queue. Their keys have gone to the others, so they get no slot."""
+    layout, notes = queue.layout, [note for each in held for note in each.notes]
+    if layout.move or are_complete(notes) or not all(each.notes for each in held):
+        return False
+    if {(note.slots, note.prefer) for note in notes} != {(len(layout.slots), layout.prefer)}:
+        return False
+    first = registry.member(layout.slots[0])
+    model = await first.run(first.describe_queue(queue.name))
+    if any(each.queue.config != model.config for each in held):
+        return False
+    for each in held:
+        present = (await each.member.describe_queue(queue.name)).subscriptions
+        for subscription in sorted(model.subscriptions.keys() - present.keys()):
+            await each.member.subscribe(queue.name, subscription)
+    await registry.update(queue, parts=layout.parts | {e.member.name: e.queue.id for e in held})
+    return True

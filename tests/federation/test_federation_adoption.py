@@ -1,0 +1,158 @@
+"""Goal: what a shard acknowledged after it was given up is found again when its cluster is added."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+from federation_world import bodies, simulate, simulated, take_all
+
+import raftq
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.moves import ending
+
+pytestmark = pytest.mark.simulation
+
+ADMIN = {"user": "admin", "password": "admin-password"}
+
+
+@asynccontextmanager
+async def given_up(world, **login):
+    """`b` is the only shard. Yields an administrator who cannot reach it; `c` reaches everyone."""
+    world.fabric.partition(["b"], ["h0", "a", "admin"])
+    world.fabric.partition(["site"], ["h0", "a"])
+    async with world.client("admin", timeout=5, **login) as admin:
+        await admin.remove_shard("b", force=True)
+        await admin.remove_cluster("b", force=True)
+        yield admin
+    world.fabric.heal()
+
+
+async def add_again(world, **login):
+    found = []
+    async with world.client("admin", **login) as admin:
+        await admin.add_cluster("b", world.url("b"), adopted=found.append)
+    return found[0]
+
+
+async def fill(client, name, clusters, body=b"paid"):
+    await client.create_queue(name, clusters=list(clusters))
+    await client.send(name, body)
+
+
+@simulated
+async def test_old_and_new_queues_are_adopted_wherever_they_are(world, client):
+    await client.add_shard("b")
+    await fill(client, "old", "b")
+    places = {"new": "b", "elsewhere": "c", "split": "bc"}
+    async with world.client("site", at="b") as site, world.direct("b") as direct:
+        async with given_up(world):
+            await direct.create_queue("local")
+            for name, clusters in places.items():
+                await fill(site, name, clusters)
+        places["old"] = "b"
+        assert await add_again(world) == {
+            "adopted": sorted(places),
+            "conflicts": [],
+            "incomplete": [],
+        }
+        await client.add_shard("b")
+        assert {each.name: "".join(each.clusters) for each in await site.list_queues()} == places
+        for name in places:
+            await site.send(name, b"again")
+            assert sorted(bodies(await take_all(client, name))) == [b"again", b"paid"]
+    assert (await add_again(world))["adopted"] == []
+
+
+def test_a_name_that_both_sides_made_is_reported_and_both_are_kept(caplog):
+    async def scenario(world, client):
+        await client.add_shard("b")
+        async with given_up(world) as admin, world.client("site", at="b") as site:
+            await fill(site, "q", "b", b"theirs")
+            await fill(admin, "q", "a", b"ours")
+        conflicts = [{"name": "q", "clusters": ["a"], "kept_on": ["b"]}]
+        assert await add_again(world) == {"adopted": [], "conflicts": conflicts, "incomplete": []}
+        await client.add_shard("b")
+        assert "'q' is federated on a, and a conflicting one is kept on b" in caplog.text
+        assert (await client.status())["conflicts"] == conflicts
+        with pytest.raises(raftq.QueueExists):
+            await client.move_queue("q", "b")
+        assert bodies(await take_all(client)) == [b"ours"]
+        await client.delete_queue("q")
+        assert (await add_again(world))["adopted"] == ["q"]
+        assert bodies(await take_all(client)) == [b"theirs"]
+        assert (await client.status())["conflicts"] == []
+
+    simulate(scenario)
+
+
+@simulated
+async def test_a_part_of_a_split_queue_returns_unless_the_options_differ(world, client):
+    await client.add_shard("b")
+    for name in ("q", "changed"):
+        await client.create_queue(name, clusters=["a", "b"])
+    async with given_up(world) as admin, world.direct("b") as direct:
+        await direct.send("q", b"late")
+        await admin.subscribe("q", "audit")
+        await admin.update_queue("changed", delivery_limit=3)
+    found = await add_again(world)
+    assert (found["adopted"], [row["name"] for row in found["conflicts"]]) == (["q"], ["changed"])
+    assert (await client._registry.fetch("q")).layout.slots == ("a", "a")
+    for subscription in ("default", "audit"):
+        assert bodies(await take_all(client, subscription=subscription)) == [b"late"]
+
+
+def test_the_queue_of_a_client_that_writes_no_notes_is_adopted(monkeypatch):
+    async def scenario(world, client):
+        await client.add_shard("b")
+        async with given_up(world), world.client("site", at="b") as site:
+            await fill(site, "q", "b")
+        assert (await add_again(world))["adopted"] == ["q"]
+
+    monkeypatch.setattr(Registry, "note", lambda *_, **__: asyncio.sleep(0))
+    simulate(scenario)
+
+
+@simulated
+async def test_the_queue_of_a_user_who_may_not_receive_is_adopted(world, client):
+    shop = {"user": "shop", "password": "shop-password"}
+    for name in ("home", *"abc"):
+        async with world.direct(name) as direct:
+            await direct.create_user(*ADMIN.values())
+        async with world.direct(name, **ADMIN) as direct:
+            await direct.create_user(*shop.values())
+            await direct.grant("shop", ["manage", "send"])
+    async with world.client(**ADMIN) as admin:
+        await admin.add_shard("b")
+    async with given_up(world, **ADMIN), world.client("site", at="b", **shop) as site:
+        await fill(site, "q", "c")
+    assert (await add_again(world, **ADMIN))["adopted"] == ["q"]
+
+
+@simulated
+async def test_an_unreachable_member_is_named_and_searched_later(world, client):
+    await client.add_shard("b")
+    async with given_up(world), world.client("site", at="b") as site:
+        await fill(site, "q", "c")
+    world.fabric.partition(["admin"], ["c"])
+    [reason] = (await add_again(world))["incomplete"]
+    assert reason.startswith("cluster 'c'")
+    await client.add_shard("b")
+    assert bodies(await take_all(client)) == [b"paid"]
+
+
+@simulated
+async def test_a_queue_that_was_left_in_a_move_is_adopted(world, client):
+    async def stop(*_, **__):
+        raise InterruptedError
+
+    await client.add_shard("b")
+    async with given_up(world), world.client("site", at="b") as site:
+        await fill(site, "q", "b")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ending, "finish", stop)
+            patch.setattr(ending, "give_up", stop)
+            with pytest.raises(InterruptedError):
+                await site.move_queue("q", "c")
+    assert (await add_again(world))["adopted"] == ["q"]
+    await client.send("q", b"again")
+    assert bodies(await take_all(client)) == [b"paid", b"again"]
