@@ -3,6 +3,7 @@
 - `client`, `blocking`: the public clients.
 - `sending`, `producer`, `receiving`, `consumer`, `polled`, `message`, `queues`: operations across the parts of a queue.
 - `admin`: adding, draining and removing clusters.
+- `sharding`, `rebuilding`, `adopting`: the registry's shards, and what follows the loss and the return of one.
 - `moves/`: moves a part to another cluster.
 - `mirrors/`: keeps a continuous copy of a queue on another cluster.
 - `copying/`: copies a partition by publishing its messages again, for mirrors and for some moves.

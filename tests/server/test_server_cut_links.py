@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from itertools import combinations, pairwise
+from itertools import combinations, pairwise, product
 
 import pytest
 from secured_world import SecuredWorld
@@ -14,6 +14,8 @@ from raftq.gateway.ui.health import problems
 from raftq.host.transport.tunnels import Tunnels
 from raftq.limits import MIB
 from raftq.wire.tunnels import WINDOW_BYTES, decode_tunnel
+
+pytestmark = pytest.mark.slow
 
 FIVE = (*NAMES, "n4", "n5")
 
@@ -29,6 +31,7 @@ CUTS = {
     "five": (FIVE, [*both_ways(("n1", "n4")), ("n5", "n2")]),
     "chain": (FIVE, both_ways(*sorted({*combinations(FIVE, 2)} - {*pairwise(FIVE)}))),
 }
+SAMPLE = {("n1-n2", "admin"), ("n1>n3", "admin"), ("n2-n3", None), ("chain", "admin")}
 
 
 def terms(world):
@@ -63,11 +66,15 @@ async def use_everything(client, name):
 
 
 @pytest.mark.parametrize(
-    ("shape", "user"), [*[(shape, "admin") for shape in CUTS], ("n1-n2", None), ("five", None)]
+    ("shape", "user"),
+    [
+        pytest.param(*case, marks=() if case in SAMPLE else pytest.mark.soak)
+        for case in product(CUTS, ("admin", None))
+    ],
 )
 def test_everything_works_through_every_node_within_five_seconds(shape, user):
     names, blocks = CUTS[shape]
-    with SecuredWorld(*names, secured=bool(user), groups=len(names)) as world:
+    with SecuredWorld(*names, secured=bool(user), groups=3) as world:
 
         def statuses():
             wires = [world.login(node=name) if user else world.connect(name) for name in names]

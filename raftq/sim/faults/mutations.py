@@ -28,6 +28,7 @@ from raftq.host.group import Group
 from raftq.host.leader import transfer
 from raftq.host.proposals.predicted import Candidate
 from raftq.host.quiet import QuietGroups
+from raftq.host.transport.tunnels import Tunnels
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
@@ -376,6 +377,8 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # Groups stay quiet for as long as the connection is open.
     "quiet_without_beats": [Wrap(QuietGroups, "_expire", _returns(None))],
+    # Two nodes whose link is cut stay apart, although both reach a third.
+    "no_tunnels": [Wrap(Tunnels, "seek", _returns(None))],
     # A busy consumer keeps what it has fetched ahead.
     "busy_worker_keeps_jobs": [Wrap(Feed, "tick", _returns([]))],
     # A limited queue is asked for a message although no slot is free.
