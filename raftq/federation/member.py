@@ -46,6 +46,8 @@ PROBE_INTERVAL_SECONDS: Final = 0.4
 PROBE_SECONDS: Final = 1.0
 """A cluster is down after two probes in a row have failed. One that has been slow gets longer."""
 
+_REDIAL_SECONDS: Final = 0.1
+
 Result = TypeVar("Result")
 
 
@@ -194,7 +196,7 @@ class MemberClient(ClusterClient):
         while not router.is_closed:
             seconds = router.allow(PROBE_SECONDS)
             try:
-                await _probe(router, seconds)
+                await _probe_patiently(router, seconds)
             except RaftqError as error:
                 # A first handshake may have shown meanwhile that the link needs far longer.
                 failures = 0 if router.allow_network(0) > 1.5 * seconds else failures + 1
@@ -393,6 +395,24 @@ async def _arrival(
 
 async def _probe(router: Router, seconds: float) -> None:
     await router.call(ops.METADATA(fresh=True), seconds, is_patient=True)
+
+
+async def _probe_patiently(router: Router, seconds: float) -> None:
+    """The limit shrinks as soon as the nodes that were slow are found to be gone."""
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    while seconds > PROBE_SECONDS:
+        request, left = ops.METADATA(fresh=True), began + seconds - clock()
+        try:
+            await router.call(request, left, no_retry=(ConnectionFailed,), is_patient=True)
+        except ConnectionFailed:
+            await asyncio.sleep(_REDIAL_SECONDS)
+            seconds = min(seconds, router.allow(PROBE_SECONDS))
+            if clock() >= began + seconds:
+                raise
+        else:
+            return
+    await _probe(router, began + seconds - clock())
 
 
 class _ConsumerSettler:

@@ -485,8 +485,12 @@ class Group:
         """Give the core the node's current measurements."""
         current, nodes = self.delays.current, self.nodes
         silences = {each: current.silences.get(node, 0) for each, node in nodes.items()}
-        round_trip = max((current.round_trips.get(node, 0) for node in nodes.values()), default=0)
-        self.raft.delays = Delays(silences, round_trip, current.sync)
+        linked = current.round_trips
+        round_trips = {each: linked[node] for each, node in nodes.items() if node in linked}
+        quorum = max(sorted(round_trips.values())[: len(nodes) // 2], default=0)
+        self.raft.delays = Delays(
+            silences, quorum, current.sync, round_trips, current.own_pause, current.own_silence
+        )
 
     def peer_delayed(self, node: str, micros: int) -> None:
         """For the last `micros`, the messages of `node` were stuck behind data that was arriving."""

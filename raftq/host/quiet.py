@@ -67,6 +67,7 @@ class QuietGroups:
         now = self._clock.monotonic()
         due = next_heartbeat(Micros(now + _EARLY_MICROS), self._timing.idle_heartbeat)
         self._timer = self._loop.call_later((due - now) / SECOND, self._beat)
+        self._peers.delays.pauses.timer_set(now, due)  # An idle node has no more frequent timer.
 
     def stop(self) -> None:
         if self._timer is not None:

@@ -28,7 +28,7 @@ Rules:
 8. Slow is not dead. A follower waits for its leader as long as that node's recent pauses require. The
    times in rule 5 and the timeout of a campaign grow by the measured round trip and sync time. A voter's
    timeout begins when its vote is durable, because only then is the vote sent. For the measured time
-   of one exchange after that, it grants no pre-vote.
+   of one exchange after that, it grants no pre-vote. Its own pauses delay its campaigns, never its vote.
 9. A vote counts however late it comes. A candidate that has timed out, and has since met neither a
    leader nor a higher term, resumes its candidacy. Its log cannot have changed through a leader of that
    term, so the vote is as valid as a prompt one. One slow disk thus costs time, but no further term.
@@ -199,7 +199,8 @@ def _on_pre_vote_request(voter: Replica, message: VoteRequest) -> None:
 
 
 def _is_without_leader(voter: Replica) -> bool:
-    return voter.now - voter.contact >= voter.silence_limit(voter.leader)
+    limit = max(voter.timing.election_min, voter.delays.silences.get(voter.leader, 0))
+    return voter.now - voter.contact >= limit
 
 
 def _campaign_instead(voter: Replica) -> None:
@@ -256,7 +257,8 @@ def persisted(voter: Replica) -> None:
     """Continue a campaign that was waiting for the term and vote to be synced."""
     if voter.leader != NOBODY or not _is_durable(voter):
         return
-    if (exchange := voter.delays.exchange) and voter.term > voter.log.last_term:
+    exchange = voter.delays.exchange - voter.delays.own_pause
+    if exchange and voter.term > voter.log.last_term:
         # This term's election is still under way, so grant no pre-vote for the next one yet.
         voter.contact = Micros(voter.now + exchange - voter.timing.election_min)
     if voter.role is Role.FOLLOWER and voter.vote != NOBODY:
@@ -303,7 +305,7 @@ def _rank(voter: Replica) -> int:
 
 def _fast_delay(voter: Replica) -> int:
     rank = _rank(voter)
-    return voter.delays.round_trip * rank + voter.timing.scaled(
+    return (voter.delays.round_trip + voter.delays.own_pause) * rank + voter.timing.scaled(
         FAST_ELECTION_BASE_MICROS
         + FAST_ELECTION_RANK_MICROS * rank
         + voter.draw(FAST_ELECTION_JITTER_MICROS)

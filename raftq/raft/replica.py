@@ -222,7 +222,8 @@ class Replica:
 
     def silence_limit(self, peer: ReplicaId) -> int:
         """The minimum election timeout, as it applies to a silence of `peer`."""
-        return max(self.timing.election_min, self.delays.silences.get(peer, 0))
+        delays = self.delays
+        return max(self.timing.election_min, delays.silences.get(peer, 0), delays.own_silence)
 
     def is_responding(self, progress: FollowerProgress) -> bool:
         """Whether a follower has responded within the minimum election timeout."""

@@ -432,9 +432,9 @@ def has_active_quorum(leader: Replica, membership: Membership) -> bool:
 
     The first response in a term, or on a new link, takes a round trip more.
     """
-    since = leader.now - leader.delays.round_trip
     active = {
-        replica: since - progress.last_contact <= 2 * leader.silence_limit(replica)
+        replica: leader.now - progress.last_contact
+        <= 2 * leader.silence_limit(replica) + leader.delays.round_trip_to(replica)
         and not progress.amnesiac
         for replica, progress in leader.progress.items()
     }

@@ -58,14 +58,22 @@ class Delays(NamedTuple):
     silences: Mapping[ReplicaId, int]
     """How long each peer may be silent although it works."""
     round_trip: int = 0
-    """Of the slowest link to a peer."""
+    """Of the slowest link that a quorum needs."""
     sync: int = 0
     """Of this replica's disk. It also stands for those of the peers, which cannot be measured here."""
+    round_trips: Mapping[ReplicaId, int] = {}
+    own_pause: int = 0
+    """The recurring pause of this process."""
+    own_silence: int = 0
+    """How long a peer may be silent if its machine is as slow as this one. It never delays a vote."""
 
     @property
     def exchange(self) -> int:
         """From a request to the response, if that waits for a sync. One may be running already."""
-        return self.round_trip + 2 * self.sync
+        return self.round_trip + self.own_pause + 2 * self.sync
+
+    def round_trip_to(self, peer: ReplicaId) -> int:
+        return self.round_trips.get(peer, self.round_trip) + self.own_pause
 
 
 NO_DELAYS: Final = Delays({})

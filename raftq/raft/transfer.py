@@ -47,7 +47,9 @@ def _exchanges(leader: Replica, to: ReplicaId) -> int:
 
     If it has been quick, this leader's own slow disk does not matter.
     """
-    return 3 * min(leader.delays.exchange, 2 * max(leader.progress[to].lag.recent, default=NEVER))
+    delays = leader.delays
+    exchange = max(delays.exchange, delays.round_trip_to(to) + 2 * delays.sync)
+    return 3 * min(exchange, 2 * max(leader.progress[to].lag.recent, default=NEVER))
 
 
 def blocks_proposals(leader: Replica) -> bool:

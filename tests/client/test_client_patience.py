@@ -4,7 +4,7 @@ import pytest
 from fake_server import K, run
 
 from raftq.client.transport.patience import MEMORY_SECONDS, Patience, Peak
-from raftq.client.transport.watchdog import Watchdog
+from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ProtocolError
 from raftq.sim.environment.line import Line
 from raftq.wire import cbor
@@ -53,7 +53,7 @@ def test_an_upload_reaches_nodes_that_report_no_progress():
 
 def connected(patience, now):
     patience.round_trip(now, "n1:7400", 0.001)
-    return Watchdog(patience, "n1:7400", "n1", reports_progress=True)
+    return Watchdog(patience, Stopwatch(), "n1:7400", "n1", reports_progress=True)
 
 
 def seconds_until_dead(patience, now, *, alert_after=None):
@@ -95,8 +95,9 @@ def test_a_peak_falls_as_its_values_are_forgotten():
 @pytest.mark.parametrize(("late", "is_starved"), [(0.002, False), (0.09, True), (2.0, True)])
 def test_late_timers_show_a_starved_process(late, is_starved):
     patience = Patience()
+    watchdog = connected(patience, 0)
     for tick in range(10):
-        patience.ticked(tick, 0.12, late=late)
+        watchdog.ticked(tick, 0.12, late=late)
     assert ("this client's process is starved" in patience.explain(10)) == is_starved
     assert patience.explain(20) == ""
 

@@ -541,7 +541,7 @@ class Outbox:
         waited = (self._clock.monotonic() - max(first.sent_us, self._acknowledged_at)) / SECOND_US
         if min(waited, now - connection.watchdog.excused_at) < self._router.allow(ATTEMPT_SECONDS):
             return False
-        self._router.patience.waited(now, waited)
+        connection.watchdog.waited(now - waited, now)
         return True
 
 

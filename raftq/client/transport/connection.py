@@ -23,7 +23,7 @@ from typing import Any, Final, TypeVar, cast
 
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.url import Address
-from raftq.client.transport.watchdog import Watchdog
+from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.env import Buffer, Network, Transport
 from raftq.env.offload import offload
 from raftq.env.process import never_finalize, release_inherited
@@ -120,6 +120,7 @@ async def open_connection(
     except TlsError:
         raise  # The connection has closed already.
     except OSError as error:
+        connection.patience.refused(str(address))
         connection.abort()
         raise ConnectionFailed(f"cannot connect to {address}: {error}") from error
     except BaseException:
@@ -161,6 +162,7 @@ class Connection(asyncio.BufferedProtocol):
         self._reason: RaftqError | None = None
         self._has_received = False
         self._sent_bytes = self._received_bytes = 0
+        self._stopwatch = Stopwatch()
         self._step_seconds = 0.0
         self._tick_seconds = self._tick_due = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -282,8 +284,13 @@ class Connection(asyncio.BufferedProtocol):
         self.features = welcome.features
         reports_progress = handshake.PROGRESS in welcome.features
         self.watchdog = Watchdog(
-            self.patience, str(self.address), self.node, reports_progress=reports_progress
+            self.patience,
+            self._stopwatch,
+            str(self.address),
+            self.node,
+            reports_progress=reports_progress,
         )
+        self.patience.responses.add(self.watchdog.responses)
         self._wire.welcomed(takes_reports=reports_progress)
         self.is_open = True
         if self._step_seconds > WAITING_TICK_SECONDS:
@@ -304,12 +311,20 @@ class Connection(asyncio.BufferedProtocol):
     async def step(self, work: Awaitable[Result]) -> Result:
         """Await one step of the handshake, which also measures the round trip. Raises: TimeoutError."""
         began = self._loop.time()
-        async with asyncio.timeout(self.patience.for_network(began, HANDSHAKE_SECONDS)):
-            result = await work
+        self._tick_handshake()
+        try:
+            async with asyncio.timeout(self.patience.for_network(began, HANDSHAKE_SECONDS)):
+                result = await work
+        finally:
+            self._stop_timer()
         now = self._loop.time()
-        self._step_seconds = now - began
+        self._step_seconds = self._stopwatch.elapsed(began, now)
         self.patience.round_trip(now, str(self.address), self._step_seconds)
         return result
+
+    def _tick_handshake(self) -> None:
+        self._stopwatch.timer_set(self._loop.time(), WAITING_TICK_SECONDS)
+        self._timer = self._loop.call_later(WAITING_TICK_SECONDS, self._tick_handshake)
 
     def close(self, *, goodbye: bool = True) -> None:
         """Close. After a goodbye, the client's messages are requeued at once without counting a failure."""
@@ -367,6 +382,8 @@ class Connection(asyncio.BufferedProtocol):
         self.is_open = False
         self._transport = None
         self._stop_timer()
+        if self.node:
+            self.patience.responses.discard(self.watchdog.responses)
         if isinstance(exc, TlsError):
             self._reason = TlsError(f"TLS handshake with {self.address} failed: {exc}")
         callbacks, self._callbacks = self._callbacks, {}
@@ -436,7 +453,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         now, watchdog, has_received = self._loop.time(), self.watchdog, self._has_received
         if self._is_ticking_fast:
-            self.patience.ticked(now, self._tick_seconds, late=max(now - self._tick_due, 0))
+            watchdog.ticked(now, self._tick_seconds, late=max(now - self._tick_due, 0))
         self.is_responsive = self._has_received and self._is_ticking_fast
         self._is_probing &= not self._has_received
         self._has_received = False
@@ -465,15 +482,17 @@ class Connection(asyncio.BufferedProtocol):
         """
         self._stop_timer()
         self._is_ticking_fast = is_waiting
+        now, slot = self._loop.time(), 0.0
         if is_waiting:
             self._tick_seconds = WAITING_TICK_SECONDS
-            self._tick_due = self._loop.time() + WAITING_TICK_SECONDS
+            self._tick_due = now + WAITING_TICK_SECONDS
             self._timer = self._loop.call_later(WAITING_TICK_SECONDS, self._tick)
         else:
             is_spare = self._is_spare and not (self.watchdog.silent_ticks or self.close_when_idle)
             self._tick_seconds = SPARE_TICK_SECONDS if is_spare else TICK_SECONDS
             slot = SPARE_SLOT_SECONDS if is_spare else SLOT_SECONDS
             self._timer = call_in_slot(self._tick_seconds, self._tick, slot=slot)
+        self._stopwatch.timer_set(now, self._tick_seconds + slot)
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -516,7 +535,9 @@ class Attempt:
         self._loop = future.get_loop()
         self._seconds = seconds
         now = self._loop.time()
-        self._allowed = connection.patience.for_response(now, ATTEMPT_SECONDS)
+        self._allowed = connection.patience.for_response(
+            now, ATTEMPT_SECONDS, connection.watchdog.responses
+        )
         self._start(now + wait)
 
     def stop_waiting(self) -> None:
@@ -557,5 +578,4 @@ class Attempt:
         finally:
             self._timer.cancel()
             if is_timed and self._connection.is_open:
-                now = self._loop.time()
-                self._connection.patience.waited(now, now - self._began)
+                self._connection.watchdog.waited(self._began, self._loop.time())

@@ -1,5 +1,7 @@
 """The client's cache of group leaders."""
 
+from collections.abc import Callable
+
 from raftq.ids import GroupId
 
 
@@ -7,10 +9,12 @@ class Leaders:
     """The leader of each group, as far as the client knows; "" means unknown.
 
     Reports from an earlier term are ignored. A node without a replica of the group reports a guess,
-    with term 0, which never replaces a known leader.
+    with term 0, which never replaces a known leader. `on_replaced` gets a group's former leader.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_replaced: Callable[[str], None] = lambda _: None) -> None:
+        self._on_replaced = on_replaced
+        self._last: dict[GroupId, str] = {}
         self._nodes: dict[GroupId, str] = {}
         self._terms: dict[GroupId, int] = {}
 
@@ -30,11 +34,13 @@ class Leaders:
             if leader is None:
                 self.forget(group)
             else:
-                self._nodes[group] = leader
+                self.redirected(group, leader)
 
     def redirected(self, group: GroupId, leader: str) -> None:
         """Apply the leader named in a redirect."""
-        self._nodes[group] = leader
+        if (last := self._last.get(group, leader)) != leader:
+            self._on_replaced(last)
+        self._nodes[group] = self._last[group] = leader
 
     def forget(self, group: GroupId) -> str:
         """Drop the group's leader, which stepped down or is unreachable, and return its name."""

@@ -5,12 +5,12 @@ Rules:
 1. Every limit has a minimum, which applies while everything is fast.
 2. Above that, it is `FACTOR` times the longest recent wait of its kind. A wait that was given up
    counts too, so a limit grows after an attempt that did not help.
-3. A measurement is forgotten after `MEMORY_SECONDS`.
-4. A silence is no sign of slowness the first time, nor if the cluster took it for a failure too. Nodes
-   allow for the recurring pauses of their peers, so they stop reporting one that is only slow.
+3. A measurement is forgotten after `MEMORY_SECONDS`, and that of a response with its connection.
+4. A silence is no sign of slowness the first time, nor if the cluster reported or replaced the node.
 """
 
 from collections import deque
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 FACTOR: Final = 3
@@ -23,7 +23,6 @@ QUEUEING_SECONDS_MAX: Final = 2.0
 """The most that a round trip or a transfer counts for. A longer one waited behind other data."""
 
 _RESPONSE_SECONDS_MAX: Final = 120.0
-_SLOW_RESPONSE_SECONDS: Final = 0.25
 _SLOW_ROUND_TRIP_SECONDS: Final = 0.25
 
 _ALERT_SECONDS: Final = 1.0
@@ -34,9 +33,6 @@ _NEWS_SECONDS: Final = 5.0
 
 _DOWNLOAD_SECONDS: Final = 4.0
 """How long one response should occupy a slow link. The responses to acks queue behind it."""
-
-_STARVED_SHARE: Final = 0.25
-_LATENESS_DECAY: Final = 0.95
 
 NEVER: Final = float("-inf")
 
@@ -98,24 +94,28 @@ class Patience:
         self._silences: dict[str, Silences] = {}
         self._round_trips: dict[str, tuple[float, float]] = {}
         """When the last round trip to each node ended, and how long it took."""
-        self._responses = Peak()
+        self.responses: set[Peak] = set()
+        """The slow responses on each open connection."""
         self._download = (NEVER, 0.0)
         """When a slow download was last seen, and its bytes per second."""
         self._news: dict[str, tuple[float, str]] = {}
-        self._late = self._ticked = 0.0
         self.alerted_at = NEVER
 
     # --- Measurements ------------------------------------------------------------------------
 
-    def silences(self, address: str, *, reports_progress: bool) -> Silences:
+    def silences(self, node: str, *, reports_progress: bool) -> Silences:
         """Nodes that report no progress share one record: an upload silences any of them."""
-        return self._silences.setdefault(address if reports_progress else "", Silences())
+        return self._silences.setdefault(node if reports_progress else "", Silences())
 
     def alerted(self, now: float) -> None:
         """A node has given up on a silent peer."""
         self.alerted_at = now
         for silences in self._silences.values():
             silences.forget_since(now - _ALERT_SECONDS)
+
+    def replaced(self, node: str) -> None:
+        if node in self._silences:
+            self._silences[node].forget_since(NEVER)
 
     def answered_at(self, address: str) -> float:
         """When the last round trip to the node ended."""
@@ -125,29 +125,15 @@ class Patience:
         self, now: float, address: str, seconds: float, *, was_queued: bool = False
     ) -> None:
         """A ping that `was_queued` behind a transfer only shows that the round trip is no longer."""
-        if was_queued:
+        if was_queued and address in self._round_trips:
             seconds = min(seconds, self._round_trips[address][1])
         self._round_trips[address] = (now, seconds)
 
-    def waited(self, now: float, seconds: float) -> None:
-        """A request got its response, or was given up, after this long."""
-        if seconds > _SLOW_RESPONSE_SECONDS:
-            self._responses.add(now, seconds)
+    def refused(self, address: str) -> None:
+        self._round_trips.pop(address, None)
 
     def downloading(self, now: float, bytes_per_second: float) -> None:
         self._download = (now, bytes_per_second)
-
-    def ticked(self, now: float, seconds: float, *, late: float) -> None:
-        """A timer of `seconds` fired `late` seconds after it was due."""
-        self._late = self._late * _LATENESS_DECAY + late
-        self._ticked = self._ticked * _LATENESS_DECAY + seconds + late
-        if self._late > max(_STARVED_SHARE * self._ticked, seconds):
-            self.observed(
-                now,
-                "process",
-                "this client's process is starved (its event loop was held up for "
-                f"{self._late / self._ticked:.0%} of the time, by a lack of CPU or a blocking call)",
-            )
 
     def observed(self, now: float, subject: str, sentence: str) -> None:
         """Keep a sentence for `explain`, in place of the last one on that subject."""
@@ -165,9 +151,10 @@ class Patience:
         """The limit for a few round trips that take at most `seconds` on a fast network."""
         return max(seconds, FACTOR * min(self._best_round_trip(now), QUEUEING_SECONDS_MAX))
 
-    def for_response(self, now: float, seconds: float) -> float:
-        """The limit for a request that takes at most `seconds` in a fast cluster."""
-        return max(seconds, min(FACTOR * self._responses.get(now), _RESPONSE_SECONDS_MAX))
+    def for_response(self, now: float, seconds: float, *peaks: Peak) -> float:
+        """The limit for a request that takes at most `seconds` if fast; by default, to any node."""
+        slowest = max((each.get(now) for each in peaks or self.responses), default=0.0)
+        return max(seconds, min(FACTOR * slowest, _RESPONSE_SECONDS_MAX))
 
     def download_bytes(self, now: float, wanted: int) -> int:
         """How many of the `wanted` bytes to ask for in one request."""
@@ -201,7 +188,8 @@ class Patience:
 class TransferTracker:
     """Follows one direction of a connection from tick to tick, while data is held up in it."""
 
-    def __init__(self) -> None:
+    def __init__(self, elapsed: Callable[[float, float], float]) -> None:
+        self._elapsed = elapsed
         self.seconds = 0.0
         """How long data has been held up without a break."""
         self.bytes_per_second = 0.0
@@ -210,15 +198,12 @@ class TransferTracker:
         self._arrived = self._expected = 0
 
     def tick(self, now: float, *, arrived: int, expected: int, is_silent: bool) -> bool:
-        """Whether bytes have arrived, but not yet all that were expected at the last tick.
-
-        Both counts are totals of the connection.
-        """
+        """Whether the total that `arrived` has grown, but not to what was expected a tick ago."""
         is_advancing = self._arrived < arrived < self._expected
         self._arrived, self._expected, self.bytes_left = arrived, expected, expected - arrived
         if not (is_advancing or (is_silent and self.seconds)):
             self._began = (now, arrived)
-        self.seconds = now - self._began[0]
+        self.seconds = self._elapsed(self._began[0], now)
         if is_advancing and self.seconds:
             self.bytes_per_second = (arrived - self._began[1]) / self.seconds
         return is_advancing

@@ -69,7 +69,7 @@ class Router(ConnectionPool):
     ) -> None:
         super().__init__(outside, servers, name, network, ledger)
         self.keyring = Keyring(keys, outside.entropy)
-        self._leaders = Leaders()
+        self._leaders = Leaders(self.patience.replaced)
         self.dead_groups: frozenset[GroupId] = frozenset()
         """Groups that cannot elect a leader, according to the latest metadata."""
         self._queues: dict[str, QueueInfo] = {}

@@ -10,7 +10,15 @@ what it has read (`raftq.wire.progress`).
 from collections import deque
 from typing import Final
 
-from raftq.client.transport.patience import NEVER, QUEUEING_SECONDS_MAX, Patience, TransferTracker
+from raftq.client.transport.patience import (
+    NEVER,
+    QUEUEING_SECONDS_MAX,
+    Patience,
+    Peak,
+    TransferTracker,
+)
+from raftq.limits import SECOND
+from raftq.pauses import OwnPauses
 from raftq.redaction import printable
 from raftq.wire.progress import Progress
 
@@ -21,16 +29,42 @@ PING_SECONDS: Final = 1.0
 measured, and makes it say what is slow.
 """
 
+_SLOW_RESPONSE_SECONDS: Final = 0.25
 _SLOW_TRANSFER_SECONDS: Final = 0.3
 _THIN_BYTES_PER_SECOND: Final = 4_000_000
 """A full link below this rate may be silent for long, until a lost packet gets through its queue."""
+
+_STARVED_SHARE: Final = 0.25
+_LATENESS_DECAY: Final = 0.95
+
+
+class Stopwatch:
+    """Measures waits without this process's own pauses, which the connection's timer shows."""
+
+    def __init__(self) -> None:
+        self._pauses = OwnPauses()
+
+    def timer_set(self, now: float, seconds: float) -> None:
+        self._pauses.timer_set(int(now * SECOND), int((now + seconds) * SECOND))
+
+    def elapsed(self, began: float, now: float) -> float:
+        return self._pauses.deduct(int((now - began) * SECOND), int(now * SECOND)) / SECOND
+
+    def recurring_pause(self, now: float) -> float:
+        return self._pauses.recurring(int(now * SECOND)) / SECOND
 
 
 class Watchdog:
     """The measurements of one open connection."""
 
     def __init__(
-        self, patience: Patience, address: str, node: str, *, reports_progress: bool
+        self,
+        patience: Patience,
+        stopwatch: Stopwatch,
+        address: str,
+        node: str,
+        *,
+        reports_progress: bool,
     ) -> None:
         self.silent_ticks = 0
         self.transferred_at = NEVER
@@ -39,14 +73,17 @@ class Watchdog:
         """When a retry last seemed useless: data advanced, the node said that something is slow, or
         it answered no ping either.
         """
+        self.responses = Peak()
         self._patience = patience
+        self._stopwatch = stopwatch
         self._address = address
         self._node = node
-        self._silences = patience.silences(address, reports_progress=reports_progress)
-        self._unanswered = self._allowed = 0.0
+        self._silences = patience.silences(node, reports_progress=reports_progress)
+        self._unanswered = self._allowed = self._late = self._ticked = 0.0
         self._pings: deque[float] = deque()
         self._pinged_at = self._answered_at = NEVER
-        self._upload, self._download = TransferTracker(), TransferTracker()
+        self._upload = TransferTracker(stopwatch.elapsed)
+        self._download = TransferTracker(stopwatch.elapsed)
         self._uploaded = 0
 
     def pinged(self, now: float) -> None:
@@ -57,7 +94,14 @@ class Watchdog:
         if self._pings:
             sent_at = self._pings.popleft()
             was_queued = self.transferred_at > sent_at
-            self._patience.round_trip(now, self._address, now - sent_at, was_queued=was_queued)
+            seconds = self._stopwatch.elapsed(sent_at, now)
+            self._patience.round_trip(now, self._address, seconds, was_queued=was_queued)
+
+    def waited(self, began: float, now: float) -> None:
+        """A request got its response, or was given up. A starved process will need as long again."""
+        if now - began > _SLOW_RESPONSE_SECONDS:
+            seconds = self._stopwatch.elapsed(began, now) + self._stopwatch.recurring_pause(now)
+            self.responses.add(now, min(seconds, now - began))
 
     def is_ping_due(self, now: float) -> bool:
         return now - self._pinged_at >= PING_SECONDS
@@ -67,6 +111,18 @@ class Watchdog:
         if progress.slow:
             self.excused_at = now
             self._patience.observed(now, "cluster", printable("; ".join(progress.slow)))
+
+    def ticked(self, now: float, seconds: float, *, late: float) -> None:
+        """A timer of `seconds` fired `late` seconds after it was due."""
+        self._late = self._late * _LATENESS_DECAY + late
+        self._ticked = self._ticked * _LATENESS_DECAY + seconds + late
+        if self._late > max(_STARVED_SHARE * self._ticked, seconds):
+            self._patience.observed(
+                now,
+                "process",
+                "this client's process is starved (its event loop was held up for "
+                f"{self._late / self._ticked:.0%} of the time, by a lack of CPU or a blocking call)",
+            )
 
     def heard(self, now: float) -> None:
         """The node has sent something since the last tick."""

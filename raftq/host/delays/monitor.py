@@ -12,6 +12,7 @@ from raftq.env import Clock
 from raftq.host.delays.samples import DelaySamples
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.limits import DELAY_MEASURED_MICROS_MAX, SECOND, SLOW_MICROS
+from raftq.pauses import OwnPauses, Pauses
 
 REVIEW_MICROS: Final = 250_000
 """How often old measurements are dropped. The lateness of this timer shows a starved process."""
@@ -32,12 +33,12 @@ _BACKLOG_MICROS_MAX: Final = 600 * SECOND
 class LinkDelays:
     """The measurements of the link to one peer."""
 
-    __slots__ = ("is_up", "pauses", "rate", "round_trips", "unanswered")
-
     def __init__(self) -> None:
         self.is_up = False
-        self.pauses = DelaySamples()
+        self.pauses = Pauses()
         """How much later than due the peer's next frame came."""
+        self.alone_at = 0
+        """When all peers were last silent at once."""
         self.round_trips = DelaySamples()
         self.unanswered = 0
         """For how long the peer has been sending without responding to the probe: one is backlogged."""
@@ -46,11 +47,14 @@ class LinkDelays:
 
 
 class NodeDelays(NamedTuple):
-    """What a node's replicas allow for, in microseconds. Peers that are fast are left out."""
+    """What a node's replicas allow for, in microseconds. See `raftq.raft.timing.Delays`."""
 
     silences: Mapping[str, int]
     round_trips: Mapping[str, int]
-    sync: int
+    """Of the links that are up."""
+    sync: int = 0
+    own_pause: int = 0
+    own_silence: int = 0
 
 
 class DelayMonitor:
@@ -63,6 +67,7 @@ class DelayMonitor:
         self.loop = loop
         self.timing = tuning.timing
         self.slowdown = tuning.slowdown
+        self.pauses = OwnPauses()
         self.syncs = DelaySamples()
         self.commits = DelaySamples()
         """Of this node's proposals, and of its requests whose responses came too late."""
@@ -71,7 +76,7 @@ class DelayMonitor:
         """How late timers have fired on average during the last seconds, in microseconds."""
         self.backlogged = 0
         """For how long in all some link has had a backlog, in microseconds."""
-        self.current = NodeDelays({}, {}, 0)
+        self.current = NodeDelays({}, {})
         self.on_change: Callable[[], None] = lambda: None
         self._timer: TimerHandle | None = None
 
@@ -89,22 +94,22 @@ class DelayMonitor:
         """Add a duration that has just ended to one of this monitor's `DelaySamples`."""
         if micros < SLOW_MICROS:
             samples.add(micros, 0)
-        else:
-            samples.add(micros, self.clock.monotonic())
+        elif (micros := self.pauses.deduct(micros, now := self.clock.monotonic())) >= SLOW_MICROS:
+            samples.add(micros, now)
             self.update()
 
     def update(self) -> None:
         """Recompute `current`."""
         now = self.clock.monotonic()
-        sync = self.syncs.expected(now)
+        sync, own = self.syncs.expected(now), self.pauses.recurring(now)
         silences, round_trips = {}, {}
         for node, link in self.links.items():
-            pause = link.pauses.recurring(now)
-            if silence := max(_PAUSE_MARGIN * pause, _SYNCS_BLOCKING * sync):
-                silences[node] = silence
-            if link.is_up and (round_trip := max(link.round_trips.expected(now), pause)):
-                round_trips[node] = round_trip
-        if (found := NodeDelays(silences, round_trips, sync)) != self.current:
+            if pause := link.pauses.recurring(now):
+                silences[node] = _PAUSE_MARGIN * pause
+            if link.is_up:
+                round_trips[node] = max(link.round_trips.expected(now), pause)
+        own_silence = max(_PAUSE_MARGIN * own, _SYNCS_BLOCKING * sync)
+        if (found := NodeDelays(silences, round_trips, sync, own, own_silence)) != self.current:
             self.current = found
             self.on_change()
 
@@ -123,13 +128,14 @@ class DelayMonitor:
 
     def silence_limit(self, node: str) -> int:
         """The minimum election timeout, as it applies to a silence of `node`."""
-        return max(self.timing.election_min, self.current.silences.get(node, 0))
+        current = self.current
+        return max(self.timing.election_min, current.silences.get(node, 0), current.own_silence)
 
     def commit_micros(self) -> int:
         """How long a commit takes at present, through another node; 0 while that is fast."""
         current = self.current
-        estimate = 2 * (max(current.round_trips.values(), default=0) + current.sync)
-        return max(estimate, self.commits.expected(self.clock.monotonic()))
+        hop = max(current.round_trips.values(), default=0) + current.own_pause
+        return max(2 * (hop + current.sync), self.commits.expected(self.clock.monotonic()))
 
     def stretch(self, micros: int) -> int:
         """A time limit that suits a fast cluster with default settings, adjusted to this one."""

@@ -1,21 +1,13 @@
 """Recent slow durations of one kind, and the longest one that is likely to recur.
 
-A single long sample proves nothing: a node that was frozen or cut off for three seconds is as fast as
-ever afterwards, and the next failover must not wait for it. Slowness is a pattern. It shows either as
-two samples in direct succession, or as many within `SLOW_MEMORY_MICROS`.
+A single long sample proves nothing. Slowness shows as two in direct succession, or as frequent ones.
 """
 
 from collections import deque
 from itertools import pairwise
-from typing import Final
 
 from raftq.limits import DELAY_MEASURED_MICROS_MAX, SLOW_MEMORY_MICROS, SLOW_MICROS
-
-_SEVERAL: Final = 4
-"""A duration that this many samples reach will come again."""
-
-_MANY: Final = 16
-"""Among this many slow samples, even the longest is no exception."""
+from raftq.pauses import frequent
 
 
 class DelaySamples:
@@ -63,12 +55,9 @@ class DelaySamples:
         return expected if expected and (self._latest or now - self._slow[-1][0] <= within) else 0
 
     def _estimate(self) -> int:
-        longest = sorted((micros for _, micros in self._slow), reverse=True)
-        if len(longest) >= _MANY:
-            return longest[0]
         successive = [
             min(first, second)
             for (first_end, first), (second_end, second) in pairwise(self._slow)
             if second_end - second - first_end <= min(first, second) // 2
         ]
-        return max([0, *successive, *longest[_SEVERAL - 1 : _SEVERAL]])
+        return max([*successive, frequent(micros for _, micros in self._slow)])

@@ -49,7 +49,7 @@ class Slowness(NamedTuple):
 def find(monitor: DelayMonitor, node: str, *, sync_age: int) -> Iterator[Slowness]:
     """What is slow on this node. `sync_age` is that of its oldest sync in progress."""
     now = monitor.clock.monotonic()
-    sync = max(monitor.syncs.ongoing(now, _RECENT_MICROS), sync_age)
+    sync = max(monitor.syncs.ongoing(now, _RECENT_MICROS), monitor.pauses.deduct(sync_age, now))
     if sync >= SYNC_MICROS:
         yield Slowness("disk", node, sync)
     if monitor.lateness >= LATENESS_MICROS:
@@ -60,7 +60,7 @@ def find(monitor: DelayMonitor, node: str, *, sync_age: int) -> Iterator[Slownes
 
 
 def _slow_round_trip(link: LinkDelays, now: int) -> int:
-    """0 unless the link is to blame: a process that pauses, at either end, delays responses too."""
+    """0 unless the link is to blame: a peer that pauses delays responses too."""
     measured = min(link.round_trips.ongoing(now, _RECENT_MICROS), link.round_trips.recurring(now))
     round_trip = max(measured, link.unanswered if link.rate else 0)
     is_slow = round_trip >= ROUND_TRIP_MICROS + 3 * link.pauses.recurring(now)

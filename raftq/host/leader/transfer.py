@@ -117,7 +117,8 @@ class LeadershipTransfer:
         if group.log.is_full and now >= self._full_again_at:
             self._full_again_at = Micros(now + FULL_RETRY_MICROS)
             self._on_disk_full()
-        sync_age, shortest = group.log.sync_age(now), group.raft.timing.election_min
+        sync_age = group.delays.pauses.deduct(group.log.sync_age(now), now)
+        shortest = group.raft.timing.election_min
         if sync_age < shortest or now < self._stalled_again_at:
             return
         was_slow = group.delays.syncs.recurring(now) >= shortest

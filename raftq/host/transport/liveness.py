@@ -9,6 +9,7 @@ So there are three cases:
     nothing arrives              the peer is dead, cut off or pausing
 
 Only the last counts as silence. If it ends, its length is a sample of how long that peer pauses.
+The time in which this process did not run is left out of every measurement.
 
 The round trip is measured with a forwarded PING. Any response will do, so it needs no feature level: a
 release that does not know this request responds with an error.
@@ -29,6 +30,7 @@ from raftq.limits import (
     SECOND,
     SLOW_MICROS,
 )
+from raftq.pauses import BRIEF_MICROS
 from raftq.wire.frames import FrameKind
 
 TICK_MICROS: Final = 150_000
@@ -68,12 +70,15 @@ class Liveness:
         self._probe_due: int = self._began
         self._bytes_since_beat = 0
         self._probed_at: int | None = None
-        self._has_received = False
+        self._resumed_at = 0
+        """When the peer's last long pause ended."""
+        self._has_received = self._is_answered = False
         self._silent_ticks = 0
         """Ticks, not time, so that a pause of this process is not held against the peer."""
         self._delays.is_up = True
         if link.silent_since is not None:
-            self._record_pause(self._began - link.silent_since)
+            self._record_pause(link.silent_since, self._began)
+        monitor.update()
 
     def received(self, nbytes: int, *, is_mid_frame: bool) -> None:
         """Call after the frames of each read."""
@@ -81,8 +86,11 @@ class Liveness:
         if now - self._read_at >= SLOW_MICROS and self._read_at != self._began:
             is_regular = FrameKind.PING not in {self._last_beat, beat}
             due = self._heartbeat_interval() if is_regular else 2 * TICK_MICROS
-            self._record_pause(now - self._read_at - due)
-        self._read_at, self._has_received = now, True
+            self._record_pause(self._read_at + due, now)
+        self._read_at = self._delays.pauses.ran_at = now
+        self._has_received = True
+        if self._is_answered:
+            self._record_round_trip(now)
         if beat is not None:
             self.beat, self._last_beat = None, beat
             self._beat_at, self._bytes_since_beat = now, 0
@@ -102,27 +110,33 @@ class Liveness:
         timing = self._monitor.timing
         quiet = 0 if self.is_replicating else self._read_at - self._replicated_at
         is_idle = quiet >= IDLE_GROUP_MICROS - TICK_MICROS
-        is_slow = self._link.node in self._monitor.current.round_trips
+        is_slow = self._monitor.current.round_trips.get(self._link.node)
         skips = self._last_beat == FrameKind.QUIET or not is_slow
         return timing.idle_heartbeat if is_idle and skips else timing.heartbeat
 
-    def _record_pause(self, micros: int) -> None:
-        if SLOW_MICROS <= micros <= DELAY_MEASURED_MICROS_MAX:  # A longer one was an outage.
-            self._monitor.record(self._delays.pauses, micros)
+    def _record_pause(self, began: int, now: int) -> None:
+        if (micros := self._monitor.pauses.deduct(now - began, now)) >= SLOW_MICROS:
+            if micros > BRIEF_MICROS:
+                self._resumed_at = now
+            self._delays.pauses.add(micros, now, was_alone=self._delays.alone_at > began)
+            self._monitor.update()
 
     def tick(self) -> bool:
         """Call every `TICK_MICROS`. False if the peer has been silent for too long."""
         self._silent_ticks = 0 if self._has_received else self._silent_ticks + 1
         self._has_received = False
         now, delays = self._monitor.clock.monotonic(), self._delays
+        if self._silent_ticks > 1 and all(
+            now - each.pauses.ran_at > TICK_MICROS for each in self._monitor.links.values()
+        ):
+            delays.alone_at = now
         if self.is_replicating:
             self.is_replicating, self._replicated_at = False, now
         if self._probed_at is None and now >= self._probe_due:
             self._probed_at = now
             self._link.request(FrameKind.PING, 1, b"", self._answered)
-        delays.unanswered = (
-            0 if self._probed_at is None else max(self._read_at - self._probed_at, 0)
-        )
+        waited = 0 if self._probed_at is None else now - self._probed_at
+        delays.unanswered = max(self._monitor.pauses.deduct(waited, now) - (now - self._read_at), 0)
         if (stuck := self._read_at - self._beat_at) >= 2 * TICK_MICROS:
             is_bulk = self._bytes_since_beat >= 16 * _BULK_BYTES
             delays.rate = self._bytes_since_beat * SECOND // stuck if is_bulk else 0
@@ -138,17 +152,23 @@ class Liveness:
         return self._silent_ticks * TICK_MICROS < limit
 
     def _answered(self, _kind: int, body: Buffer | RaftqError) -> None:
-        probed_at, self._probed_at = self._probed_at, None
-        if probed_at is not None and not isinstance(body, RaftqError):
-            now = self._monitor.clock.monotonic()
-            self._probe_due = now + (PROBE_MICROS if now - probed_at < SLOW_MICROS else 0)
-            self._delays.unanswered = 0
+        self._is_answered = not isinstance(body, RaftqError)
+        if not self._is_answered:
+            self._probed_at = None
+
+    def _record_round_trip(self, now: int) -> None:
+        probed_at, self._probed_at, self._is_answered = self._probed_at, None, False
+        assert probed_at is not None
+        self._probe_due = now + (PROBE_MICROS if now - probed_at < SLOW_MICROS else 0)
+        self._delays.unanswered = 0
+        if self._resumed_at <= probed_at:
             self._monitor.record(self._delays.round_trips, now - probed_at)
 
     @property
     def is_responsive(self) -> bool:
         """Whether data arrived within the time that this peer's pauses take."""
-        limit = self._monitor.current.silences.get(self._link.node, 0)
+        current = self._monitor.current
+        limit = max(current.silences.get(self._link.node, 0), current.own_silence)
         return self._silent_ticks * TICK_MICROS < max(limit, 2 * TICK_MICROS)
 
     def end(self) -> int | None:
