@@ -132,5 +132,6 @@ nav:
       - 0028 Upgrades on Kubernetes: decisions/0028-upgrades-on-kubernetes.md
       - 0029 One thread reads: decisions/0029-one-thread-reads.md
       - 0030 A sharded registry: decisions/0030-a-sharded-registry.md
+      - 0031 Whole subscriptions: decisions/0031-whole-subscriptions.md
       - 0032 Tunnels: decisions/0032-tunnels.md
       - Differences from the Raft paper: decisions/raft-divergence.md

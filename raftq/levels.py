@@ -2,9 +2,8 @@
 
 A log starts at level 1 and an entry raises it, so each entry replays under the rules it was written
 with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)`, or in a queue
-group `state.has(levels.BACKUPS)`, and does not compare a level with a number. No queue group's log goes
-beyond `LOG_LEVEL`, and the metadata log only when a command needs it. Outside the metadata state machine,
-only a node's identity can answer for a rule above that.
+group `state.has(levels.BACKUPS)`, and does not compare a level with a number. A log goes beyond `LOG_LEVEL` only
+when a command needs it. Outside a state machine, only a node's identity can answer for a rule above that.
 """
 
 from dataclasses import dataclass
@@ -155,6 +154,9 @@ DEDUP_LOOKUPS: Final = Rule(4, "looking up a dedup id")
 """A leader names the original of a dedup id, so that SQS retries are found after a change of scope."""
 
 # --- Level 5, release 0.5.0 --------------------------------------------------------------------
+
+QUEUE_WIDE_SUBSCRIPTIONS: Final = Rule(5, "changing a subscription in all partitions at once")
+"""Nodes coordinate its creation, deletion and expiry. Only one that expires raises a group's log."""
 
 TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
 """Two nodes whose link is cut connect through a third."""

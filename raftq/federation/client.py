@@ -188,6 +188,7 @@ class BaseFederatedClient(
             max_messages=max_messages,
             wait=check_receive(max_messages, wait),
             turn=self._registry.outside.entropy.bits(30),
+            subscriptions=self._subscriptions,
         )
 
     async def _by_cluster(

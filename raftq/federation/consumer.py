@@ -15,6 +15,9 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
+from raftq.federation.subscriptions import PartSubscriptions
+from raftq.placement.federation import Layout
+from raftq.queue.config import DEFAULT_SUBSCRIPTION
 
 _FOLLOW_SECONDS: Final = 0.2
 
@@ -31,6 +34,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         """Never opened: it validates the options."""
         self._registry = registry
         self._queue = queue
+        self._subscriptions = PartSubscriptions(registry)
         self._reconnects = bool(options.get("reconnect"))
         self._options: dict[str, Any] = options | {"reconnect": True}
         self._parts: dict[MemberClient, Consumer[AnyFederated]] = {}
@@ -117,9 +121,11 @@ class FederatedConsumer(Generic[AnyFederated]):
                 members = list(map(registry.member, layout.readable))
                 for member in [each for each in self._parts if each not in members]:
                     self._drop_part(member)
+                unopened = [each for each in members if each not in self._parts]
+                refusal = await self._subscribe(layout) if unopened else None
                 await asyncio.gather(
                     *(self._close_part(each) for each in list(self._former) if self._is_done(each)),
-                    *(self._open_part(each) for each in members if each not in self._parts),
+                    *(self._open_part(each) for each in unopened if not refusal),
                 )
                 self._notify()
                 if not members or self._reconnects:
@@ -127,13 +133,24 @@ class FederatedConsumer(Generic[AnyFederated]):
                 elif self._active:  # A lost cluster stays active until its probes have failed.
                     working = max(working, *(member.responded_at for member, _ in self._active))
                 elif registry.now() > working + registry.timeout:
-                    raise ConnectionFailed(
+                    raise refusal or ConnectionFailed(
                         f"no part of queue {self._queue!r} is available; see `raftq federation status`"
                     )
                 await asyncio.sleep(_FOLLOW_SECONDS)
         except Exception as error:  # Otherwise the iteration would wait forever.
             self._error = error
             self._notify()
+
+    async def _subscribe(self, layout: Layout) -> RaftqError | None:
+        """Returns the reason if no part may be opened yet."""
+        name = self._options.get("subscription", DEFAULT_SUBSCRIPTION)
+        try:
+            await self._subscriptions.ensure(self._queue, name, layout)
+        except RaftqError as error:
+            if not (error.retriable or isinstance(error, QueueNotFound)):
+                raise
+            return error
+        return None
 
     async def _open_part(self, member: MemberClient) -> None:
         consumer: Consumer[Any] = member.consumer(self._queue, **self._options)

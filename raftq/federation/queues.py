@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
+from functools import cached_property
 from typing import Any, TypeVar, Unpack, cast, get_args
 
 from raftq.client.compat.moved import added_fields
@@ -31,6 +32,7 @@ from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.member import MemberClient
 from raftq.federation.sending import moving_error
+from raftq.federation.subscriptions import PartSubscriptions, specs_of, subscribe_like
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
@@ -113,7 +115,8 @@ async def extend_dead_letter_queue(
         model = await first.describe_queue(name)
         await extend_dead_letter_queue(registry, model.config, [member.name])
         part = await member.run(create_part(first, member, name, exported_options(model.config)))
-        await together(member.subscribe(name, each) for each in model.subscriptions)
+        specs = await specs_of(first, name, registry.timeout)
+        await together(subscribe_like(member, name, each) for each in specs.values())
         queue = await registry.update(queue, parts=queue.layout.parts | {member.name: part})
 
 
@@ -125,6 +128,10 @@ class QueueAdministration:
     """
 
     _registry: Registry
+
+    @cached_property
+    def _subscriptions(self) -> PartSubscriptions:
+        return PartSubscriptions(self._registry)
 
     async def create_queue(
         self,
@@ -377,6 +384,7 @@ class QueueAdministration:
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Remove a subscription from every part."""
+        self._subscriptions.forget(name, subscription)
         await together(part.unsubscribe(name, subscription) for part in await self._parts(name))
 
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:

@@ -6,9 +6,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftq.errors import QueueNotFound, RaftqError
+from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.member import MemberClient
+from raftq.federation.subscriptions import PartSubscriptions
 
 _RETRY_SECONDS: Final = 0.05
 Item = TypeVar("Item")
@@ -45,8 +46,12 @@ async def receive(
     max_messages: int,
     wait: float,
     turn: int,
+    subscriptions: PartSubscriptions | None = None,
 ) -> list[Item]:
-    """Call `take` on each part for what is still wanted. Fails only if no part responds."""
+    """Call `take` on each part for what is still wanted. Fails only if no part responds.
+
+    A `take` that would create the subscription needs `subscriptions`.
+    """
     begun = responded = registry.now()
 
     async def watch(member: MemberClient, seconds: float) -> None:
@@ -56,8 +61,14 @@ async def receive(
     while True:
         layout = (await registry.lookup(queue)).layout
         found: list[Item] = []
-        working, problem = [], None
-        for member in map(registry.member, rotated(layout.readable, turn)):
+        working = []
+        problem: RaftqError | None = None
+        try:
+            if subscriptions is not None:
+                await subscriptions.ensure(queue, subscription, layout)
+        except ConnectionFailed as error:
+            problem = error
+        for member in () if problem else map(registry.member, rotated(layout.readable, turn)):
             try:
                 found += await member.run(take(member, max_messages - len(found)))
             except RaftqError as error:

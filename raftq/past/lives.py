@@ -51,6 +51,7 @@ _UNRELATED_COMMANDS: Final = frozenset(
         layout.OPEN_PRODUCER_AT,
         layout.OPEN_AS,
         layout.OPEN_GUEST,
+        layout.RENEW_SUBSCRIPTION,
     )
 )
 """Commands that cannot affect an existing message."""

@@ -61,6 +61,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     60 OPEN_AS             [3] OPEN_SESSION or OPEN_PRODUCER for a user, within that user's share
     61 MOVE                [3] one step of a partition's move into or out of this group (`moving`)
     62 OPEN_GUEST          [3] open the stand-in of another group's session, for a partition that has moved
+    63 RENEW_SUBSCRIPTION  [5] record that a subscription with an expiry is in use
+    64 EXPIRE_SUBSCRIPTION  [5] UNSUBSCRIBE of one that was idle in the whole queue; TICK no longer deletes it
 
 Rules
 -----

@@ -9,6 +9,9 @@ from raftq.errors import UnsupportedVersion
 from raftq.machine import Applied, Meta
 from raftq.queue.commands import layout
 from raftq.queue.commands.activate import ActivateLevel
+from raftq.queue.commands.core import Configure, Subscribe
+from raftq.queue.commands.reader import decode
+from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.effects import Result
 from raftq.queue.replies import LevelActivated
 from raftq.queue.state.group import State
@@ -28,6 +31,18 @@ def activate(state: State, _: Meta, command: ActivateLevel) -> Result[LevelActiv
         state.touch(state.shared)
         state.shared.level = command.level
     return Applied(LevelActivated(state.level))
+
+
+def concerns_expiry(header: bytes) -> bool:
+    """Whether the command creates, renews or ends a subscription that expires. Raises: RaftqError."""
+    if header[0] not in {layout.SUBSCRIBE, layout.ADD_PARTITION, layout.RESTART_PARTITION}:
+        return layout.NEEDS.get(header[0]) is levels.QUEUE_WIDE_SUBSCRIPTIONS
+    command = decode(header)
+    if isinstance(command, Subscribe):
+        return bool(command.expires_us)
+    partition = command.partition if isinstance(command, RestartPartition) else command
+    assert isinstance(partition, Configure)
+    return any(each.expires_us for each in partition.subscriptions)
 
 
 def check_active(state: State, kind: int) -> None:

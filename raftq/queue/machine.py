@@ -79,6 +79,8 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.COMMIT: transactions.commit,
     layout.FORWARD: operations.forward,
     layout.SET_MISSING_TARGET: receive_limit.set_missing_target,
+    layout.RENEW_SUBSCRIPTION: operations.renew_subscription,
+    layout.EXPIRE_SUBSCRIPTION: operations.unsubscribe,
     layout.CLAIM: claim,
     layout.SWEEP: sweeps.sweep,
     layout.SET_HOLD: retention.set_hold,
@@ -446,14 +448,6 @@ class QueueMachine:
         """The queue's partitions in this group that lack the subscription."""
         partitions = self.partitions_of(queue)
         return tuple(each.number for each in partitions if subscription not in each.subscriptions)
-
-    def not_subscribed(self, queue: QueueId, subscription: str) -> tuple[Partition, ...]:
-        """Those, and the partitions in which the subscription is still getting its backlog."""
-        return tuple(
-            partition.number
-            for partition in self._state.queues.get(queue, ())
-            if (found := partition.subscriptions.get(subscription)) is None or found.is_joining
-        )
 
     def ready_count(self, queue: QueueId, subscription: str) -> int:
         """An estimate of how many messages a receive could take now, over this group's partitions."""

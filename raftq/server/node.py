@@ -107,6 +107,8 @@ from raftq.server.standby import queues as standby_queues
 from raftq.server.standby.partitions import StandbyPartitions
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
+from raftq.server.subscriptions.coordinator import SubscriptionCoordinator
+from raftq.server.subscriptions.copies import SubscriptionCopies
 
 _log = logger("raftq.server")
 
@@ -116,7 +118,6 @@ _HANDLER_MODULES = (
     departures,
     federation,
     group_operations,
-    growth,
     imported,
     keys,
     message_states,
@@ -216,8 +217,11 @@ class Node:
         TransactionHandler(context, router, calls, stats, relay)
         ReadHandler(context, router)
         disconnects = add(DisconnectHandler(context, calls, relay))
-        add(GuestOperations(relay))
-        add(LeaseOperations(context, stats, relay))
+        upkeep = self.receive_handler.upkeep
+        add(SubscriptionCopies(upkeep.is_idle))
+        add(SubscriptionCoordinator())
+        add(GuestOperations(relay, upkeep))
+        add(LeaseOperations(context, stats, relay, upkeep))
         self.access = AccessControl(context, router, self.dispatcher, calls)
         rights = add(ForwardingAccess(self.access.services))
         self.dead_letter_forwarder = DeadLetterForwarder(context, calls, self.health, rights)

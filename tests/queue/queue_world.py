@@ -134,7 +134,7 @@ class World:
         before = with_ready(self.machine)
         applied = self.machine.apply(meta, header, body)
         assert with_ready(self.machine) - before <= set(applied.effects)
-        assert isinstance(applied.reply, tuple | RaftqError)
+        assert isinstance(applied.reply, tuple | RaftqError | None)
         self.effects = applied.effects
         self.admission.applied(self.index)
         check_invariants(self.machine)

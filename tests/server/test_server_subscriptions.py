@@ -63,9 +63,7 @@ def test_many_tasks_that_receive_do_not_make_it_again(world):
 
 
 @pytest.mark.slow
-def test_a_subscription_that_expires_while_it_is_received_from_is_made_again(world):
-    """Nobody has ended it: an outage, or a long wait, must not end its consumers."""
-
+def test_a_consumer_keeps_its_subscription_through_a_long_wait(world):
     async def scenario(client):
         await client.create_queue("quiet", partitions=4)
         await client.subscribe("quiet", "nightly", expires_after=10.0)

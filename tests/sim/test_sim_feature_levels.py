@@ -86,7 +86,9 @@ def metadata_levels(cluster):
     found = set()
     for node in cluster.servers.values():
         stored = small_file.encode(cbor2.dumps({"level": node.host.identity.level}))
-        served = old_audits.identity_file(stored, node.metadata.machine)
+        served = old_audits.identity_file(
+            stored, [g.machine.level for g in node.host.groups.values()]
+        )
         found |= {node.metadata.machine.level, cbor2.loads(small_file.decode(served, ""))["level"]}
     return found
 

@@ -366,14 +366,15 @@ class Administration:
         start: Start = "earliest",
         expires_after: Duration | None = None,
     ) -> None:
-        """Create a subscription. An existing one is left unchanged.
+        """Create a subscription in every partition, or in none. An existing one is left unchanged.
 
         Args:
             name: The name of the queue.
             subscription: The name of the subscription.
             start: "earliest", "latest", an offset (int), or a time (an aware `datetime`, or seconds
                 since 1970 as a float).
-            expires_after: Delete it after this many seconds without a receive. None keeps it.
+            expires_after: Delete it once nobody has polled it, waited on it or held one of its
+                messages for this many seconds. None keeps it.
 
         Raises:
             InvalidArgument: An argument is invalid.

@@ -35,6 +35,7 @@ from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
+from raftq.queue.config import SubscriptionSpec
 from raftq.queue_options import exported_options
 from raftq.tasks import together
 from raftq.wire import operations as ops
@@ -226,20 +227,22 @@ class RepublishingMove:
             ranges, more = page["ranges"], page["more"]
             if queue.config.get("retain") == "log":
                 ranges, more = [(first, page["end"])], False
-            for begin, name, expires in sorted(page["subscriptions"]):
-                if name.startswith(_GUARD) or (more and begin > ranges[-1][1]):
+            for begin, *row in sorted(page["subscriptions"]):
+                spec = SubscriptionSpec._make(row)
+                if spec.name.startswith(_GUARD) or (more and begin > ranges[-1][1]):
                     continue
                 for start, stop in ranges:
                     await copy.copy(start, min(stop, begin))
-                await self._subscribe(copy, name, begin, expires)
+                await self._subscribe(copy, spec, begin)
             for start, stop in ranges:
                 await copy.copy(start, stop)
             if not more:
                 return
 
-    async def _subscribe(self, copy: RepublishingCopy, name: str, begin: int, expires: int) -> None:
+    async def _subscribe(self, copy: RepublishingCopy, spec: SubscriptionSpec, begin: int) -> None:
         """Start a subscription on the target at the copy of source offset `begin`."""
         of_partition: ops.OfPartition = {"name": self._name, "partition": copy.partition}
+        name, expires = spec
         fields = ops.SubscribePartition(
             subscription=name, expires_after=expires, name=self._name, partition=copy.partition
         )

@@ -32,6 +32,7 @@ from raftq.queue.commands.core import (
     Purge,
     PurgeDead,
     Redrive,
+    RenewSubscription,
     Subscribe,
     Unsubscribe,
 )
@@ -104,8 +105,8 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         partition = Partition(queue, number, version, config, shares=True)
         partition.sealed = sealed
         state.open_partition(partition)
-        for name, expires_us in subscriptions:
-            _begin(state, meta, partition, Subscription(queue, name, 0, shares=True), expires_us)
+        for spec in subscriptions:
+            _begin(state, meta, partition, Subscription.of(queue, spec, 0, shares=True))
     elif version > partition.version:
         if partition.config.differs_in_order(config):
             return Applied(
@@ -147,8 +148,8 @@ def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Re
         partition.arrival = min(transit.arrival + 1, MAX_ARRIVAL)
         partition.last_move = transit.move
     state.open_partition(partition)
-    for name, expires_us in subscriptions:
-        _begin(state, meta, partition, Subscription(queue, name, first), expires_us)
+    for spec in subscriptions:
+        _begin(state, meta, partition, Subscription.of(queue, spec, first))
     return Applied(Configured(version))
 
 
@@ -245,7 +246,9 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
     name, start = command.subscription, command.start
     known = partition.subscriptions.get(name)
     if known is not None:
-        return Applied(_joining(command) if known.is_joining else Subscribed(known.start))
+        return Applied(
+            still_joining(command.queue, name) if known.is_joining else Subscribed(known.start)
+        )
     if len(partition.subscriptions) >= MAX_SUBSCRIPTIONS:
         return Applied(InvalidArgument(f"a queue has at most {MAX_SUBSCRIPTIONS} subscriptions"))
     first, next_offset = partition.earliest, partition.next_offset
@@ -264,7 +267,7 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
     if state.has(levels.BACKLOGS_IN_STEPS) and _is_too_scattered(partition, start):
         if _can_join_in_steps(partition):
             _join_in_steps(state, meta, partition, command, start)
-            return Applied(_joining(command))
+            return Applied(still_joining(command.queue, name))
         return Applied(
             InvalidArgument(
                 f"queue {command.queue}, partition {command.partition} has over "
@@ -277,7 +280,7 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
     if full is not None:
         return Applied(full)
     state.touch(partition)
-    _begin(state, meta, partition, Subscription(command.queue, name, start), command.expires_us)
+    _begin(state, meta, partition, Subscription.of(command.queue, command.spec, start))
     return Applied(Subscribed(start), partition.subscriptions[name].available)
 
 
@@ -293,8 +296,8 @@ def _join_in_steps(
     """Begin at the end of the partition, and let a sweep add the messages from `start` on."""
     state.touch(partition)
     end = partition.next_offset
-    subscription = Subscription(command.queue, command.subscription, end)
-    _begin(state, meta, partition, subscription, command.expires_us)
+    subscription = Subscription.of(command.queue, command.spec, end)
+    _begin(state, meta, partition, subscription)
     subscription.start = start
     subscription.finished.add(start, end)
     subscription.note_discarded(start, end, SETTLED_BEFORE)
@@ -302,8 +305,8 @@ def _join_in_steps(
     state.watch_sweeps(partition)
 
 
-def _joining(command: Subscribe) -> Busy:
-    text = f"subscription {command.subscription!r} of queue {command.queue} is reading the backlog"
+def still_joining(queue: int, name: str) -> Busy:
+    text = f"subscription {name!r} of queue {queue} is reading the backlog"
     return Busy(
         f"{text}; retry to wait for that", outcome="unknown", retry_after=RETRY_SOON_SECONDS
     )
@@ -323,16 +326,31 @@ def _is_too_scattered(partition: Partition, start: int) -> bool:
     return next(islice(ranges, most, None), None) is not None
 
 
-def _begin(
-    state: State, meta: Meta, partition: Partition, subscription: Subscription, expires_us: int
-) -> None:
-    if expires_us:
-        subscription.expires_us, subscription.used = expires_us, meta.log_time
-        subscription.check_at = meta.log_time + expires_us
+def _begin(state: State, meta: Meta, partition: Partition, subscription: Subscription) -> None:
+    if subscription.expires_us:
+        subscription.used = meta.log_time
+        if not state.has(levels.QUEUE_WIDE_SUBSCRIPTIONS):
+            subscription.check_at = meta.log_time + subscription.expires_us
     is_large = partition.next_offset - subscription.start > SORTED_AT_ONCE
     partition.begin(subscription, sorts_later=is_large and state.has(levels.BACKLOGS_IN_STEPS))
     state.watch_unsorted(partition, subscription)
     state.watch_subscription(partition, subscription)
+
+
+def renew_subscription(state: State, meta: Meta, command: RenewSubscription) -> Result[None]:
+    """This also stops the timer of a subscription from a lower feature level."""
+    for partition in state.queues.get(command.queue, ()):
+        if (subscription := partition.subscriptions.get(command.subscription)) is not None:
+            state.touch(partition)
+            subscription.used, subscription.check_at = meta.log_time, 0
+    return Applied(None)
+
+
+def last_subscription(queue: int, name: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"{name!r} is the last subscription of queue {queue}: without "
+        "one its messages would be nobody's; make another first, or delete the queue"
+    )
 
 
 def unsubscribe(state: State, meta: Meta, command: Unsubscribe) -> Result[Unsubscribed]:
@@ -343,13 +361,9 @@ def unsubscribe(state: State, meta: Meta, command: Unsubscribe) -> Result[Unsubs
     if subscription is None:
         return Applied(Unsubscribed())
     if not has_other_subscription(partition, subscription):
-        return Applied(
-            InvalidArgument(
-                f"{command.subscription!r} is the last subscription of queue {command.queue}: without "
-                "one its messages would be nobody's; make another first, or delete the queue"
-            )
-        )
-    if not remove_subscription(state, partition, subscription, meta.log_time, UNSUBSCRIBED):
+        return Applied(last_subscription(command.queue, command.subscription))
+    reason = SUBSCRIPTION_EXPIRED if command.has_expired else UNSUBSCRIBED
+    if not remove_subscription(state, partition, subscription, meta.log_time, reason):
         text = f"subscription {subscription.name!r} of queue {command.queue} is being deleted"
         return Applied(
             Busy(

@@ -15,6 +15,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from raftq import levels
 from raftq.ids import Micros
 from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS, VISIBILITY_MICROS_MAX
 from raftq.machine import Applied, Meta
@@ -280,8 +281,10 @@ def _refill(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
 def _expire_subscription(state: State, meta: Meta, due: Deadline) -> tuple[Effect, ...]:
     partition, subscription = subscription_of(state, due)
     state.touch(partition)
-    is_held = subscription.ready_queue.messages and subscription.refill_at()
-    if subscription.in_flight or partition.config.paused or is_held:
+    if state.has(levels.QUEUE_WIDE_SUBSCRIPTIONS):  # The timer is from a lower level.
+        subscription.used, subscription.check_at = meta.log_time, 0
+        return ()
+    if subscription.is_busy or partition.config.paused:
         subscription.used = meta.log_time
     expires = subscription.used + subscription.expires_us
     if expires <= meta.log_time:

@@ -101,9 +101,7 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "lead": list(shared.lead),
         "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
         "starts": [[each.name, each.start] for each in subscriptions],
-        "subscriptions": [
-            [each.lowest_needed(), each.name, each.expires_us] for each in subscriptions
-        ],
+        "subscriptions": [[each.lowest_needed(), *each.spec] for each in subscriptions],
     }
 
 

@@ -14,9 +14,9 @@ from raftq.ids import Partition, ProducerId, QueueId, SessionId
 from raftq.limits import FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTES
 from raftq.queue.commands import layout
 from raftq.queue.commands.origin import By, encode_named, session_prefix
-from raftq.queue.commands.packing import Names, packed, packed_items, packed_ranges
+from raftq.queue.commands.packing import Names, packed, packed_items, packed_names, packed_ranges
 from raftq.queue.commands.tenant import Tenant
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig, SubscriptionSpec
 
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"
@@ -37,8 +37,8 @@ class Configure(NamedTuple):
     version: int
     config: QueueConfig
     sealed: bool = False
-    subscriptions: tuple[tuple[str, int], ...] = ((DEFAULT_SUBSCRIPTION, 0),)
-    """The name and `expires_us` of each subscription that a new partition starts with."""
+    subscriptions: tuple[SubscriptionSpec, ...] = (SubscriptionSpec(DEFAULT_SUBSCRIPTION),)
+    """Those that a new partition starts with."""
 
 
 class Drop(NamedTuple):
@@ -155,7 +155,10 @@ class Subscribe(NamedTuple):
     subscription: str
     start: str | int
     expires_us: int = 0
-    """The subscription is deleted after this long without a delivery; 0 is never."""
+
+    @property
+    def spec(self) -> SubscriptionSpec:
+        return SubscriptionSpec(self.subscription, self.expires_us)
 
 
 class Unsubscribe(NamedTuple):
@@ -164,6 +167,14 @@ class Unsubscribe(NamedTuple):
     by: By
     queue: QueueId
     partition: Partition
+    subscription: str
+    has_expired: bool = False
+
+
+class RenewSubscription(NamedTuple):
+    """Record that a subscription is in use."""
+
+    queue: QueueId
     subscription: str
 
 
@@ -221,12 +232,12 @@ def encode_add_partition(
     partition: Partition,
     version: int,
     config: QueueConfig,
-    subscriptions: dict[str, int],
+    subscriptions: Iterable[SubscriptionSpec],
 ) -> bytes:
     head = packed(
         layout.CONFIGURE_STRUCT, layout.ADD_PARTITION, FORMAT_VERSION, 0, queue, partition, version
     )
-    return head + msgspec.json.encode([config.to_map(), subscriptions])
+    return head + msgspec.json.encode([config.to_map(), dict(subscriptions)])
 
 
 def encode_drop(
@@ -346,9 +357,17 @@ def encode_subscribe(
     return encode_named(layout.SUBSCRIBE, by, body, subscription)
 
 
-def encode_unsubscribe(by: By, *, queue: QueueId, partition: Partition, subscription: str) -> bytes:
+def encode_unsubscribe(
+    by: By, *, queue: QueueId, partition: Partition, subscription: str, has_expired: bool = False
+) -> bytes:
     body = packed(layout.WHERE_STRUCT, queue, partition)
-    return encode_named(layout.UNSUBSCRIBE, by, body, subscription)
+    kind = layout.EXPIRE_SUBSCRIPTION if has_expired else layout.UNSUBSCRIBE
+    return encode_named(kind, by, body, subscription)
+
+
+def encode_renew_subscription(queue: QueueId, subscription: str) -> bytes:
+    head = packed(layout.RENEW_STRUCT, layout.RENEW_SUBSCRIPTION, FORMAT_VERSION, queue)
+    return head + packed_names(subscription)
 
 
 def encode_purge(

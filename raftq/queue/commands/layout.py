@@ -16,7 +16,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
       an item:   queue u32 | partition u32 | name u32 | delivery u64 | start u64 | stop u64
     SUBSCRIBE    | queue u32 | partition u32 | from u8 (0 earliest, 1 latest, 2 offset) | offset u64
                  | expires after i64 | names
-    UNSUBSCRIBE, PURGE, PURGE_DEAD  | queue u32 | partition u32 | names
+    UNSUBSCRIBE, EXPIRE_SUBSCRIPTION, PURGE, PURGE_DEAD  | queue u32 | partition u32 | names
     REDRIVE      | queue u32 | partition u32 | flags u8 (1 dry run) | limit u32 | names | ranges
       the first name is the subscription, the second, if any, the reason; a range: start u64 | stop u64
     CANCEL       | queue u32 | partition u32 | count ranges
@@ -58,6 +58,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
                    | stream u64 | position u64 | shift i64 | destination (UTF-8); with STATE, a body
     OPEN_GUEST     kind, version, two zeros | queue u32 | partition u32 | origin u64 | session u64
                    | attachment u32 | owner u32
+    RENEW_SUBSCRIPTION  kind, version, two zeros | queue u32 | subscription (a name)
     EXPIRE         kind, version, two zeros | count u32 | bounds
       a bound:     queue u32 | partition u32 | offset u64
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
@@ -114,6 +115,8 @@ SWEEP: Final = 55
 OPEN_AS: Final = 60
 MOVE: Final = 61
 OPEN_GUEST: Final = 62
+RENEW_SUBSCRIPTION: Final = 63
+EXPIRE_SUBSCRIPTION: Final = 64
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -130,6 +133,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     SWEEP: levels.SWEEPS,
     MOVE: levels.PARTITION_MOVES,
     OPEN_GUEST: levels.PARTITION_MOVES,
+    RENEW_SUBSCRIPTION: levels.QUEUE_WIDE_SUBSCRIPTIONS,
+    EXPIRE_SUBSCRIPTION: levels.QUEUE_WIDE_SUBSCRIPTIONS,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 
@@ -168,5 +173,6 @@ TARGET_STRUCT: Final = Struct("<BB2xII")
 SWEEP_STRUCT: Final = Struct("<BBBBIIQ")
 MOVE_STRUCT: Final = Struct("<BBBBIIQQQQq")
 OPEN_GUEST_STRUCT: Final = Struct("<BB2xIIQQII")
+RENEW_STRUCT: Final = Struct("<BB2xI")
 HOLD_STRUCT: Final = Struct("<BBBxIIQ")
 CLAIM_STRUCT: Final = Struct("<BB2xIIIQ")

@@ -9,6 +9,8 @@ Rules:
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import starmap
 from struct import Struct
 from typing import Final
 
@@ -46,7 +48,7 @@ from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
 from raftq.queue.commands.sweep import Sweep, read_sweep
 from raftq.queue.commands.tenant import split_open_as
-from raftq.queue.config import check_subscription_name, shared_config
+from raftq.queue.config import SubscriptionSpec, check_subscription_name, shared_config
 
 Command = (
     core.Tick
@@ -63,6 +65,7 @@ Command = (
     | core.Start
     | core.Subscribe
     | core.Unsubscribe
+    | core.RenewSubscription
     | core.Purge
     | core.PurgeDead
     | core.Redrive
@@ -269,15 +272,20 @@ def _read_set_cursor(header: bytes) -> SetCursor:
     return SetCursor(by, QueueId(queue), Partition(partition), name, None if gone else offset)
 
 
-def _on_one(
-    kind: type[core.Unsubscribe] | type[core.Purge] | type[core.PurgeDead],
-) -> Callable[[bytes], Command]:
+def _on_one(kind: Callable[[By, QueueId, Partition, str], Command]) -> Callable[[bytes], Command]:
     def read(header: bytes) -> Command:
         by, (queue, partition), (name,), end = _where(header, layout.WHERE_STRUCT, 1)
         check_end(header, end)
         return kind(by, QueueId(queue), Partition(partition), name)
 
     return read
+
+
+def _read_renew(header: bytes) -> core.RenewSubscription:
+    _, _, queue = unpacked(layout.RENEW_STRUCT, header)
+    (_, name), end = read_names(header, layout.RENEW_STRUCT.size, 1)
+    check_end(header, end)
+    return core.RenewSubscription(QueueId(queue), name)
 
 
 def _read_redrive(header: bytes) -> core.Redrive:
@@ -328,7 +336,7 @@ def _read_add_partition(header: bytes) -> core.Configure:
     if not expiry or not all(0 <= micros <= DELAY_MICROS_MAX for micros in expiry.values()):
         raise ProtocolError("ADD_PARTITION needs subscriptions with valid expiry times")
     command = _read_configure(header[:size] + bytes(config))
-    return command._replace(subscriptions=tuple(expiry.items()))
+    return command._replace(subscriptions=tuple(starmap(SubscriptionSpec, expiry.items())))
 
 
 def _read_restart_partition(header: bytes) -> RestartPartition:
@@ -394,6 +402,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.DROP: _read_drop,
     layout.SUBSCRIBE: _read_subscribe,
     layout.UNSUBSCRIBE: _on_one(core.Unsubscribe),
+    layout.EXPIRE_SUBSCRIPTION: _on_one(partial(core.Unsubscribe, has_expired=True)),
+    layout.RENEW_SUBSCRIPTION: _read_renew,
     layout.OPEN_SESSION: _read_open_session,
     layout.ATTACH: _read_attach,
     layout.RELEASE: _read_release,

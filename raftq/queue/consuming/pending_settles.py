@@ -30,6 +30,7 @@ ENDING: Final = frozenset(
         layout.TICK,
         layout.DROP,
         layout.UNSUBSCRIBE,
+        layout.EXPIRE_SUBSCRIPTION,
         layout.RELEASE,
         layout.ACK,
         layout.NACK,

@@ -45,7 +45,7 @@ def follow(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
             return Applied(QueueNotEmpty(f"queue {command.queue} has a partition in service"))
         transit = Transit(*key, command.move, COPYING, partition.arrival + 1)
         transit.since, transit.replaced = meta.log_time, (partition.version, partition.config)
-        subscriptions = [(name, each.expires_us) for name, each in partition.subscriptions.items()]
+        subscriptions = [each.spec for each in partition.subscriptions.values()]
         transit.standby = Standby(command.stream, subscriptions)
         state.put_transit(transit)
         state.touch(partition)

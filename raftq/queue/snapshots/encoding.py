@@ -28,7 +28,7 @@ from raftq.ids import Partition as PartitionNumber
 from raftq.limits import FEATURE_LEVEL
 from raftq.machine import finish
 from raftq.queue.commands.forward import Shipment
-from raftq.queue.config import QueueConfig, shared_config
+from raftq.queue.config import QueueConfig, SubscriptionSpec, shared_config
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import decode_stored, encode_stored
 from raftq.queue.snapshots import compat, extensions
@@ -329,7 +329,7 @@ def _read_standby(values: Any) -> Standby:
         return found
 
     source_queue, subscriptions, committed, last_batch, saved, incoming = values
-    standby = Standby(source_queue, list(map(tuple, subscriptions)))
+    standby = Standby(source_queue, list(map(SubscriptionSpec._make, subscriptions)))
     standby.committed, standby.last_batch = committed, tuple(last_batch)
     standby.saved = list(map(generation, saved))
     standby.incoming = incoming and generation(incoming)
@@ -410,8 +410,9 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
     name, start, expires_us, used, check_at, settled, discarded, ranges, released, *rest = values
     finished, ready_queue, delayed, in_flight, dead, forwarding, shipment = rest
     shares = values[_SUBSCRIPTION_EMPTIES] == _empty_values()[1] and "lease_requests" not in added
-    subscription = Subscription(partition.queue, name, start, shares=shares)
-    subscription.expires_us = expires_us
+    subscription = Subscription.of(
+        partition.queue, SubscriptionSpec(name, expires_us), start, shares=shares
+    )
     subscription.used = used
     subscription.check_at = check_at
     subscription.settled = settled

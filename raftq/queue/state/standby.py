@@ -3,6 +3,7 @@
 from collections.abc import Generator
 
 from raftq.errors import RaftqError
+from raftq.queue.config import SubscriptionSpec
 from raftq.queue.state.partition import Partition
 
 
@@ -38,11 +39,11 @@ class Standby:
 
     __slots__ = ("committed", "incoming", "last_batch", "saved", "source_queue", "subscriptions")
 
-    def __init__(self, source_queue: int, subscriptions: list[tuple[str, int]]) -> None:
+    def __init__(self, source_queue: int, subscriptions: list[SubscriptionSpec]) -> None:
         self.source_queue = source_queue
         """The queue's id on the primary."""
         self.subscriptions = subscriptions
-        """Names and expiry of those that it gets if it is promoted without a state."""
+        """Those that it gets if it is promoted without a state."""
         self.committed = 0
         """The highest generation that this group knows to be committed in the metadata."""
         self.saved: list[Generation] = []

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from raftq.ids import QueueId
+from raftq.queue.config import SubscriptionSpec
 from raftq.queue.delivery_limits import DeliveryLimits
 from raftq.queue.effects import Available
 from raftq.queue.ordering.fair import FairQueue
@@ -69,11 +70,11 @@ class Subscription:
         self.name = name
         self.start = start
         self.expires_us = 0
-        """The subscription is deleted after this long without a delivery; 0 is never."""
+        """The subscription is deleted after this long without use; 0 is never."""
         self.used = 0
-        """The log time of the last delivery, or of its creation."""
+        """The log time of the last delivery or renewal, or of its creation."""
         self.check_at = 0
-        """The log time of the next idle check; 0 is never."""
+        """The log time of the next idle check; 0 is never. From feature level 5, leaders check instead."""
         self.delayed = empties.RETRIES if shares else Retries()
         self.delayed_messages = 0
         """The number of messages in `delayed`, plus those scheduled for later."""
@@ -107,6 +108,24 @@ class Subscription:
             self.lease_requests = OrderedDict()
         if self.ready_queue is empties.READY:
             self.ready_queue = FifoQueue()
+
+    @property
+    def spec(self) -> SubscriptionSpec:
+        return SubscriptionSpec(self.name, self.expires_us)
+
+    @classmethod
+    def of(
+        cls, queue: QueueId, spec: SubscriptionSpec, start: int, *, shares: bool = False
+    ) -> "Subscription":
+        """A new one with these settings."""
+        subscription = cls(queue, spec.name, start, shares=shares)
+        subscription.expires_us = spec.expires_us
+        return subscription
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it has messages in flight, or some that wait for the delivery rate. That is use."""
+        return bool(self.in_flight or (self.ready_queue.messages and self.refill_at()))
 
     @property
     def unfinished(self) -> int:

@@ -18,7 +18,9 @@ from raftq.server.dead_letters.read import dead_letter_reply
 from raftq.server.handlers.read import offset_at
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.stats.hosted import check_available
+from raftq.server.stats.hosted import check_available, check_count
+from raftq.server.subscriptions.copies import activate_expiry
+from raftq.server.subscriptions.pending import MARKER_PREFIX
 from raftq.wire import operations as ops
 
 DEAD_PAGE_BYTES = 512 * 1024
@@ -36,6 +38,7 @@ async def _group_propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
         if is_repeat(call.machine, fields["header"]):
             _check_partition_count(call.machine, fields)
             return {"count": 0}
+    await activate_expiry(call, fields["header"])
     reply = await _apply(call, fields)
     # Not getattr: every reply is a tuple, and has a `count` method.
     return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}
@@ -118,17 +121,13 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
             (number, cursor, offset)
             for number in fields["partitions"]
             for cursor, offset in call.machine.cursors(fields["queue"], Partition(number)).items()
+            if not cursor.startswith(MARKER_PREFIX)
         ]
     }
 
 
 def _check_partition_count(machine: QueueMachine, fields: ops.Propose) -> None:
-    """Make the caller retry a queue-wide operation that would miss new partitions."""
-    queue, count = fields.get("whole", (QueueId(0), 0))
-    if any(each.config.partitions > count for each in machine.partitions_of(queue)):
-        raise Busy(
-            f"partitions are being added to queue {queue}", outcome="unknown", retry_after=0.1
-        )
+    check_count(machine, *fields.get("whole", (QueueId(0), 0)))
 
 
 @serves(ops.PROPOSE_METADATA)

@@ -2,8 +2,8 @@
 
 1. `GrowQueue` places the new partitions, hidden from clients, and raises the count in the configuration.
 2. Once an existing partition has that configuration, it refuses queue-wide operations that were
-   planned with the old count (`group_operations.py`), so no subscription can miss a new partition.
-3. Each new partition is created with the subscriptions of the existing ones, in one command, and
+   planned with the old count (`check_count`), so no subscription can miss a new partition.
+3. Each new partition is created with the confirmed subscriptions of the existing ones, in one command, and
    then gets their holds.
 4. `PartitionsAdded` makes them visible.
 """
@@ -15,14 +15,11 @@ from raftq.metadata import Queue
 from raftq.metadata.commands import PartitionsAdded
 from raftq.queue.commands.core import encode_add_partition
 from raftq.queue.commands.holds import SetHold, encode_set_hold
-from raftq.queue.config import QueueConfig
+from raftq.queue.config import QueueConfig, SubscriptionSpec
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
-from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.fan_out import by_group
 from raftq.server.routing.router import Router
-from raftq.server.routing.server_call import ServerCall
-from raftq.server.stats.hosted import check_available, hosted
 from raftq.wire import operations as ops
 from raftq.wire.errors import WIRE_ERRORS
 
@@ -54,7 +51,7 @@ class QueueGrowth:
 
 async def _add_partitions(cluster: Calls, queue: Queue) -> None:
     replies = await cluster.gather([ops.GROUP_SUBSCRIPTIONS(**part) for part in by_group(queue)])
-    subscriptions = dict(pair for reply in replies for pair in reply["subscriptions"])
+    subscriptions = [SubscriptionSpec(*row) for reply in replies for row in reply["subscriptions"]]
     # A node of release 0.2.0 reports no holds.
     targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
     config, creations, holds = QueueConfig.from_map(queue.config), [], []
@@ -68,19 +65,3 @@ async def _add_partitions(cluster: Calls, queue: Queue) -> None:
     await cluster.gather(creations)
     await cluster.gather(holds)
     await cluster.propose(PartitionsAdded(queue.queue, queue.version))
-
-
-@serves(ops.GROUP_SUBSCRIPTIONS)
-async def _group_subscriptions(call: ServerCall, fields: ops.InGroup) -> ops.Subscribed:
-    where = (call.machine, fields["queue"], fields["partitions"])
-    if fields["queue"] not in call.context.metadata.standbys:
-        check_available(*where)
-    partitions = list(call.machine.partitions_of(fields["queue"]))
-    expiry = {
-        name: subscription.expires_us
-        for partition in (*hosted(*where), *partitions)
-        for name, subscription in partition.subscriptions.items()
-    }
-    holds = {name: target for each in partitions for name, (_, target) in each.holds.items()}
-    reply: ops.Subscribed = {"subscriptions": list(expiry.items())}
-    return reply | {"holds": list(holds.items())} if holds else reply

@@ -6,14 +6,15 @@ from typing import Any
 from raftq.errors import Busy, OffsetOutOfRange, QueueNotFound
 from raftq.ids import Partition
 from raftq.metadata import Queue
-from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
+from raftq.queue.config import SubscriptionSpec
 from raftq.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.subscriptions.coordinator import change_subscription
 from raftq.wire import operations as ops
 
 
@@ -48,29 +49,17 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
         rows = await _find_offsets(call, queue, start["time"])
         starts = ["earliest" if is_earliest else offset for _, offset, _, is_earliest in rows]
     elif isinstance(start, int):
-        # Check first: if one partition refused, the others would keep the subscription.
         replies = await call.cluster.gather([ops.GROUP_DESCRIBE(**p) for p in by_group(queue)])
         _check_start(queue, name, start, [row for each in replies for row in each["partitions"]])
-
-    def header(partition: Partition) -> bytes:
-        return commands.encode_subscribe(
-            SESSIONLESS,
-            queue=queue.queue,
-            partition=partition,
-            subscription=name,
-            start=starts[partition],
-            expires_us=fields.get("expires_after") or 0,
-        )
-
-    await call.cluster.gather(each_partition(queue, header))
+    spec = SubscriptionSpec(name, fields.get("expires_after") or 0)
+    await change_subscription(call.context, call.cluster, queue.queue, "create", spec, starts)
     return {}
 
 
 @serves(ops.UNSUBSCRIBE)
 async def _unsubscribe(call: ServerCall, fields: ops.OfSubscription) -> ops.Empty:
-    queue, name = call.queue(fields["name"]), fields["subscription"]
-    encode = partial(commands.encode_unsubscribe, SESSIONLESS, queue=queue.queue, subscription=name)
-    await call.cluster.gather(each_partition(queue, lambda number: encode(partition=number)))
+    queue, spec = call.queue(fields["name"]), SubscriptionSpec(fields["subscription"])
+    await change_subscription(call.context, call.cluster, queue.queue, "delete", spec)
     return {}
 
 

@@ -52,6 +52,7 @@ def subscription_statuses(
             found.setdefault(counts.name, []).append(
                 {
                     "now": now,
+                    "expires_after_us": subscription.expires_us if subscription else 0,
                     "waiting": waiting(group.group, stats.queue, counts.name),
                     "lease_holders": busy_clients(hosted, counts.name),
                     "is_polled": activity.is_recent(stats.queue, counts.name),
@@ -103,6 +104,7 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
         known[2:] = known[2] + messages, min(known[3], deadline)
     return {
         "now": max(part["now"] for part in parts),
+        "expires_after_us": max(part.get("expires_after_us", 0) for part in parts),
         # One consumer waits at every group, so these are not added up.
         "waiting": max(part["waiting"] for part in parts),
         "lease_holders": sum(part.get("lease_holders", 0) for part in parts),

@@ -4,18 +4,19 @@ It refuses a node whose identity file names a higher level than its own. This mo
 once `LOG_LEVEL` has reached `FEATURE_LEVEL`.
 """
 
+from collections.abc import Iterable
+
 from raftq.errors import Corrupted
 from raftq.host import identity as identities
 from raftq.limits import LOG_LEVEL
-from raftq.metadata import MetadataMachine
 from raftq.storage import small_file
 
 
-def identity_file(stored: bytes, metadata: MetadataMachine | None) -> bytes:
+def identity_file(stored: bytes, log_levels: Iterable[int]) -> bytes:
     """The file with the level that reading the logs needs. A damaged one stays so, to be reported."""
     try:
         payload = small_file.decode(stored, identities.PATH)
     except Corrupted:
         return stored
-    level = max(LOG_LEVEL, metadata.level) if metadata else LOG_LEVEL
+    level = max([LOG_LEVEL, *log_levels])
     return small_file.encode(identities.limit_level(payload, level))

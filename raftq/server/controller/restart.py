@@ -12,7 +12,7 @@ from raftq.metadata import MetadataMachine, Queue, ReplicaWork
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import encode_add_partition
 from raftq.queue.commands.restart import encode_restart_partition
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig, SubscriptionSpec
 from raftq.server.context import NodeContext
 from raftq.server.controller.survey import Findings, ReplicaSurvey
 from raftq.server.routing.calls import Calls
@@ -73,10 +73,11 @@ def _other_groups(machine: MetadataMachine, queues: list[Queue]) -> list[GroupId
 
 
 def restart_command(
-    queue: Queue, number: Partition, generation: int, subscriptions: dict[str, int] | None
+    queue: Queue, number: Partition, generation: int, subscriptions: list[SubscriptionSpec] | None
 ) -> bytes:
     """The command that opens one partition empty."""
-    config, names = QueueConfig.from_map(queue.config), subscriptions or {DEFAULT_SUBSCRIPTION: 0}
+    config = QueueConfig.from_map(queue.config)
+    specs = subscriptions or [SubscriptionSpec(DEFAULT_SUBSCRIPTION)]
     # One version behind, so that the leader applies whatever the queue's state asks for.
-    add = encode_add_partition(queue.queue, number, queue.version - 1, config, names)
+    add = encode_add_partition(queue.queue, number, queue.version - 1, config, specs)
     return encode_restart_partition(generation, add)

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from raftq.host import Group
 from raftq.ids import NOBODY, GroupId, QueueId, ReplicaId
+from raftq.queue.config import SubscriptionSpec
 from raftq.queue.machine import QueueMachine
 from raftq.server.context import NodeContext
 from raftq.server.replicas.inspection import stored_copies
@@ -12,6 +13,7 @@ from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.subscriptions.pending import confirmed
 from raftq.wire import operations as ops
 
 
@@ -42,8 +44,8 @@ class Findings(NamedTuple):
     nodes: list[str]
     """The nodes that responded, including this one."""
     copies: list[Copy]
-    subscriptions: dict[QueueId, dict[str, int]]
-    """Each requested queue's subscriptions with their expiry, as the leaders know them."""
+    subscriptions: dict[QueueId, list[SubscriptionSpec]]
+    """Each requested queue's subscriptions, as the leaders know them."""
 
     def of(self, group: GroupId) -> list[Copy]:
         return [copy for copy in self.copies if copy.group == group]
@@ -82,8 +84,8 @@ class ReplicaSurvey:
         found = Findings(list(replies), [], {})
         for node, reply in replies.items():
             found.copies.extend(Copy(node, *row) for row in reply["copies"])
-            for queue, name, expires_us in reply["subscriptions"]:
-                found.subscriptions.setdefault(queue, {})[name] = expires_us
+            for queue, *spec in reply["subscriptions"]:
+                found.subscriptions.setdefault(queue, []).append(SubscriptionSpec._make(spec))
         return found
 
     @serves(ops.SURVEY_REPLICAS)
@@ -98,18 +100,14 @@ class ReplicaSurvey:
         ]
         running = self._context.host.groups
         machines = [running[copy.group].machine for copy in copies if copy.leads]
-        subscriptions = {
-            (queue, name): subscription.expires_us
+        subscriptions = [
+            (queue, *spec)
             for machine in machines
             if isinstance(machine, QueueMachine)
             for queue in fields["queues"]
-            for partition in machine.partitions_of(queue)
-            for name, subscription in partition.subscriptions.items()
-        }
-        return {
-            "copies": [copy[1:] for copy in copies],
-            "subscriptions": [(*key, expires_us) for key, expires_us in subscriptions.items()],
-        }
+            for spec in confirmed(machine.partitions_of(queue))
+        ]
+        return {"copies": [copy[1:] for copy in copies], "subscriptions": subscriptions}
 
     def _copies(self, group: GroupId, *, closed: bool) -> Iterator[Copy]:
         running = self._context.host.groups.get(group)

@@ -26,6 +26,7 @@ from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.presence import NodeStats
+from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.wire import leases, requests
 from raftq.wire import operations as ops
 
@@ -35,7 +36,10 @@ _Fields = TypeVar("_Fields", bound=ops.OfLeases)
 class LeaseOperations:
     """Handles `lease`, `settle_leases` and `purge_leases`."""
 
-    def __init__(self, context: NodeContext, stats: NodeStats, relay: Relay) -> None:
+    def __init__(
+        self, context: NodeContext, stats: NodeStats, relay: Relay, upkeep: SubscriptionUpkeep
+    ) -> None:
+        self._upkeep = upkeep
         self._relay = relay
         self._context = context
         self._recent = OpenBatches()
@@ -76,6 +80,7 @@ class LeaseOperations:
 
     async def _lease_here(self, call: ServerCall, fields: ops.Lease) -> ops.Leased:
         self._stats.lease_activity.note(fields["queue"], fields["subscription"])
+        await self._upkeep.prepare(call.group, fields["queue"], fields["subscription"])
         machine, visibility = call.machine, fields.get("visibility")
         key = b"" if machine.lease_key else self._context.environment.entropy.bits(128).to_bytes(16)
         # Repeating another user's request id yields nothing.

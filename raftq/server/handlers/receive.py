@@ -9,8 +9,8 @@ from functools import partial
 
 from raftq import levels
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError, SessionExpired
-from raftq.host import Group, LogPosition
-from raftq.ids import GroupId, Partition, QueueId
+from raftq.host import Group
+from raftq.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
 from raftq.limits import (
     MAX_RECEIVE_BYTES,
     MAX_RECEIVE_MESSAGES,
@@ -18,7 +18,6 @@ from raftq.limits import (
     VISIBILITY_MICROS_MAX,
 )
 from raftq.observability.histogram import Histogram
-from raftq.queue import commands
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery
 from raftq.server.context import NodeContext, machine_of
@@ -33,9 +32,10 @@ from raftq.server.routing.calls import Calls
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
+from raftq.server.subscriptions.coordinator import ended_error
+from raftq.server.subscriptions.upkeep import SubscriptionUpkeep, Work
 from raftq.wire import control, requests
-from raftq.wire import operations as ops
-from raftq.wire.errors import Moved, WireError
+from raftq.wire.errors import Moved
 from raftq.wire.frames import FrameKind
 
 ENDED_KEPT = 1_000
@@ -53,10 +53,10 @@ class ReceiveHandler:
         self._relayed = RelayedReceives(relay, self._serve)
         self._context = context
         self._router = router
-        self._calls = calls
         self._stats = stats
         self._recent = OpenBatches()
         self.dispatcher = ReceiveDispatcher(context, self._respond, self._prepare)
+        self.upkeep = SubscriptionUpkeep(context, calls, self.dispatcher.find)
         self._ended: dict[Key, None] = {}
         """Recently deleted subscriptions, which their former consumers must not create again."""
         self.delivery_ages = Histogram()
@@ -91,17 +91,13 @@ class ReceiveHandler:
     def _serve(self, group: Group, request: Request, receive: requests.Receive) -> None:
         """Handle a request with the partitions that are in service in its group."""
         machine, key = machine_of(group), (receive.group, receive.queue, receive.subscription)
-        missing = machine.not_subscribed(receive.queue, receive.subscription)
         if not (machine.has_queue(receive.queue) or self._relay.is_moving(group, receive.queue)):
             self._refuse(request, receive)
         elif receive.notify_only and not (receive.max_messages or receive.wait_us):
             self.dispatcher.available(*key, notify=1)
             request.answer(FrameKind.DELIVERED, *NOTHING)
-        elif missing and receive.existing and key in self._ended:
-            request.fail(_ended_error(key))
-        elif missing:
-            self._ended.pop(key, None)
-            self._subscribe(group, request, receive, missing)
+        elif work := self.upkeep.needs(group, receive.queue, receive.subscription):
+            self._serve_after(work, group, request, receive)
         elif self._misses_partitions(receive):
             request.fail(Moved())
         elif receive.notify_only:
@@ -120,51 +116,34 @@ class ReceiveHandler:
             problem = f"group {receive.group} hosts no partition of queue {receive.queue}"
             raise QueueNotFound(problem)
 
-    def _subscribe(
-        self,
-        group: Group,
-        request: Request,
-        receive: requests.Receive,
-        partitions: tuple[Partition, ...],
+    def _serve_after(
+        self, work: Work, group: Group, request: Request, receive: requests.Receive
     ) -> None:
-        """Create a missing subscription, from the earliest message, then handle the request again."""
-        left = len(partitions)
+        """Create or renew the subscription, and then handle the request again."""
 
-        def done(reply: object, _position: LogPosition | None) -> None:
-            nonlocal left
-            left -= 1
+        def done(error: RaftqError | None) -> None:
             if request.is_answered:
                 return
-            if isinstance(reply, RaftqError):
-                request.fail(reply)
-            elif not left:
+            if error is None:
                 self._router.handle(request)
+            else:
+                request.fail(error)
 
         name = control.check_subscription(receive.subscription)
-        metadata = self._context.metadata.machine
-        queue = metadata.queue_by_id(receive.queue) if metadata is not None else None
-        if queue is not None and queue.has_grown:
-            self._subscribe_everywhere(request, queue.name, name)
-            return
-        for partition in partitions:
-            header = commands.encode_subscribe(
-                commands.SESSIONLESS, queue=receive.queue, partition=partition, subscription=name
-            )
-            group.propose(header, b"", done, reserve=True)
+        if work == "create" and not self._may_create(group, receive):
+            work = "complete"
+        self.upkeep.start(work, group, receive.queue, name, done)
 
-    def _subscribe_everywhere(self, request: Request, queue: str, subscription: str) -> None:
-        """For a queue that has grown or is growing: the client may not know every partition."""
-
-        def answered(reply: object) -> None:
-            if request.is_answered:
-                return
-            if not isinstance(reply, WireError):
-                self._router.handle(request)
-                return
-            request.fail(reply if isinstance(reply, RaftqError) else Busy("a group has no leader"))
-
-        fields = ops.SUBSCRIBE(name=queue, subscription=subscription, start="earliest")
-        self._calls.send(fields, answered)
+    def _may_create(self, group: Group, receive: requests.Receive) -> bool:
+        """A receiver creates its subscription with its first request, or with a watch that does not wait."""
+        key = (group.group, receive.queue, receive.subscription)
+        if not receive.existing or (receive.notify_only and not receive.wait_us):
+            self._ended.pop(key, None)
+            return True
+        # It can also vanish without being deleted: by a partition's own timer, or with an abandoned group.
+        partitions = machine_of(group).partitions_of(receive.queue)
+        was_restarted = any(each.next_offset >= GENERATION_OFFSETS for each in partitions)
+        return (was_restarted or not self.upkeep.is_queue_wide) and key not in self._ended
 
     def _receive(self, group: Group, request: Request, receive: requests.Receive) -> None:
         machine = machine_of(group)
@@ -274,7 +253,9 @@ class ReceiveHandler:
         if waiters := self.dispatcher.find(*key):
             for waiter in waiters.all():
                 if waiter.receive.existing:
-                    self.dispatcher.fail(waiter, _ended_error(key))
+                    self.dispatcher.fail(waiter, ended_error(queue, subscription))
+                else:
+                    waiter.request.cancel()
 
     def waiting(self, group: GroupId, queue: QueueId, subscription: str) -> int:
         """The number of consumers that wait on the subscription. This counts them one by one."""
@@ -302,13 +283,6 @@ def _is_blocked(machine: QueueMachine, receive: requests.Receive) -> bool:
         if subscription is not None and subscription.ready_queue.messages:
             return True
     return False
-
-
-def _ended_error(key: Key) -> InvalidArgument:
-    _, queue, subscription = key
-    return InvalidArgument(
-        f"the subscription {subscription!r} of queue {queue} has ended; subscribe again to continue"
-    )
 
 
 def _check(receive: requests.Receive) -> None:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from raftq.errors import Busy, NoQuorum, RaftqError
+from raftq.ids import GroupId
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import Command, encode
@@ -49,6 +50,10 @@ class Calls:
         if self._context.stopped:
             task.cancel()
         return task
+
+    def can_reach(self, groups: Iterable[GroupId]) -> bool:
+        """Whether no request to these groups would have to wait for a leader."""
+        return all(map(self._router.is_reachable, groups))
 
     def _cancel_tasks(self) -> None:
         for task in self._tasks:

@@ -43,10 +43,8 @@ def _empty(transit: Transit) -> Partition:
     assert transit.replaced is not None
     assert transit.standby is not None
     partition = Partition(transit.queue, transit.number, *transit.replaced)
-    for name, expires_us in transit.standby.subscriptions:
-        subscription = Subscription(transit.queue, name, 0)
-        subscription.expires_us = expires_us
-        partition.begin(subscription, sorts_later=False)
+    for spec in transit.standby.subscriptions:
+        partition.begin(Subscription.of(transit.queue, spec, 0), sorts_later=False)
     return partition
 
 
@@ -57,10 +55,23 @@ def check_available(machine: QueueMachine, queue: QueueId, numbers: Iterable[int
             raise error
 
 
+def check_count(machine: QueueMachine, queue: QueueId, count: int) -> None:
+    """Make the caller retry a queue-wide operation that would miss new partitions. Raises: Busy."""
+    if any(each.config.partitions > count for each in machine.partitions_of(queue)):
+        raise Busy(
+            f"partitions are being added to queue {queue}", outcome="unknown", retry_after=0.1
+        )
+
+
+def open_partitions(machine: QueueMachine, queue: QueueId, numbers: list[int]) -> list[Partition]:
+    """Raises: Busy, QueueNotFound."""
+    here: dict[int, Partition] = {each.number: each for each in machine.partitions_of(queue)}
+    if missing := [each for each in numbers if each not in here]:
+        check_available(machine, queue, missing)
+        raise Busy(f"partition {missing[0]} is not open in its group yet", retry_after=0.1)
+    return [here[each] for each in numbers]
+
+
 def open_partition(machine: QueueMachine, queue: QueueId, number: int) -> Partition:
     """Raises: Busy, QueueNotFound."""
-    partition = next((each for each in machine.partitions_of(queue) if each.number == number), None)
-    if partition is None:
-        check_available(machine, queue, [number])
-        raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
-    return partition
+    return open_partitions(machine, queue, [number])[0]

@@ -20,11 +20,20 @@ from raftq.sim.workloads.producing import (
 )
 from raftq.sim.workloads.queue_names import QueueChurner
 from raftq.sim.workloads.reading import CursorReader, Describer, Replayer
+from raftq.sim.workloads.subscribing import FanOutSubscriber
 from raftq.sim.workloads.transactions import Mover
 from raftq.sim.workloads.worker import WorkloadWorker
 
 HOSTS: Final[dict[str, tuple[type[WorkloadWorker], ...]]] = {
-    "c1": (Synchronous, Bulk, DelayedSender, Describer, PartitionAdder, HoldReader),
+    "c1": (
+        Synchronous,
+        Bulk,
+        DelayedSender,
+        Describer,
+        PartitionAdder,
+        HoldReader,
+        FanOutSubscriber,
+    ),
     "c2": (Windowed, Parallel, DedupSender, QueueChurner),
     "c3": (ReceivingWorker, ReceivingWorker, Mover, CursorReader, LeaseConsumer),
     "c4": (ReceivingWorker, Prefetcher, Replayer, TemporarySubscriber, Redriver, QueueChurner),

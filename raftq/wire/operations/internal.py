@@ -1,7 +1,7 @@
 """Operations between nodes. Their requests are not validated, and unknown fields are ignored."""
 
 from collections.abc import Collection
-from typing import Annotated, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 from raftq import levels
 from raftq.ids import GroupId, NodeIncarnation, QueueId, ReplicaId, Term
@@ -134,8 +134,70 @@ GROUP_IN_USE = Operation("group_in_use", GetInUse, InUse, "node", "group leader"
 """The lowest ids above `after` of the group's queues with messages or traffic. From feature level 4."""
 
 
+SubscriptionGoal = Literal["create", "complete", "delete", "expire", "recover"]
+CopyState = Literal["absent", "joining", "present", "deleting"]
+CopyAction = Literal["mark", "create", "confirm", "delete", "expire"]
+_Copy = Annotated[tuple[int, CopyState, int], "partition, state, token"]
+_Spec = Annotated[tuple[str, int], "name, expires_after"]
+_RULE = levels.QUEUE_WIDE_SUBSCRIPTIONS
+
+
+class ChangeSubscription(TypedDict):
+    group: GroupId
+    queue: QueueId
+    goal: SubscriptionGoal
+    spec: _Spec
+    starts: list[str | int]
+
+
+CHANGE_SUBSCRIPTION = Operation(
+    "change_subscription", ChangeSubscription, Empty, "node", "group leader", needs=_RULE
+)
+"""Coordinates a change, in the group of partition 0. `expire` deletes the subscription if it is idle in
+every group, `complete` creates it only if some partition has it, and `recover`
+only finishes an interrupted change. Needs feature level 5."""
+
+
+class OfCopies(InGroup):
+    count: int
+    subscription: str
+
+
+class SubscriptionSurvey(TypedDict):
+    copies: list[_Copy]
+    specs: list[_Spec]
+    is_idle: bool
+    can_mark: bool
+
+
+SURVEY_SUBSCRIPTION = Operation(
+    "survey_subscription", OfCopies, SubscriptionSurvey, "node", "group leader",
+    needs=_RULE, linearizable=True,
+)  # fmt: skip
+"""The subscription in each of the partitions; a copy with a token is pending. It fails with Busy if the
+queue has grown beyond `count` partitions. Needs feature level 5."""
+
+
+class SubscriptionStep(OfCopies):
+    action: CopyAction
+    copies: list[_Copy]
+    token: int
+    spec: _Spec
+    starts: list[str | int]
+
+
+STEP_SUBSCRIPTION = Operation(
+    "step_subscription", SubscriptionStep, Empty, "node", "group leader", needs=_RULE
+)
+"""One step of a change. It fails with Busy unless the partitions still have these `copies`. Needs
+feature level 5."""
+
+DROP_MARKERS = Operation("drop_markers", InGroup, Empty, "node", "group leader", needs=_RULE)
+"""Deletes the pending markers of subscriptions that the partitions do not have. Needs feature level 5."""
+
+
 class Subscribed(TypedDict):
-    subscriptions: list[Annotated[tuple[str, int], "name, expires_after"]]
+    subscriptions: list[_Spec]
     holds: NotRequired[list[Annotated[tuple[str, str], "name, target"]]]
 
 

@@ -253,6 +253,7 @@ class SubscriptionStatus(TypedDict):
     """
 
     now: int
+    expires_after_us: NotRequired[int]
     waiting: int
     lease_holders: NotRequired[int]
     is_polled: NotRequired[bool]
@@ -475,7 +476,7 @@ class Subscribe(OfSubscription):
 
 
 SUBSCRIBE = Operation("subscribe", Subscribe, Empty, "receive", "all group leaders")
-"""The subscription is deleted after `expires_after` microseconds without a receive."""
+"""Creates it in every partition or in none. It is deleted after `expires_after` microseconds without use."""
 UNSUBSCRIBE = Operation(
     "unsubscribe", OfSubscription, Empty, "manage", "all group leaders", cleans_system_queues=True
 )

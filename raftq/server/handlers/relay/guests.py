@@ -13,6 +13,7 @@ from raftq.server.handlers.delivered_batches import OpenBatches, stored
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.wire import operations as ops
 from raftq.wire import requests
 
@@ -23,7 +24,8 @@ _NO_ITEM: Final = ("default", 0, 0, 1)
 class GuestOperations:
     """Handles `open_guest`, `survey_guests`, `abort_as_guest` and `release_guests`."""
 
-    def __init__(self, relay: Relay) -> None:
+    def __init__(self, relay: Relay, upkeep: SubscriptionUpkeep) -> None:
+        self._upkeep = upkeep
         self._relay = relay
         self._recent = OpenBatches()
 
@@ -55,7 +57,7 @@ class GuestOperations:
             if (delivery.queue, delivery.subscription) == (queue, name)
         )
         hosted = [each.number for each in machine.partitions_of(queue) if each.number in asked]
-        missing = [each for each in machine.not_subscribed(queue, name) if each in asked]
+        missing = hosted if self._upkeep.needs(group, queue, name) else []
         delivered = requests.encode_delivered(stored(group, held, self._recent)) if held else []
         return {
             "hosted": hosted,

@@ -216,9 +216,9 @@ class RelayedReceives:
             if len(survey["hosted"]) < len(asked):
                 problems.append(Moved())
             if survey["missing"] and not survey["delivered"]:
-                # A watch that does not wait creates the subscription.
+                # A short watch creates or renews the subscription, as the receive itself would.
                 watch = _as_watch(
-                    receive._replace(wait_us=0), target, asked, self._relay.queue(receive.queue)
+                    receive._replace(wait_us=1), target, asked, self._relay.queue(receive.queue)
                 )
                 await _body(self._send(group, None, watch))
                 survey["ready"] += survey["missing"]

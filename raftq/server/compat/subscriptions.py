@@ -1,0 +1,35 @@
+"""Creates or deletes a subscription without pending markers, with one command for each partition.
+
+This serves clusters below feature level 5, whose nodes may not know markers, and a queue that has no
+room for another cursor. Nothing changes while a group is down, but a group that fails during the change
+leaves it half done until the call is repeated.
+"""
+
+from raftq.ids import Partition
+from raftq.metadata import Queue
+from raftq.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
+from raftq.queue.config import SubscriptionSpec
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.fan_out import by_group, each_partition
+from raftq.wire import operations as ops
+
+
+async def change_directly(cluster: Calls, queue: Queue, change: ops.ChangeSubscription) -> None:
+    """Raises: WireError."""
+    spec, goal = SubscriptionSpec(*change["spec"]), change["goal"]
+
+    def header(partition: Partition) -> bytes:
+        if goal in {"create", "complete"}:
+            return encode_subscribe(
+                SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,
+                start=change["starts"][partition], expires_us=spec.expires_us,
+            )  # fmt: skip
+        return encode_unsubscribe(
+            SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,
+            has_expired=goal == "expire",
+        )  # fmt: skip
+
+    if goal != "recover":
+        # Every release serves this read, and only with a quorum.
+        await cluster.gather([ops.GROUP_CURSORS(**p | {"partitions": []}) for p in by_group(queue)])
+        await cluster.gather(each_partition(queue, header))

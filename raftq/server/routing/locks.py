@@ -1,0 +1,31 @@
+"""Locks by key, for handlers that must not overlap."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Hashable
+from contextlib import asynccontextmanager
+from typing import Generic, TypeVar
+
+_Key = TypeVar("_Key", bound=Hashable)
+
+
+class Locks(Generic[_Key]):
+    """A lock exists only while it is held or awaited."""
+
+    def __init__(self) -> None:
+        self._locks: dict[_Key, asyncio.Lock] = {}
+        self._users = Counter[_Key]()
+
+    def is_held(self, key: _Key) -> bool:
+        return key in self._locks
+
+    @asynccontextmanager
+    async def hold(self, key: _Key) -> AsyncIterator[None]:
+        self._users[key] += 1
+        try:
+            async with self._locks.setdefault(key, asyncio.Lock()):
+                yield
+        finally:
+            self._users[key] -= 1
+            if not self._users[key]:
+                del self._users[key], self._locks[key]

@@ -1,0 +1,210 @@
+"""A subscription is created, deleted and expired in all partitions of its queue, or in none."""
+
+import asyncio
+
+import pytest
+from server_world import World
+
+from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError
+from raftq.limits import LOG_LEVEL, MAX_CURSORS
+from raftq.server.routing.router import Router
+from raftq.server.subscriptions import copies
+from raftq.wire import operations as ops
+
+pytestmark = pytest.mark.sampled
+KEYS = [b"%d" % number for number in range(60)]
+
+
+@pytest.fixture
+def world():
+    with World() as world:
+        yield world
+        assert world.failures == []
+
+
+def leaders(world):
+    groups = (group for node in world.nodes.values() for group in node.host.groups.values())
+    return [group for group in groups if group.leading and group.group]
+
+
+def partitions(world):
+    machines = [group.machine for group in leaders(world)]
+    return [p for each in machines for queue in each.queues() for p in each.partitions_of(queue)]
+
+
+def holders(world, name="billing"):
+    return sum(name in each.subscriptions for each in partitions(world))
+
+
+async def drain(client, subscription):
+    count = 0
+    while messages := await client.receive("q", subscription=subscription, max_messages=500):
+        await client.ack(messages)
+        count += len(messages)
+    return count
+
+
+@pytest.fixture
+def down(monkeypatch):
+    """The groups in this set have no leader that a request can reach."""
+    groups = set()
+    for name in ("leading", "leader_node"):
+        find = getattr(Router, name)
+        monkeypatch.setattr(Router, name, lambda it, n, f=find: None if n in groups else f(it, n))
+    return groups
+
+
+def test_a_first_receive_subscribes_every_partition_without_raising_a_log(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        await client.send_many("q", KEYS, keys=KEYS)
+        await client.ack(await client.receive("q", subscription="billing"))
+        await client.send_many("q", KEYS, keys=KEYS)
+        assert (await drain(client, "default"), await drain(client, "billing")) == (120, 119)
+        assert {group.machine.level for group in leaders(world)} == {LOG_LEVEL}
+        assert not any(each.cursors for each in partitions(world))
+
+    world.carry_out(scenario)
+
+
+def test_while_a_group_is_down_nothing_changes_and_existing_subscriptions_work(world, down):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        await client.subscribe("q", "old", expires_after=2)
+        await client.send_many("q", KEYS, keys=KEYS)
+        rows = (await client.describe_queue("q")).partitions
+        down.add(next(each.group for each in rows if each.group != rows[0].group))
+        with pytest.raises((Busy, NoQuorum)):
+            await client.receive("q", subscription="billing")
+        with pytest.raises(NoQuorum, match="needs every group of queue 'q'"):
+            await client.subscribe("q", "billing")
+        with pytest.raises(NoQuorum):
+            await client.unsubscribe("q", "old")
+        assert (holders(world), holders(world, "old")) == (0, 6)
+        assert await client.receive("q", subscription="old")
+
+    world.carry_out(scenario, timeout=5)
+
+
+@pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
+def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recovered(
+    world, monkeypatch, goal
+):
+    apply, left = copies._apply, [1_000]
+
+    async def failing(call, headers):
+        left[0] -= bool(headers)
+        if left[0] < 0:
+            raise Busy("the group is down")
+        await apply(call, headers)
+
+    monkeypatch.setattr(copies, "_apply", failing)
+
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        await client.send_many("q", KEYS, keys=KEYS)
+        partial = 0
+        for writes in range(1, 3 * len(leaders(world)), 2):
+            name = f"s{writes}"
+            if goal == "unsubscribe":
+                await client.subscribe("q", name)
+            left[0] = writes
+            with pytest.raises(RaftqError):
+                await getattr(client, goal)("q", name)
+            assert await client.cursors("q") == {}
+            if 0 < holders(world, name) < 6:
+                partial += 1
+                for take in (client.receive, client.lease):
+                    with pytest.raises(RaftqError):
+                        await take("q", subscription=name)
+            left[0] = 1_000
+            await asyncio.sleep(5)
+            assert holders(world, name) in {0, 6}
+            assert not any(each.cursors for each in partitions(world))
+        assert partial
+
+    world.run(3)
+    world.carry_out(scenario, timeout=0.5)
+
+
+def test_one_that_some_partitions_have_is_completed_with_its_settings(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        fields = {"name": "q", "partition": 4, "subscription": "billing"}
+        await client._call(ops.SUBSCRIBE_PARTITION(**fields, expires_after=90_000_000))
+        await client.receive("q", subscription="billing")
+        await client.update_queue("q", partitions=8)
+        assert [p.subscriptions["billing"].expires_us for p in partitions(world)] == [90e6] * 8
+
+    world.carry_out(scenario)
+
+
+def test_concurrent_deletions_leave_one_subscription_whole(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        await client.subscribe("q", "billing")
+        calls = (client.unsubscribe("q", name) for name in ("billing", "default"))
+        assert "last subscription" in str(await asyncio.gather(*calls, return_exceptions=True))
+        assert {holders(world), holders(world, "default")} in ({0, 6}, {6})
+
+    world.carry_out(scenario)
+
+
+def test_a_queue_with_the_most_cursors_still_takes_subscriptions(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=2)
+        requests = (
+            ops.COMMIT_CURSOR(name="q", partition=0, cursor=f"c{number}", offset=0)
+            for number in range(MAX_CURSORS)
+        )
+        await asyncio.gather(*map(client._call, requests))
+        await client.subscribe("q", "billing", expires_after=5)
+        assert holders(world) == 2
+        await asyncio.sleep(8)
+        assert holders(world) == 0
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("use", ["poll", "wait", "lease", "hold"])
+def test_use_keeps_it_with_few_entries_and_then_it_expires_everywhere(world, use):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6, retain="log")
+        await client.send_many("q", KEYS, keys=KEYS)
+        await client.subscribe("q", "billing", start="latest", expires_after=4)
+        await client.send("q", b"new")
+        held = await client.receive("q", subscription="billing")
+        before = sum(group.applied_index for group in leaders(world))
+        if use == "hold":
+            await asyncio.sleep(12)
+        await client.ack(held)
+        take = client.lease if use == "lease" else client.receive
+        for _ in range({"wait": 1, "hold": 0}.get(use, 120)):
+            assert await take("q", subscription="billing", wait=12 * (use == "wait")) == []
+            await asyncio.sleep(0.1)
+        assert sum(group.applied_index for group in leaders(world)) - before < 60
+        await asyncio.sleep(3.8)
+        assert holders(world) == 6
+        await asyncio.sleep(2.5)
+        assert holders(world) == 0
+
+    world.carry_out(scenario)
+
+
+def test_a_consumer_of_an_expired_subscription_gets_an_error_from_any_leader(world):
+    async def scenario(client):
+        await client.create_queue("q", retain="log")
+        await client.send("q", b"old")
+        await client.subscribe("q", "billing", start="latest", expires_after=2)
+        async with client.consumer("q", subscription="billing", reconnect=True) as consumer:
+            await asyncio.sleep(1)
+            consumer.prefetch = 0
+            await asyncio.sleep(8)
+            assert holders(world) == 0
+            group = (await client.describe_queue("q")).partitions[0].group
+            world.kill(next(name for name in world.nodes if world.group(name, group).leading))
+            consumer.prefetch = 1
+            with pytest.raises(InvalidArgument, match="has ended"):
+                await anext(consumer)
+
+    world.carry_out(scenario)
