@@ -25,14 +25,16 @@ _LATE_MICROS: Final = 50_000
 
 _SEVERAL: Final = 4
 _MANY: Final = 16
+_OUTLIER_FACTOR: Final = 4
+"""Times the median."""
 
 
 def frequent(durations: Iterable[int], limit: int = DELAY_MEASURED_MICROS_MAX) -> int:
-    """The duration that several of those up to `limit` reach. Among many, even the longest is usual."""
-    longest = sorted(durations, reverse=True)
-    if len(longest) < _MANY:
-        longest = [each for each in longest if each <= limit][_SEVERAL - 1 :]
-    return longest[0] if longest else 0
+    """The duration that several of those up to `limit` reach; among many, the longest but outliers."""
+    longest, rank = sorted(durations, reverse=True), _SEVERAL - 1
+    if len(longest) >= _MANY:
+        limit, rank = max(limit, _OUTLIER_FACTOR * longest[len(longest) // 2]), 0
+    return max([each for each in longest if each <= limit][rank:], default=0)
 
 
 class _Pause(NamedTuple):

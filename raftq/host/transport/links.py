@@ -26,7 +26,7 @@ from raftq.wire import handshake
 _log = logger("raftq.host")
 
 REDIAL_SECONDS = Backoff(first=0.02, limit=1.0)
-CONNECT_SECONDS = (1.0, 1.0, 3.0)
+CONNECT_SECONDS = (1.0, 1.0, 2.0, 2.0, 3.0)
 """The limits of successive attempts, in a cycle. Dialling again is quicker than TCP's backoff after a
 lost SYN, but on a slow link only a longer attempt succeeds."""
 
@@ -121,6 +121,7 @@ class Links(Peers):
                 await self._network.connect(member.host, member.port, factory)
         except TimeoutError as error:
             self._timeouts[member.name] = timeouts + 1
+            self._pauses.pop(member.name, None)  # The attempt was backoff enough.
             reason = str(error) or f"name lookup or connect took more than {seconds:g} s"
             raise TimeoutError(reason) from error
 

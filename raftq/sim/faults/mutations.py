@@ -21,7 +21,7 @@ from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.partition import PartitionReader
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.patience import Patience
-from raftq.client.transport.watchdog import Watchdog
+from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ProtocolError, SessionExpired
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.group import Group
@@ -33,6 +33,7 @@ from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
 from raftq.metadata.records import PartitionMove
 from raftq.partition_copy import PartitionCopy
+from raftq.pauses import OwnPauses, Pauses
 from raftq.queue.administration import retention, tick
 from raftq.queue.commands.move import UNFENCE, Move, encode_move
 from raftq.queue.moving import loading
@@ -269,6 +270,11 @@ def _drops_batch(take: Function, partition: PartitionReader[Any], stored: object
         raise
 
 
+def _second_longest(recurring: Function, pauses: Pauses, now: int) -> int:
+    usual: int = recurring(pauses, now)
+    return max([usual, *sorted(each.micros for each in pauses._recent)[:-1]])
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -369,6 +375,17 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # Election timeouts ignore the measured delays.
     "fixed_election_timeout": [Wrap(DelayMonitor, "update", _returns(None))],
+    # A node takes its own freezes for its peers' pauses, and expects them again.
+    "own_pause_blames_peers": [
+        Wrap(OwnPauses, "deduct", lambda _original, _self, micros, _now: micros),
+        Wrap(Pauses, "recurring", _second_longest),
+    ],
+    # A node that has failed twice passes for a starved one.
+    "failures_pass_for_slowness": [Wrap(Pauses, "recurring", _second_longest)],
+    # A client takes its own freeze for a slow response.
+    "client_pause_blames_nodes": [
+        Wrap(Stopwatch, "elapsed", lambda _original, _self, began, now: now - began)
+    ],
     # The time in which a large entry arrives counts as silence.
     "arrival_is_silence": [Wrap(Raft, "peer_delayed", _returns(None))],
     # A node goes on listing a group whose leader has stepped down.
