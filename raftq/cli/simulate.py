@@ -47,6 +47,10 @@ FleetOption = Annotated[
     bool,
     typer.Option("--fleet", help="Run fleets of workers, and check the scheduling rules."),
 ]
+FailoverOption = Annotated[
+    bool,
+    typer.Option("--failover", help="Inject one fault after another, and time every call."),
+]
 BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -62,10 +66,14 @@ class _Campaign(NamedTuple):
     progress: bool
     conditions: "Conditions | None"
     fleet: bool
+    failover: bool
 
     def check(self) -> None:
         """Refuse the flags of a run with faults in the other modes."""
         flags = _flags(self.options) + ["--bug"] * (self.bug is not None)
+        modes = [f"--{name}" for name in ("progress", "backups", "fleet") if getattr(self, name)]
+        if self.failover and (others := flags + modes):
+            raise typer.BadParameter(f"--failover does not combine with {others[0]}")
         if flags and self.progress:
             raise typer.BadParameter(f"--progress takes --conditions, but not {flags[0]}")
         if flags and self.backups:
@@ -76,6 +84,7 @@ class _Campaign(NamedTuple):
     def run(self, seed: int) -> "Result":
         from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
         from raftq.sim.bugs import run_bug  # noqa: PLC0415
+        from raftq.sim.failover import run_failover  # noqa: PLC0415
         from raftq.sim.fleet.run import run_fleet, with_fleet  # noqa: PLC0415
         from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
         from raftq.sim.progress.run import run_progress  # noqa: PLC0415
@@ -88,17 +97,16 @@ class _Campaign(NamedTuple):
             run = run_backups if self.backups else run_progress
             result = run(seed, self.conditions or draw_conditions(seed), table=table)
             return with_fleet(result, table=table) if self.fleet else result
-        if self.fleet:
-            return run_fleet(seed, table=table)
+        if self.fleet or self.failover:
+            return (run_fleet if self.fleet else run_failover)(seed, table=table)
         if self.backups:
             return run_backups(seed, conditions_of(seed), table=table)
         return run_with_faults(seed, **self.options)
 
     def command(self, seed: int) -> str:
         """The command that repeats one run."""
-        command = (
-            f"raftq simulate --seed {seed}{' --backups' * self.backups}{' --fleet' * self.fleet}"
-        )
+        modes = [f"--{name}" for name in ("backups", "fleet", "failover") if getattr(self, name)]
+        command = " ".join([f"raftq simulate --seed {seed}", *modes])
         if self.bug is not None:
             return f"{command} --bug {self.bug}"
         if self.progress:
@@ -136,6 +144,7 @@ def simulate(
     jobs: Annotated[int, typer.Option("--jobs", "-j", min=1, help="Seeds to run in parallel.")] = 1,
     table: TableOption = False,
     as_json: JsonOption = False,
+    failover: FailoverOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
 
@@ -149,6 +158,7 @@ def simulate(
     raftq simulate --seed 4711 --table
     raftq simulate --seeds 300 --kind mistakes
     raftq simulate --seeds 300 --progress
+    raftq simulate --seeds 300 --failover
     raftq simulate --seeds 300 --fleet
     raftq simulate --seeds 300 --backups
     raftq simulate --seeds 8 --bug ack-before-fsync
@@ -175,7 +185,9 @@ def simulate(
     }
     fleet = fleet or (progress and conditions is None and not backups)
     progress = progress or conditions is not None
-    campaign = _Campaign(options, bug, backups, progress, _read_conditions(conditions), fleet)
+    campaign = _Campaign(
+        options, bug, backups, progress, _read_conditions(conditions), fleet, failover
+    )
     campaign.check()
     if lasting is not None:
         _soak(lasting, first, jobs, campaign, as_json=as_json)

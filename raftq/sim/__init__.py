@@ -8,6 +8,7 @@ The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
     backups/      a run of backups, restores, a standby and promotions
+    failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules
     quiet_scenario.py   failovers of quiet groups, and their time limits
     summary.py    totals over many runs

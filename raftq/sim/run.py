@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import traceback
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -43,6 +43,7 @@ from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.hosts import CRASHING, HOSTS, WITH_LIMITS
+from raftq.sim.workloads.probes import Probes
 from raftq.sim.workloads.workload import Workload
 
 SECONDS = 30
@@ -64,6 +65,7 @@ TERMS_PER_SCENARIO = 20
 TERMS_PER_CRASH_SECOND = 3
 """Terms that a run may use: the first and a split vote, then one as each fault begins and ends."""
 
+PROBE_SECONDS = 1.0
 MESSAGE_BYTES = 200
 TIMER_SLACK = Micros(200)
 CLIENT_CRASHES_MAX = 3
@@ -189,12 +191,13 @@ class _Run:
         moving = generator(seed, "moves")
         draws_all = plan.scenario is None and plan.faults and not plan.kinds
         self._has_moves = (not moving.randrange(MOVES_ONE_IN) and draws_all) or plan.moves
+        has_probes = plan.scenario is None and plan.faults > 0
         drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
         self.cluster = SimCluster(
             loop,
             seed,
             nodes=plan.nodes or choose.choice((3, 3, 3, 5)),
-            clients=len(HOSTS),
+            clients=len(HOSTS) + has_probes,
             groups=choose.choice((1, 1, 2)) + bool(self._has_moves),
             tuning=plan.tuning or draw_tuning(generator(seed, "tuning")),
             setup=plan.setup or (OPEN if plan.scenario else drawn),
@@ -215,15 +218,17 @@ class _Run:
         self.scaler = Scaler(self.cluster, generator(seed, "scaling"), self.nemesis.crash)
         self.nemesis.scale = self.scaler.begin
         self.shuffler = PartitionShuffler(self.cluster, moving, self.nemesis.crash)
-        self._are_queues_created = False
+        self.probes = None
+        if has_probes:
+            self.probes = Probes(self.cluster, generator(seed, "probes"), pause=PROBE_SECONDS)
 
     def execute(self) -> None:
         """Run all phases. Raises: ViolationError, SimulationError."""
         loop, workload, cluster = self.loop, self.workload, self.cluster
         cluster.start()
-        self._spawn("c1", self._create_queues)
-        self._wait("the queues to be created", START_SECONDS_MAX, lambda: self._are_queues_created)
-        cluster.machine("c1").kill()
+        preparing = loop.create_task(self._prepare())
+        self._wait("the queues to be created", START_SECONDS_MAX, preparing.done)
+        preparing.result()
         workload.begin()
         for host in HOSTS:
             self._start_client(host)
@@ -239,6 +244,8 @@ class _Run:
         self.availability.healed(loop.now)
         loop.record("healed")
         loop.run_for(self.quiet)
+        if self.probes:
+            self.probes.stop()
         self._check_terms()
         self._wait("enough operations", FINISH_SECONDS_MAX, lambda: workload.is_enough)
         self._wait("joins and removals", FINISH_SECONDS_MAX, lambda: self.scaler.is_done)
@@ -305,6 +312,7 @@ class _Run:
             "acknowledged": ledger.acknowledged_count,
             "delivered": ledger.delivered_count,
             **self.cluster.setup.counters(),
+            **(self.probes.counters() if self.probes else {}),
             "elections": monitor.elections.elections,
             "terms": max(monitor.highest_term.values(), default=0),
             "entries applied": monitor.entries_applied,
@@ -317,12 +325,18 @@ class _Run:
 
     # --- Clients -------------------------------------------------------------------------------
 
-    def _spawn(self, host: str, work: Callable[[Environment], Coroutine[Any, Any, None]]) -> None:
-        process, environment = self.cluster.machine(host).start()
-        process.spawn(work(environment))
+    async def _prepare(self) -> None:
+        probes, machine = self.probes, self.cluster.machine("c1")
+        await self.cluster.create_users(
+            {**self.workload.grants, **(probes.grants if probes else {})}
+        )
+        process, environment = machine.start()
+        await process.spawn(self._create_queues(environment))
+        machine.kill()
+        if probes:
+            await probes.start()
 
     async def _create_queues(self, environment: Environment) -> None:
-        await self.cluster.create_users(self.workload.grants)
         client = AsyncClient(self.cluster.url_for("c1"), outside=environment)
         for plan in self.workload.queues:
             queue = await client.create_queue(
@@ -334,10 +348,10 @@ class _Run:
                 **plan.options,
             )
             self.workload.queue_ids[plan.name] = QueueId(queue.id)
-        self._are_queues_created = True
 
     def _start_client(self, host: str) -> None:
-        self._spawn(host, lambda environment: self._work(host, environment))
+        process, environment = self.cluster.machine(host).start()
+        process.spawn(self._work(host, environment))
 
     async def _work(self, host: str, environment: Environment) -> None:
         workload = self.workload
@@ -366,6 +380,8 @@ def _terms_of(fault: Fault) -> int:
     """How many terms a fault explains."""
     if fault.kind in SCALING_KINDS:
         return TERMS_PER_COMBINATION + TERMS_PER_FAULT * CRASHES_PER_CHANGE
+    if fault.kind == "freezes":
+        return TERMS_PER_FAULT + fault.duration // MICROS
     if fault.kind == "crash_loop":
         return TERMS_PER_FAULT + TERMS_PER_CRASH_SECOND * fault.duration // MICROS
     return TERMS_PER_COMBINATION if fault.kind in COMBINED else TERMS_PER_FAULT

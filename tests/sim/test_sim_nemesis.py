@@ -58,6 +58,10 @@ class Recorder:
     def resume(self, node):
         self._turn(node, "paused", "up", "resume")
 
+    def freeze_client(self, host):
+        self._note("freeze", host)
+        return lambda: self._note("thaw", host)
+
     def replace_disk(self, node):
         assert self.state[node] == "up"
         self._note("replace_disk", node)
@@ -119,6 +123,7 @@ class Recorder:
             set(self.state.values()) == {"up"}
             and not self.blocked
             and not self.full
+            and self.count["freeze"] == self.count["thaw"]
             and self.latency is None
             and set(self.rates.values()) <= {SECOND}
         )

@@ -3,6 +3,7 @@
 replication.py      Raft's safety properties, and durability before acknowledgement
 log_time.py         log time under clock jumps
 ledger.py           messages and availability, as clients see them
+majority.py         the time that calls may take during faults
 prefetch.py         the messages in flight to one consumer
 register.py         linearizability of queue creation and deletion
 queue_model.py      the reference model of the queue state machine, which uses

@@ -1,6 +1,9 @@
 """The simulated cluster: real nodes on simulated machines.
 
 cluster.py      starts and stops nodes and client hosts, and applies faults to them
+health.py       the true state of machines and links
+setup.py        whether a seed has users, and its first feature level
+users.py        the users of a secured cluster
 monitor.py      reports every replica's actions to the checkers
 replacement.py  the operator who replaces a node that has lost its disk
 """

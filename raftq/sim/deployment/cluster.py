@@ -13,7 +13,7 @@ import asyncio
 import contextvars
 import errno
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -368,6 +368,13 @@ class SimCluster:
         else:
             self.restart(node)
 
+    def freeze_client(self, host: str) -> Callable[[], None] | None:
+        process = self._machines[host].process
+        if process is None or process.is_paused:
+            return None
+        process.pause()
+        return lambda: process.resume() if process.is_paused else None  # It may have been killed.
+
     def leader(self, group: GroupId | None = None) -> str | None:
         """The leader of `group`, or else of the first led queue group; the highest term wins."""
         leading = [
@@ -409,6 +416,9 @@ class SimCluster:
         reserve = self._tuning.sizes.reserve_bytes
         room = self._choose.choice((0, self._choose.randrange(reserve), reserve - 1))
         disk.capacity_bytes = disk.used_bytes + room
+
+    def has_full_disk(self, node: str) -> bool:
+        return node in self._full
 
     def empty_disk(self, node: str) -> None:
         del self._full[node]

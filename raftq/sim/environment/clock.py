@@ -31,11 +31,11 @@ class SimClock:
         self._loop = loop
         self._base = offset
         self._base_now = loop.now
-        self._rate = rate
+        self.rate = rate
         self._wall_offset = EPOCH + wall_offset - offset
 
     def monotonic(self) -> Micros:
-        return Micros(self._base + (self._loop.now - self._base_now) * self._rate // RATE_ONE)
+        return Micros(self._base + (self._loop.now - self._base_now) * self.rate // RATE_ONE)
 
     def wall(self) -> Micros:
         return Micros(self.monotonic() + self._wall_offset)
@@ -45,7 +45,7 @@ class SimClock:
         assert rate > 0, "the rate must be positive"
         self._base = self.monotonic()
         self._base_now = self._loop.now
-        self._rate = rate
+        self.rate = rate
 
     def jump_wall(self, by: Micros) -> None:
         """Set the wall clock forward, or back if `by` is negative."""

@@ -171,6 +171,8 @@ class SimDisk:
         self._durable_names: dict[str, Inode] = {}
         self._changes: list[tuple[str, str, str, Inode]] = []
         self._directories = {""}
+        self.stalled_micros = 0
+        """The total delay that stalls have added, counted when a sync begins."""
         self._stalls: list[_Stall] = []
         self._slow_micros = 0
         self._block: Callable[[int], None] | None = None
@@ -412,6 +414,7 @@ class SimDisk:
     def sync_delay_of(self, path: str) -> Micros:
         for stall in self._stalls:
             if stall.path_contains in path:
+                self.stalled_micros += stall.delay
                 stall.times -= 1
                 if not stall.times:
                     self._stalls.remove(stall)

@@ -70,6 +70,10 @@ class Fabric:
         """Set the latency of the whole network; None restores the usual one."""
         self._latency = latency or self._usual_latency
 
+    @property
+    def is_slow(self) -> bool:
+        return self._latency is not self._usual_latency
+
     def block(self, source: str, target: str) -> None:
         """Block traffic from `source` to `target`. The reverse direction is unchanged."""
         self._blocked[source, target] = True

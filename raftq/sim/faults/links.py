@@ -101,6 +101,14 @@ class LinkFaults:
         pairs = [(a, b) for a in rest[:half] for b in rest[half:]]
         return self._cut([*pairs, *[(b, a) for a, b in pairs]], f"bridge {bridge}")
 
+    def cut_link(self, _fault: Fault) -> Callable[[], None]:
+        one, other = self._shuffled()[:2]
+        return self._cut([(one, other), (other, one)], f"cut {one} from {other}")
+
+    def cut_one_way(self, _fault: Fault) -> Callable[[], None]:
+        source, target = self._shuffled()[:2]
+        return self._cut([(source, target)], f"{target} does not hear {source}")
+
     def flap(self, fault: Fault) -> Callable[[], None]:
         """Block and unblock the link between two nodes at random intervals."""
         one, other = self._shuffled()[:2]

@@ -12,6 +12,7 @@ Rules
 3. Random draws depend only on the seed and the order of events.
 """
 
+import itertools
 import random
 from collections.abc import Callable, Sequence
 
@@ -33,6 +34,10 @@ POWER_AFTER_SYNC_MICROS_MAX = 30_000
 
 CRASH_PAUSE_MICROS_MAX = 400_000
 """The longest time that a node in a crash loop stays up or down."""
+
+FREEZE_MICROS = (1 * MICROS, 3 * MICROS)
+THAW_MICROS = 1 * MICROS
+"""How long each of a series of freezes lasts, and how long the node runs between them."""
 
 DURING_CHANGES = ("", "kill", "power_loss", "pause", "isolate_leader", "partition")
 """The second fault that strikes while a lost disk is replaced; "" is none."""
@@ -187,32 +192,50 @@ class Nemesis:
 
         return end
 
+    def _freeze_client(self, fault: Fault) -> Ending | None:
+        if not self._cluster.clients:
+            raise _NoFreeNodeError
+        host = self._choose.choice(self._cluster.clients)
+        self._loop.record(f"client {host} is frozen for {fault.duration // 1_000} ms")
+        return self._cluster.freeze_client(host)
+
+    def _freezes(self, fault: Fault) -> Ending:
+        """Pause one node repeatedly, as the backup of a virtual machine does."""
+        frozen = self._choose.randint(*FREEZE_MICROS)
+        delays = itertools.cycle((frozen, THAW_MICROS))
+        return self._repeat(fault, self._cluster.pause, self._cluster.resume, lambda: next(delays))
+
     def _crash_loop(self, fault: Fault) -> Ending:
         """Kill and restart a node repeatedly, also during its recovery."""
+        return self._repeat(fault, self._cluster.kill, self._cluster.restart, self._crash_pause)
+
+    def _repeat(
+        self,
+        fault: Fault,
+        stop: Callable[[str], None],
+        start: Callable[[str], None],
+        delay: Callable[[], int],
+    ) -> Ending:
         node = self._victim()
         self._take(node, fault)
-        self._cluster.kill(node)
-        is_down, is_over = True, False
+        is_down = is_over = False
 
         def step() -> None:
             nonlocal is_down
-            if is_over:
-                return
-            if is_down:
-                self._cluster.restart(node)
-            else:
-                self._cluster.kill(node)
-            is_down = not is_down
-            self._loop.call_after(self._crash_pause(), step)
+            if not is_over:
+                self._loop.record("runs" if is_down else "halts", node)
+                (start if is_down else stop)(node)
+                is_down = not is_down
+                self._loop.call_after(delay(), step)
 
         def end() -> None:
             nonlocal is_over
             is_over = True
-            self._release(node, "crashes no more")
+            self._release(node, f"end of {fault.kind}")
             if is_down:
-                self._cluster.restart(node)
+                start(node)
 
-        self._loop.call_after(self._crash_pause(), step)
+        step()
         return end
 
     def _lose_disk(self, fault: Fault) -> Ending:

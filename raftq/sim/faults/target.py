@@ -1,7 +1,7 @@
 """The interface between the nemesis and a cluster."""
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from raftq.ids import Micros
@@ -17,7 +17,7 @@ class FaultTarget(Protocol):
 
     @property
     def clients(self) -> Sequence[str]:
-        """The client hosts. The nemesis cuts them off, but never kills them."""
+        """The client hosts. The nemesis cuts them off and freezes them, but never kills them."""
 
     @property
     def fabric(self) -> Fabric: ...
@@ -36,6 +36,9 @@ class FaultTarget(Protocol):
     def pause(self, node: str) -> None: ...
 
     def resume(self, node: str) -> None: ...
+
+    def freeze_client(self, host: str) -> Callable[[], None] | None:
+        """Pause the host's process, if one is running, and return the function that resumes it."""
 
     def stall_syncs(self, node: str, duration: Micros) -> None:
         """Delay the next sync of the node's disk by `duration`."""

@@ -1,0 +1,82 @@
+"""Reads the true state of a simulated cluster's machines and links, whatever its nodes believe."""
+
+import itertools
+from typing import Final
+
+from raftq import levels
+from raftq.sim.checks.majority import Hosts, Situation
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.environment.clock import RATE_ONE
+from raftq.sim.environment.hardware import RATE_ERROR_MAX
+from raftq.sim.environment.loop import MICROS
+
+MEMORY_SECONDS: Final = 30
+"""A node counts as slow for this long after its disk or the network was. A freeze does not count."""
+
+
+class Health:
+    """Must be sampled often, because it sees only the faults that are present."""
+
+    def __init__(self, cluster: SimCluster, client: str) -> None:
+        self._cluster = cluster
+        self._client = client
+        self._slow_until: dict[str, float] = {}
+        self._stalled: dict[str, int] = {}
+        self._starts: dict[str, int] = {}
+
+    def sample(self) -> Situation:
+        cluster, client = self._cluster, self._client
+        nodes = [node for node in cluster.nodes if node not in cluster.removed]
+        pairs = itertools.combinations((*nodes, client), 2)
+        faults = {Hosts(pair) for pair in pairs if not cluster.fabric.is_open_both_ways(*pair)}
+        faults |= {Hosts([node]) for node in nodes if not self._is_healthy(node)}
+        if not self._runs(client):
+            faults.add(Hosts([client]))
+        situation = Situation(Hosts(nodes), client, self._voters(), frozenset(faults))
+        if situation.has_partial_cut and not self._has_tunnels():
+            return situation._replace(faults=situation.faults | {Hosts([each]) for each in nodes})
+        return situation
+
+    def _has_tunnels(self) -> bool:
+        servers = self._cluster.servers.values()
+        return all(levels.TUNNELS.at(server.host.identity.level) for server in servers)
+
+    def _voters(self) -> frozenset[Hosts]:
+        """By each group's most advanced replica. A voter whose data is lost has no node's name."""
+        found = set()
+        for group in self._cluster.monitor.highest_term:
+            replicas = self._cluster.replicas(group)
+            if not replicas:
+                return frozenset([Hosts()])
+            names = {each.replica: node for node, each in replicas.items()}
+            members = max(replicas.values(), key=lambda each: each.applied_index).raft.membership
+            for voters in (members.voters, members.outgoing or members.voters):
+                found.add(Hosts(names.get(each, str(each)) for each in voters))
+        return frozenset(found)
+
+    def _runs(self, host: str) -> bool:
+        """Whether the process of the previous sample is running."""
+        machine = self._cluster.machine(host)
+        before, self._starts[host] = self._starts.get(host), machine.starts
+        return bool(machine.process and not machine.process.is_paused and before == machine.starts)
+
+    def _is_healthy(self, node: str) -> bool:
+        cluster, now = self._cluster, self._cluster.loop.time()
+        machine, server = cluster.machine(node), cluster.servers.get(node)
+        stall = machine.disk.stalled_micros - self._stalled.get(node, 0)
+        self._stalled[node] = machine.disk.stalled_micros
+        if stall or cluster.fabric.is_slow:
+            self._slow_until[node] = now + stall / MICROS + MEMORY_SECONDS
+        return (
+            self._runs(node)
+            and server is not None
+            and server.host.identity.state == "active"
+            and now >= self._slow_until.get(node, 0)
+            and abs(machine.clock.rate - RATE_ONE) <= RATE_ERROR_MAX
+            and not cluster.has_failing_syncs(node)
+            and not cluster.has_full_disk(node)
+            and all(
+                each.raft.may_vote and not each.repair.health
+                for each in server.host.groups.values()
+            )
+        )

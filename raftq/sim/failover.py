@@ -1,0 +1,66 @@
+"""The failover mode: one fault after another on fast hardware, so that nearly every call has a bound.
+
+Nodes have default settings, and the only load is that of the probes.
+"""
+
+import asyncio
+import random
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from raftq.ids import Micros
+from raftq.sim.checks.majority import PARTIAL_CUT_SECONDS, RECOVERY_SECONDS
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.setup import draw_setup
+from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.loop import MICROS
+from raftq.sim.faults.nemesis import Nemesis
+from raftq.sim.faults.plan import KINDS, Fault, count_faults
+from raftq.sim.run import Result, simulation, violations_of
+from raftq.sim.workloads.probes import Probes
+
+FAILOVER_KINDS: Final = (
+    *("pause", "isolate_leader", "freezes", "cut_link") * 2,
+    *("kill", "power_loss", "crash_loop", "one_way", "cut_one_way", "cut_client", "freeze_client"),
+)
+FAULTS: Final = 4
+GAP_SECONDS: Final = (1, 1, 3, 5)
+PAUSE_SECONDS: Final = 0.4
+UPGRADE_SECONDS_MAX: Final = 15
+
+
+def run_failover(seed: int, kinds: Sequence[str] = (), *, table: bool = False) -> Result:
+    """Run one seed. `kinds` are the faults in their order; by default the seed draws them."""
+    choose, setup = generator(seed, "failover"), draw_setup(seed)
+    nodes, groups = choose.choice((3, 3, 3, 5)), choose.randint(1, 3)
+    plan = _in_turn(choose, kinds or choose.choices(FAILOVER_KINDS, k=FAULTS))
+    with simulation(seed, table=table) as loop:
+        cluster = SimCluster(loop, seed, nodes=nodes, clients=1, groups=groups, setup=setup)
+        nemesis = Nemesis(loop, cluster, generator(seed, "nemesis"))
+        probes = Probes(cluster, generator(seed, "probes"), pause=PAUSE_SECONDS)
+
+        async def run() -> None:
+            cluster.start()
+            await cluster.create_users(probes.grants)
+            await probes.start()
+            nemesis.start(plan)
+            loop.call_later(choose.uniform(0, UPGRADE_SECONDS_MAX), cluster.upgrade)
+            await asyncio.sleep((plan[-1].at + plan[-1].duration) / MICROS + PARTIAL_CUT_SECONDS)
+
+        work = partial(loop.run_until_complete, run())
+        violations = violations_of(loop, work, cluster.monitor.violations)
+        counters = {"operations": probes.calls} | probes.counters() | setup.counters()
+        counters |= count_faults([fault.kind for fault in nemesis.begun])
+        return Result.of(loop, seed, nodes, violations, counters)
+
+
+def _in_turn(choose: random.Random, kinds: Sequence[str]) -> list[Fault]:
+    """Each fault lasts at least half as long as its kind can, and so outlasts a call's bound."""
+    plan, at = [], round(RECOVERY_SECONDS * MICROS)
+    for kind in kinds:
+        shape = KINDS[kind]
+        duration = choose.randint(max(shape.micros_min, shape.micros_max // 2), shape.micros_max)
+        plan.append(Fault(Micros(at), Micros(duration), kind))
+        at += duration + choose.choice(GAP_SECONDS) * MICROS
+    return plan

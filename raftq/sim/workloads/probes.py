@@ -1,0 +1,116 @@
+"""A client with default settings and queues of its own, whose calls `MajorityBound` times."""
+
+import asyncio
+import itertools
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar
+
+from raftq.client.client import AsyncClient
+from raftq.errors import QueueNotFound, SessionExpired, StaleReceipt
+from raftq.sim.checks.majority import MajorityBound
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.health import Health
+from raftq.sim.deployment.users import EVERYTHING
+from raftq.sim.workloads.workload import EXPECTED
+
+Result = TypeVar("Result")
+
+QUEUE: Final = "probe"
+DEAD: Final = "probe.dead"
+PARTITIONS: Final = 3
+KEYS: Final = [b"%d" % number for number in range(8)]
+"""Enough to reach every partition."""
+
+SAMPLE_SECONDS: Final = 0.05
+RETRY_SECONDS: Final = 0.1
+
+
+class Probes:
+    """Runs on the cluster's last client host. Each kind of call is made about every `pause` seconds."""
+
+    def __init__(self, cluster: SimCluster, choose: random.Random, *, pause: float) -> None:
+        self.host = cluster.clients[-1]
+        self.grants = {self.host: {f"{QUEUE}*": EVERYTHING}}
+        self.calls = 0
+        self._cluster = cluster
+        self._choose = choose
+        self._pause = pause
+        self._bound = MajorityBound()
+        self._health = Health(cluster, self.host)
+        self._numbers = itertools.count()
+        self._process, self._outside = cluster.machine(self.host).start()
+        self._client = self._process.call(self._new_client)
+
+    async def start(self) -> None:
+        """Create the queues, and probe until `stop`. Call this outside any process."""
+        await self._process.spawn(self._create_queues())
+        for turn in (self._send, self._consume, self._administer):
+            self._process.spawn(self._repeat(turn))
+        self._sample()
+
+    def stop(self) -> None:
+        self._cluster.machine(self.host).kill()
+
+    def counters(self) -> dict[str, int]:
+        return {"probes": self.calls, "probes during faults": self._bound.checked}
+
+    def _sample(self) -> None:
+        cluster = self._cluster
+        if cluster.machine(self.host).is_up:
+            self._bound.observe(self._health.sample(), cluster.loop.time())
+            cluster.loop.call_later(SAMPLE_SECONDS, self._sample)
+
+    def _new_client(self) -> AsyncClient:
+        return AsyncClient(self._cluster.url_for(self.host), outside=self._outside)
+
+    async def _create_queues(self) -> None:
+        create = partial(self._client.create_queue, audit_retention=0)
+        await create(DEAD, partitions=1)
+        await create(QUEUE, partitions=PARTITIONS, dead_letter_queue=DEAD, visibility_timeout=3)
+
+    async def _repeat(self, turn: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            await asyncio.sleep(self._choose.uniform(0, 2 * self._pause))
+            with suppress(StaleReceipt, SessionExpired):
+                await turn()
+
+    async def _timed(self, name: str, call: Callable[[], Awaitable[Result]]) -> Result:
+        """A call that fails is repeated, and has ended only when it succeeds."""
+        self.calls += 1
+        with self._bound.call(name, self._cluster.loop.time()):
+            while True:
+                with suppress(*EXPECTED):
+                    return await call()
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _send(self) -> None:
+        await self._timed("send", partial(self._client.send_many, QUEUE, KEYS, keys=KEYS))
+
+    async def _consume(self) -> None:
+        client = self._client
+        queue = self._choose.choice((QUEUE, QUEUE, QUEUE, DEAD))
+        messages = await self._timed("receive", partial(client.receive, queue, max_messages=100))
+        if not messages:
+            return
+        if queue == DEAD or self._choose.randrange(3):
+            await self._timed("ack", partial(client.ack, messages))
+        else:
+            await self._timed("nack", partial(client.nack, messages, reject=True))
+            await self._timed("dead-letter forwarding", self._forwarded)
+
+    async def _forwarded(self) -> None:
+        while await self._client.dead_letters(QUEUE):  # noqa: ASYNC110 - no event announces that.
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _administer(self) -> None:
+        """Through a new client, which has to find a node and log in."""
+        name, client = f"{QUEUE}.{next(self._numbers)}", self._new_client()
+        await self._timed("connect", client.connect)
+        await self._timed("create_queue", partial(client.create_queue, name, partitions=1))
+        await asyncio.sleep(self._choose.uniform(0, 4 * self._pause))
+        with suppress(QueueNotFound):
+            await self._timed("delete_queue", partial(client.delete_queue, name, force=True))
+        await client.close()
