@@ -18,6 +18,7 @@ from raftq.federation.clusters.shards import ATTEMPT_SECONDS
 from raftq.federation.member import MemberClient, log
 from raftq.federation.moves import ending
 from raftq.federation.rebuilding import Held, end_move, inspect, layout_of, may_be_part
+from raftq.federation.subscriptions import specs_of, subscribe_like
 from raftq.placement.federation import QueueRecord
 from raftq.redaction import printable
 from raftq.tasks import at_most, together
@@ -200,9 +201,10 @@ async def _rejoin(registry: Registry, queue: QueueRecord, held: list[Held]) -> b
     model = await first.run(first.describe_queue(queue.name))
     if any(each.queue.config != model.config for each in held):
         return False
+    specs = await specs_of(first, queue.name, registry.timeout)
     for each in held:
         present = (await each.member.describe_queue(queue.name)).subscriptions
-        for subscription in sorted(model.subscriptions.keys() - present.keys()):
-            await each.member.subscribe(queue.name, subscription)
+        for name in sorted(specs.keys() - present.keys()):
+            await subscribe_like(each.member, queue.name, specs[name])
     await registry.update(queue, parts=layout.parts | {e.member.name: e.queue.id for e in held})
     return True

@@ -325,6 +325,8 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan]] = {
     "cursor-by-name": _plan(scenario=nothing_fails),
     "close-leaves-waiting": _plan(scenario=nothing_fails, operations=2_000),
     "duplicates-unmarked": _plan(scenario=nothing_fails, operations=2_000, features=("ids",)),
+    "subscribed-in-part": _plan(scenario=nothing_fails, moves=True),
+    "polls-are-no-use": _plan(scenario=nothing_fails),
     "fixed-silence-limit": Conditions.parse("groups=1 client_round_trip=700ms"),
     "upload-not-reported": Conditions.parse("groups=1 client_mbit=4 message=400KB"),
     "fixed-attempt-limit": Conditions.parse("groups=1 client_mbit=4 message=4MB"),

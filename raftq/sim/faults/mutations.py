@@ -51,6 +51,8 @@ from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.listener import ClientConnection
 from raftq.server.metadata_view import MetadataView
+from raftq.server.subscriptions import plan
+from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.storage import recovery
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
@@ -275,6 +277,19 @@ def _second_longest(recurring: Function, pauses: Pauses, now: int) -> int:
     return max([usual, *sorted(each.micros for each in pauses._recent)[:-1]])
 
 
+def _create_in_one_partition(
+    next_step: Function, copies: list[plan.Copy], *rest: Any, is_idle: bool
+) -> Any:
+    held = [each for each in copies if each.state != "absent"]
+    missing = [each for each in copies if each.state == "absent"]
+    is_begun = any(each.token for each in held)
+    return next_step(held if is_begun else held + missing[:1], *rest, is_idle=is_idle)
+
+
+def _unless(value: object, unwanted: object) -> object:
+    return None if value == unwanted else value
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -428,6 +443,13 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "close_leaves_waiting": [Wrap(Reader, "close", lambda *_: asyncio.sleep(0))],
     # A reader takes duplicates for new messages.
     "duplicates_unmarked": [Wrap(Duplicates, "among", _returns(()))],
+    # A new subscription is created one partition at a time, as receives ask for it.
+    "subscribed_in_part": [Wrap(plan, "next_step", _create_in_one_partition)],
+    # Only a delivery counts as use of a subscription.
+    "polls_are_no_use": [
+        Wrap(SubscriptionUpkeep, "needs", lambda needs, *at: _unless(needs(*at), "renew")),
+        Wrap(SubscriptionUpkeep, "_is_used", _returns(False)),
+    ],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

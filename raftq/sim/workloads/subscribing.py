@@ -38,6 +38,10 @@ class FanOutSubscriber(WorkloadWorker):
         self._may_have_expired = False
         self._owed: set[tuple[int, int]] = set()
 
+    async def rest(self, operations: int) -> None:
+        """A round has its own pauses, however few operations the run has."""
+        await asyncio.sleep(self.choose.random() * min(operations, 2))
+
     async def work(self) -> None:
         if not self.workload.cluster.is_upgraded:
             return
