@@ -105,7 +105,7 @@ class FanOutSubscriber(WorkloadWorker):
                 raise ViolationError(f"{self._name} got a message before every partition had it")
             is_replaced = any(old is not new for old, new in zip(before, after, strict=False))
             if is_replaced and most > 1:
-                raise ViolationError(f"{self._name} expired although it was polled")
+                raise ViolationError(f"a partition lacked {self._name}, or expired it during use")
         self._polled_at = begun
         self._owed -= {(each.partition, each.offset) for each in messages}
         await self._ack(messages)
