@@ -171,6 +171,7 @@ groups:
         expr: |
           max by (job, queue, subscription) (raftq_queue_oldest_message_age_seconds{queue!~"__audit|__usage"}) > 900
           unless on (job, queue, subscription) raftq_queue_paused{queue!="__other__", subscription!="__other__"} == 1
+          unless on (job, queue, subscription) min by (job, queue, subscription) (raftq_queue_unused) == 1
         for: 5m
         labels:
           severity: warning
@@ -182,11 +183,22 @@ groups:
           sum by (job, queue, subscription) (raftq_queue_ready{queue!~"__audit|__usage"}) > 0
           and sum by (job, queue, subscription) (raftq_queue_consumers + raftq_queue_in_flight) == 0
           unless on (job, queue, subscription) raftq_queue_paused{queue!="__other__", subscription!="__other__"} == 1
+          unless on (job, queue, subscription) min by (job, queue, subscription) (raftq_queue_unused) == 1
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.queue }}/{{ $labels.subscription }} has messages and no consumer."
+
+      - alert: RaftqCursorBehind
+        expr: |
+          sum by (job, queue, cursor) (raftq_queue_cursor_lag{queue!~"__audit|__usage"})
+          and max by (job, queue, cursor) (raftq_queue_cursor_lag_seconds) > 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Cursor {{ $labels.cursor }} of {{ $labels.queue }} is {{ $value | humanize }} messages and over an hour behind. Check its reader, or drop it."
 
       - alert: RaftqQueuePaused
         expr: max by (job, queue) (raftq_queue_paused) == 1
@@ -216,6 +228,7 @@ groups:
           unless ignoring (group)
           sum without (group) (max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total))
             == sum without (group) (max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total offset 15m))
+          unless on (job, queue, subscription) min by (job, queue, subscription) (raftq_queue_unused) == 1
         labels:
           severity: warning
         annotations:

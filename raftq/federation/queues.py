@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar, Unpack, cast, get_args
 
+from raftq.client.administration.unread import check_read
 from raftq.client.compat.moved import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
@@ -354,7 +355,7 @@ class QueueAdministration:
         return all(await together(each.update_labels(name, changes) for each in others))
 
     async def delete_queue(self, name: str, *, force: bool = False) -> None:
-        """Delete every part; a queue with messages only with `force`."""
+        """Delete every part; a queue with messages, or a log with a cursor that is behind, only with `force`."""
         members = await self._parts(name)
         queue = await self._registry.lookup(name)
         for member in () if force else members:
@@ -364,6 +365,8 @@ class QueueAdministration:
                         f"queue {name!r} holds messages on cluster {member.name!r}; consume them, "
                         "or delete it with force"
                     )
+                found = await member.call(ops.METADATA(queue=name, fresh=True))
+                await check_read(member.call, found["queues"][0])
         for member in members:
             with suppress(QueueNotFound):
                 part = queue.layout.parts[member.name]

@@ -153,7 +153,7 @@ class MetadataView:
             if (backup := ops.restored_backup(row.note))
         }
 
-    def _name(self, queue: QueueId) -> str | None:
+    def name_of(self, queue: QueueId) -> str | None:
         row = self._queues.get(queue)
         return self._deleted_names.get(queue) if row is None else row.name
 
@@ -227,7 +227,7 @@ class MetadataView:
         number = _NUMBERED.search(text) if departures or self.restoring else None
         if number and isinstance(error, Busy) and " is moving" in text:
             queue = QueueId(int(number[1]))
-            if queue in self.restoring and (name := self._name(queue)) and sees(name):
+            if queue in self.restoring and (name := self.name_of(queue)) and sees(name):
                 return ops.unfinished_restore(name, self.restoring[queue])
         row = departures.get(QueueId(int(number[1]))) if number else None
         if row is not None and sees(row.name):
@@ -240,11 +240,11 @@ class MetadataView:
                 )
 
         def named(found: re.Match[str]) -> str:
-            name = self._name(QueueId(int(found[1])))
+            name = self.name_of(QueueId(int(found[1])))
             return found[0] if name is None or not sees(name) else f"queue {name!r}"
 
         def other(found: re.Match[str]) -> str:
-            name = self._name(QueueId(int(found[1])))
+            name = self.name_of(QueueId(int(found[1])))
             return "another queue" if name is None or not sees(name) else repr(name)
 
         return _NUMBERED.sub(named, _OTHER.sub(other, text))

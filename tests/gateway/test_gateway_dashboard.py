@@ -237,6 +237,27 @@ def test_a_stuck_queue_shows_the_reason_and_the_consumer(site):
     message.ack()
 
 
+def test_a_log_that_is_only_read_is_healthy_and_warns_before_its_deletion(site):
+    def text(path):
+        return re.sub(r"(<[^>]*>|\s)+", " ", site.visitor.get(path).text)
+
+    site.admin.create_queue("journal", retain="log")
+    site.admin.send_many("journal", [b"x"] * 8)
+    for cursor, count in ("report", 3), ("raftq-origin-1-2", 1):
+        reader = site.admin.reader("journal", cursor=cursor)
+        for _ in range(count):
+            next(reader)
+        reader.commit()
+    listed, overview = text("/ui?q=journal"), text("/ui/queues/journal")
+    assert "journal log 8 retained, lag 5 0 " in listed
+    assert "Ready 0 " in listed
+    assert "Retained messages 8 Retained size 8 Bytes Cursor lag 5" in overview
+    assert not re.search("(?i)no consumer|raftq-origin", listed + overview)
+    site.admin.purge_queue("journal")
+    warning = "8 retained messages will be deleted, read or not. Its cursors have yet to read 5"
+    assert warning in text("/ui/queues/journal/delete")
+
+
 def test_cursor_lag_is_shown(site):
     site.admin.create_queue("events")
     site.admin.send_many("events", [b"x"] * 8)

@@ -162,3 +162,51 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raftq, queue: jobs}
             exp_annotations: {summary: The standby of jobs is over a minute behind. Check raftq mirror --standby.}
+
+  # Two logs without consumers. "read" has only readers; one partition of "used" has delivered before.
+  - interval: 1m
+    input_series:
+      - series: 'raftq_queue_unused{job="raftq",instance="n1",queue="read",subscription="default"}'
+        values: 1x70
+      - series: 'raftq_queue_ready{job="raftq",instance="n1",queue="read",subscription="default"}'
+        values: 5x70
+      - series: 'raftq_queue_in_flight{job="raftq",instance="n1",queue="read",subscription="default"}'
+        values: 0x70
+      - series: 'raftq_queue_consumers{job="raftq",instance="n1",queue="read",subscription="default"}'
+        values: 0x70
+      - series: 'raftq_queue_oldest_message_age_seconds{job="raftq",instance="n1",queue="read",subscription="default"}'
+        values: 0+60x70
+      - series: 'raftq_queue_unused{job="raftq",instance="n1",queue="used",subscription="default"}'
+        values: 1x70
+      - series: 'raftq_queue_ready{job="raftq",instance="n1",queue="used",subscription="default"}'
+        values: 5x70
+      - series: 'raftq_queue_in_flight{job="raftq",instance="n1",queue="used",subscription="default"}'
+        values: 0x70
+      - series: 'raftq_queue_consumers{job="raftq",instance="n1",queue="used",subscription="default"}'
+        values: 0x70
+      - series: 'raftq_queue_oldest_message_age_seconds{job="raftq",instance="n1",queue="used",subscription="default"}'
+        values: 0+60x70
+      - series: 'raftq_queue_unused{job="raftq",instance="n2",queue="used",subscription="default"}'
+        values: 0x70
+      - series: 'raftq_queue_discarded_total{job="raftq",instance="n1",queue="read",subscription="default",group="1",reason="retention"}'
+        values: 1+1x70
+      - series: 'raftq_queue_cursor_lag{job="raftq",instance="n1",queue="read",cursor="live"}'
+        values: 5x70
+      - series: 'raftq_queue_cursor_lag_seconds{job="raftq",instance="n1",queue="read",cursor="live"}'
+        values: 2x70
+      - series: 'raftq_queue_cursor_lag{job="raftq",instance="n1",queue="read",cursor="stuck"}'
+        values: 5x70
+      - series: 'raftq_queue_cursor_lag_seconds{job="raftq",instance="n1",queue="read",cursor="stuck"}'
+        values: 0+60x70
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{queue!=""})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="RaftqQueueBacklogOld",queue="used"}', value: 1}
+          - {labels: '{alertname="RaftqQueueHasNoConsumers",queue="used"}', value: 1}
+    alert_rule_test:
+      - eval_time: 70m
+        alertname: RaftqCursorBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq, queue: read, cursor: stuck}
+            exp_annotations: {summary: "Cursor stuck of read is 5 messages and over an hour behind. Check its reader, or drop it."}

@@ -47,9 +47,12 @@ def record_scrapes():
 
     async def scenario(client):
         await client.create_queue("jobs", partitions=3, visibility_timeout=600)
-        await client.create_queue("purged")
+        await client.create_queue("purged", retain="log")
         await client.send("purged", b"gone")
         await client.purge_queue("purged")
+        reader = client.reader("purged", cursor="report")
+        await anext(reader)
+        await reader.commit()
         for at in range(START, BUSY + 1):
             for key in range(10):
                 await client.send("jobs", b"work", key=b"%d" % key)

@@ -15,10 +15,11 @@ from raftq.cli.framework.options import (
     QueueArgument,
     ServerOptions,
     SubscriptionOption,
+    YesOption,
 )
 from raftq.cli.framework.output import iso, print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
-from raftq.cli.queues import deliveries, depths, moves, past, standby, subscriptions
+from raftq.cli.queues import deletion, deliveries, depths, moves, past, standby, subscriptions
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
 from raftq.client.results import Outlook, QueueDescription, QueueSummary
@@ -238,31 +239,32 @@ def delete(
             help="Delete it even if it holds messages. They go to its dead-letter queue, or are lost.",
         ),
     ] = False,
+    yes: YesOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a queue and its messages.
+
+    At a terminal, it asks before it deletes the retained messages of a log, unless --force is given.
 
     ```
     raftq queue delete orders
     raftq queue delete orders --force
     ```
     """
+    if not (force or yes or as_json) and deletion.can_ask():
+        force = deletion.confirm(with_client(servers, lambda client: deletion.losses(client, name)))
 
     async def work(client: AsyncClient) -> None:
         try:
             await client.delete_queue(name, force=force)
         except QueueNotEmpty as error:
-            found = await client.describe_queue(name)
-            held = [
-                f"{its.depth} unacknowledged and {its.dead} dead for {subscription!r}"
-                for subscription, its in sorted(found.subscriptions.items())
-                if its.depth or its.dead
-            ]
+            forced = f"raftq queue delete {name} --force"
+            if not (held := deletion.backlogs(await client.describe_queue(name))):
+                raise QueueNotEmpty(f"{error}: {forced}") from error
             raise QueueNotEmpty(
-                f"queue {name!r} still holds messages{': ' * bool(held)}{', '.join(held)}; "
-                f"receive or purge them, or delete it anyway: raftq queue delete {name} "
-                "--force"
+                f"queue {name!r} still holds messages: {held}; receive or purge them, or delete it "
+                f"anyway: {forced}"
             ) from error
 
     with_client(servers, work)

@@ -12,12 +12,14 @@ from raftq.cli.framework.options import (
     JsonOption,
     QueueArgument,
     ServerOptions,
+    YesOption,
     choice,
 )
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import steps
 from raftq.cli.framework.tables import print_table
+from raftq.cli.queues import deletion
 from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
@@ -351,6 +353,7 @@ def create(
 def delete(
     name: QueueArgument,
     force: Annotated[bool, typer.Option("--force", help="Even if it holds messages.")] = False,
+    yes: YesOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -360,5 +363,7 @@ def delete(
     raftq federation delete orders
     ```
     """
+    if not (force or yes or as_json) and deletion.can_ask():
+        force = deletion.confirm(_run(servers, lambda client: deletion.losses(client, name)))
     _run(servers, lambda client: client.delete_queue(name, force=force))
     print_result(as_json, f"deleted {name}", name=name, deleted=True)

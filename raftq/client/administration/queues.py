@@ -16,6 +16,7 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
+from raftq.client.administration.unread import check_read
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.options import QueueOptions, Start, duration_us, read_queue_options, read_start
@@ -169,12 +170,15 @@ class Administration:
                 has one, and are otherwise lost.
 
         Raises:
-            QueueNotEmpty: It holds messages and `force` is false.
+            QueueNotEmpty: `force` is false, and it holds unacknowledged messages or dead letters, or
+                is a log with a cursor that is behind.
             QueueNotFound: The queue does not exist.
         """
         # Delete by id, so that a retry cannot delete a queue recreated under this name. The id
         # comes from the metadata leader, because a lagging node may still list an earlier queue.
         found = await self._call(ops.METADATA(queue=check_queue_name(name), fresh=True))
+        if not force:
+            await check_read(self._call, found["queues"][0])
         queue = found["queues"][0]["id"]
         tries = 0
 

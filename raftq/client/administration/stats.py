@@ -8,7 +8,7 @@ from raftq.client.ports import SECOND_US
 from raftq.wire import operations as ops
 
 
-@added_fields("held_by")
+@added_fields("held_by", "is_unused")
 @dataclass(frozen=True, slots=True)
 class SubscriptionStats:
     """One subscription's messages by state. Rates are messages per second over about 5 seconds."""
@@ -30,6 +30,8 @@ class SubscriptionStats:
     lease clients. May be a few seconds old."""
     held_by: str | None = field(default=None, kw_only=True)
     """"paused", or the delivery limit that holds ready messages back, such as "max_in_flight"."""
+    is_unused: bool = field(default=False, kw_only=True)
+    """Whether it is the "default" of a log, has never received and has no consumer."""
 
 
 @added_fields(
@@ -40,6 +42,9 @@ class SubscriptionStats:
     "restoring_from",
     "is_standby",
     "standby_lag",
+    "retained_messages",
+    "retained_bytes",
+    "cursor_lag",
 )
 @dataclass(frozen=True, slots=True)
 class QueueStats:
@@ -70,6 +75,11 @@ class QueueStats:
     is_standby: bool = field(default=False, kw_only=True)
     standby_lag: float | None = field(default=None, kw_only=True)
     """The age of a standby's copy in seconds; None before the first is complete."""
+    retained_messages: int | None = field(default=None, kw_only=True)
+    """What a log retains. This and the next two are None for other queues, and with older nodes."""
+    retained_bytes: int | None = field(default=None, kw_only=True)
+    cursor_lag: int | None = field(default=None, kw_only=True)
+    """The retained messages that some reader's cursor has not passed."""
 
     @property
     def depth(self) -> int:
@@ -107,6 +117,7 @@ def standby_lag_of(row: ops.StandbyLag) -> float | None:
 
 
 def queue_stats_of(row: ops.NamedSample) -> QueueStats:
+    is_log = 0 < row.get("log_partitions", 0) >= row["partitions"] - row["unavailable_partitions"]
     return QueueStats(
         row["name"],
         row["partitions"],
@@ -121,6 +132,9 @@ def queue_stats_of(row: ops.NamedSample) -> QueueStats:
         restoring_from=row.get("restoring_from"),
         is_standby="standby_lag_us" in row,
         standby_lag=standby_lag_of(row),
+        retained_messages=row["retained_messages"] if is_log else None,
+        retained_bytes=row["retained_bytes"] if is_log else None,
+        cursor_lag=row["cursor_lag"] if is_log else None,
     )
 
 
@@ -138,4 +152,5 @@ def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
         row["settle_rate"],
         row["consumers"],
         held_by=row.get("limit") or None,
+        is_unused=row.get("is_unused", False),
     )

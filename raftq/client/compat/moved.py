@@ -76,12 +76,13 @@ class MovedModules(MetaPathFinder, Loader):
 def added_fields(*names: str) -> Callable[[Class], Class]:
     """Let a slotted dataclass load the pickles of releases that lacked these fields, as None.
 
-    Such a pickle is a list of values without names.
+    Such a pickle is a list of values without names, so give `names` in the order of their releases.
     """
 
     def restore(self: Any, state: list[object]) -> None:
         every = [each.name for each in fields(self)]
-        stored = every if len(state) == len(every) else [n for n in every if n not in names]
+        lacking = names[len(names) - (len(every) - len(state)) :]
+        stored = [name for name in every if name not in lacking]
         for name, value in (dict.fromkeys(names) | dict(zip(stored, state, strict=True))).items():
             object.__setattr__(self, name, value)
 

@@ -8,6 +8,7 @@
 
     pages           the queue list, a queue's overview and the cluster
     banners         why a queue is not moving, with the buttons that help
+    logs            a log's cursors, and its unused subscription
     health          what is wrong with the cluster
     sampler         records every queue's figures, whether or not anybody looks
     samples         an hour of those figures, for the charts

@@ -7,7 +7,7 @@ from raftq.client.results import Reason
 from raftq.queue_options import OPTIONS
 
 _TONES: Final = {
-    **dict.fromkeys(("moving", "empty", "handing_out"), "good"),
+    **dict.fromkeys(("moving", "empty", "handing_out", "log"), "good"),
     **dict.fromkeys(("delayed", "in_flight"), ""),
     **dict.fromkeys(("no_leader", "disk_full"), "bad"),
 }

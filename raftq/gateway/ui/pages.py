@@ -14,6 +14,7 @@ from raftq.gateway.ui import many_queues, queue_settings
 from raftq.gateway.ui.banners import banner
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
+from raftq.gateway.ui.logs import cursor_rows, without_unused_backlog
 from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
@@ -121,6 +122,7 @@ async def _by_age(
     if (found := await _within(_STATS_SECONDS, fetch)) is None:
         return {"count": None, "queues": [], "previous_start": None, "next_start": None}
     page = many_queues.with_depths(found[:QUEUES_PER_PAGE], in_use or ())
+    page = list(map(without_unused_backlog, page))
     return {
         "queues": page if in_use is None else _without_lost_targets(visit, page, in_use),
         "previous_start": 0 if after else None,
@@ -133,7 +135,9 @@ async def queues(sampler: Sampler, visit: Visit, params: Params) -> Context:
     order = params["sort"] if params.get("sort") in _ORDERS else "name"
     status = await visit.client.status()
     stats = await _all_stats(visit, status)
-    found = [each for each in stats or () if search.lower() in each.name.lower()]
+    found = [
+        without_unused_backlog(each) for each in stats or () if search.lower() in each.name.lower()
+    ]
     found.sort(key=_ORDERS[order])
     totals = _totals(found, [part for each in found for part in each.subscriptions.values()])
     totals["unavailable"] += stats is None
@@ -198,14 +202,18 @@ async def queue_context(visit: Visit, params: Params) -> Context:
 async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     context = await queue_context(visit, params)
     client, name, subscription = visit.client, params["name"], context["subscription"]
+    shown = without_unused_backlog(context["queue"])
+    is_only_read = shown is not context["queue"] and subscription == DEFAULT_SUBSCRIPTION
+    if is_only_read:
+        context["totals"] = _totals([shown], [shown.subscriptions[subscription]])
     may_receive = visit.user.may("receive", name)
     reasons: list[Reason] = await client.why(name, subscription=subscription) if may_receive else []
-    description, cursors = None, {}
+    description, cursors = None, []
     keys: list[KeyBacklog] = []
     if not context["queue"].unavailable_partitions:
         description = await client.describe_queue(name, subscription=subscription)
         if may_receive and not (description.restoring_from or description.is_standby):
-            cursors = await client.cursors(name)
+            cursors = cursor_rows(description, await client.cursors(name))
             if description.ready and not _BY_KEY.isdisjoint(description.config):
                 keys = await client.largest_keys(name, subscription=subscription)
     points = await sampler.read([context["queue"]], subscription)
@@ -218,6 +226,7 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
         "description": description,
         "settings": description and queue_settings.describe(description),
         "cursors": cursors,
+        "is_only_read": is_only_read,
         "keys": keys,
         "points": _with_now(points, context["totals"]),
         "url": visit.call.url(name),

@@ -178,7 +178,16 @@ def _overview(params: Params, done: str) -> str:
 async def confirmation(visit: Visit, params: Params) -> Context:
     visit.require("manage", params["name"])
     summary = await visit.client.get_queue(params["name"])
-    return await queue_context(visit, params) | {"is_protected": summary.config.get("protected")}
+    context, is_log = await queue_context(visit, params), summary.config.get("retain") == "log"
+    retained = context["queue"].retained_messages
+    if is_log and retained is None and not context["queue"].unavailable_partitions:  # Older nodes.
+        found = await visit.client.describe_queue(summary.name)
+        retained = sum(each.next_offset - each.first_offset for each in found.partitions)
+    return context | {
+        "is_protected": summary.config.get("protected"),
+        "is_log": is_log,
+        "retained": retained or 0,
+    }
 
 
 async def purge(visit: Visit, params: Params) -> str:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq.client.administration.stats import QueueStats
+from raftq.gateway.ui.logs import without_unused_backlog
 
 FINE_SECONDS: Final = 5
 COARSE_SECONDS: Final = 30
@@ -84,7 +85,9 @@ class SampleStore:
 
     def add(self, now: float, queues: Sequence[QueueStats] | None) -> None:
         """Store one sample of all queues; None if the cluster did not respond."""
-        deepest_first = sorted(queues or (), key=lambda queue: -queue.depth)
+        deepest_first = sorted(
+            map(without_unused_backlog, queues or ()), key=lambda queue: -queue.depth
+        )
         rows = {key: row for queue in deepest_first for key, row in _rows(queue)}
         rows = {(_TOTAL, _TOTAL): _UNKNOWN if queues is None else _total(rows)} | rows
         with self._lock, self._database as database:

@@ -14,7 +14,8 @@ from raftq.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.server.handlers.receive import ReceiveHandler
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.stats.hosted import check_available, frozen
+from raftq.server.stats.hosted import check_available, frozen, hosted
+from raftq.server.stats.logs import log_status
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import operations as ops
 
@@ -43,7 +44,7 @@ class GroupDescription:
         if after is not None:
             found = take_page(found, lambda each: len(each.subscriptions), PAGE_SUBSCRIPTIONS)
         return {
-            "partitions": [self._row(call, stats) for stats in found],
+            "partitions": self._rows(call, list(found)),
             "outlooks": {name: each for name, each in statuses.items() if only in {None, name}},
         }
 
@@ -53,7 +54,7 @@ class GroupDescription:
         """One row for each partition always fits a response."""
         names = {each.name for stats in partitions for each in stats.subscriptions}
         narrowed = [_narrowed(stats, name) for stats in partitions]
-        rows = [self._row(call, stats) for stats in narrowed]
+        rows = self._rows(call, narrowed)
         for row in rows:
             row["not_forwarded"] = {k: v for k, v in row["not_forwarded"].items() if k == name}
         statuses = self._statuses(call.group, narrowed)
@@ -64,6 +65,14 @@ class GroupDescription:
     ) -> dict[str, ops.SubscriptionStatus]:
         stats, waiting = self.stats, self.receives.waiting
         return subscription_statuses(stats.counts, stats.lease_activity, waiting, group, partitions)
+
+    def _rows(self, call: ServerCall, found: list[PartitionStats]) -> list[ops.PartitionStatus]:
+        rows = {stats.partition: self._row(call, stats) for stats in found}
+        for partition in hosted(call.machine, found[0].queue, rows) if found else ():
+            if partition.config.is_log:
+                name = call.context.metadata.name_of(partition.queue) or ""
+                rows[partition.number]["log"] = log_status(partition, name)
+        return list(rows.values())
 
     def _row(self, call: ServerCall, stats: PartitionStats) -> ops.PartitionStatus:
         row: ops.PartitionStatus = {

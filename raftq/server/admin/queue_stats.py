@@ -107,7 +107,8 @@ class QueueStatsOperation:
         samples, cost, is_outdated = [], 0, False
         for position, queue in enumerate(fields["queues"]):
             numbers = fields["partitions"][position] if "partitions" in fields else None
-            sample = sample_queue(group, queue, numbers, stats.lease_activity, stats.counts)
+            name = call.context.metadata.name_of(queue) or ""
+            sample = sample_queue(group, queue, name, numbers, stats.lease_activity, stats.counts)
             is_restoring = queue in call.context.metadata.restoring
             if numbers and sample.partitions < len(numbers) and not is_restoring:
                 errors = (machine.unavailable(queue, Partition(each)) for each in numbers)

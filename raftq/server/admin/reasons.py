@@ -13,6 +13,7 @@ table, and may be a few seconds old. Each reason has a stable code, advice, and 
     delivering                moving, and key_blocked if a key is hot
     ready but not delivered   key_blocked, handing_out, consumers_unknown, no_consumer, no_credit
     not ready                 in_flight, delayed, empty
+    read by readers           log, in place of no_consumer if "default" has never received
     slows the queue down      slow_disk, slow_link, starved_process
     harmless so far           replica_damaged, if another replica leads
 
@@ -26,7 +27,7 @@ from typing import Any, Final, NamedTuple
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
 from raftq.presence.facts import Consumer
-from raftq.queue.config import QueueConfig
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue.state.throttle import PAUSED
 from raftq.server.admin.limit_reasons import limit_reasons
@@ -35,7 +36,7 @@ from raftq.server.stats.rates import WINDOW_SECONDS
 from raftq.wire import operations as ops
 
 _NAMED_MAX: Final = 3
-"""The number of consumers named in a reason's text. Its facts list more."""
+"""The number of consumers or cursors named in a reason's text. Its facts list more."""
 
 _GROWTH_FACTOR: Final = 1.1
 """Rates that differ by less than this are taken to be equal."""
@@ -94,6 +95,16 @@ class Connected(NamedTuple):
     unreachable: tuple[str, ...]
 
 
+class Log(NamedTuple):
+    """What a log retains. The field names are JSON keys."""
+
+    retained_messages: int
+    retained_bytes: int
+    cursors: Mapping[str, int]
+    """The lag of readers' cursors, largest first."""
+    default_is_unused: bool
+
+
 class Situation(NamedTuple):
     """The input of `reasons`: the state of one subscription of a queue."""
 
@@ -118,6 +129,7 @@ class Situation(NamedTuple):
     config: QueueConfig = QueueConfig()
     slow: Sequence[ops.Slow] = ()
     """What is slow on and between the nodes of the queue's groups."""
+    log: Log | None = None
 
 
 def reasons(state: Situation) -> Iterator[Reason]:
@@ -135,9 +147,34 @@ def reasons(state: Situation) -> Iterator[Reason]:
     if state.status is not None:
         if state.status.get("failed_spans", 0) >= MAX_FAILED_SPANS:
             yield _too_many_failed(_Totals(state, state.status))
-        yield from _moving_or_not(state, _Totals(state, state.status))
+        yield from _with_log(state, _moving_or_not(state, _Totals(state, state.status)))
     yield from map(_slow, state.slow)
     yield from (_damaged(each) for each in state.damages if each.is_led_elsewhere)
+
+
+def _with_log(state: Situation, found: Iterable[Reason]) -> Iterator[Reason]:
+    """Every queue starts with the subscription "default", which the readers of a log do not need."""
+    log, is_only_read = state.log, False
+    is_unused = (
+        log is not None and log.default_is_unused and state.subscription == DEFAULT_SUBSCRIPTION
+    )
+    for reason in found:
+        if is_unused and reason.code in {"no_consumer", "consumers_unknown"}:
+            is_only_read = True
+        else:
+            yield reason
+    if log is None or not (log.cursors or is_only_read):
+        return
+    text = f"{_messages(log.retained_messages)} retained in this log ({log.retained_bytes} bytes)"
+    if state.leaderless:
+        text += ", not counting its unavailable partitions"
+    for name, lag in list(log.cursors.items())[:_NAMED_MAX]:
+        text += f"; cursor {name!r} is {f'{lag} behind' if lag else 'at the end'}"
+    if is_only_read:
+        text += ". The subscription 'default' has never received, and readers do not need it"
+        if state.config.max_messages or state.config.max_bytes:
+            text += ", but its backlog counts toward max_messages and max_bytes"
+    yield Reason("log", text, log._asdict())
 
 
 def _slow(slow: ops.Slow) -> Reason:

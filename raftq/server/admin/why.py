@@ -4,11 +4,13 @@ Each group's leader describes its partitions, as for `describe_queue`. A group t
 reported as a reason instead of failing the request. The rest comes from the node status table.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.ids import METADATA_GROUP, GroupId
+from raftq.limits import MAX_CURSORS
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.queue.config import QueueConfig
@@ -16,6 +18,7 @@ from raftq.server.admin.reasons import (
     Connected,
     Damage,
     Leaderless,
+    Log,
     Situation,
     reasons,
     restoring,
@@ -30,6 +33,7 @@ from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import FRESH_MICROS, NodeStats
 from raftq.wire import errors
 from raftq.wire import operations as ops
+from raftq.wire.cursors import cursor_lag, is_marker
 
 Reply = ops.GroupPart | errors.WireError
 
@@ -53,10 +57,41 @@ class WhyOperation:
             parts = by_group(queue)
             replies = await call.cluster.each([ops.GROUP_DESCRIBE(**p, only=name) for p in parts])
             situation = collector.situation(name, list(zip(parts, replies, strict=True)))
-            found = list(reasons(situation))
+            found = list(reasons(situation._replace(log=await _log(call, queue, replies))))
         return {
             "reasons": [{"code": code, "text": text, "facts": facts} for code, text, facts in found]
         }
+
+
+async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> Log | None:
+    """Over the available partitions; None unless the queue is a log, and their leaders report that."""
+    rows = {
+        r["partition"]: r for each in replies if isinstance(each, dict) for r in each["partitions"]
+    }
+    if not rows or not all("log" in row for row in rows.values()):
+        return None
+    read = {
+        n for n, row in rows.items() if row["log"]["cursor_lag"] is not None and "moving" not in row
+    }
+    parts = by_group(queue)
+    for part in parts:
+        part["partitions"] = [each for each in part["partitions"] if each in read]
+    lags = Counter[str]()
+    for reply in await call.cluster.each(
+        [ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]]
+    ):
+        for number, cursor, offset in reply["cursors"] if isinstance(reply, dict) else ():
+            if not is_marker(queue=queue.name, cursor=cursor):
+                row = rows[number]
+                lags[cursor] += cursor_lag(
+                    offset, first=row["first_offset"], end=row["next_offset"]
+                )
+    return Log(
+        sum(row["next_offset"] - row["first_offset"] for row in rows.values()),
+        sum(row["log"]["retained_bytes"] for row in rows.values()),
+        dict(lags.most_common(MAX_CURSORS)),
+        all(row["log"]["default_is_unused"] for row in rows.values()),
+    )
 
 
 class _Collector:

@@ -4,7 +4,7 @@ A node reports gauges for the partitions it leads and counters for the work it d
 nodes count nothing twice. Each group counts its discarded messages, and its leader reports them.
 The page is built in slices that yield to the event loop, which prometheus_client cannot do. Of the
 queues without labels, it visits only those in use.
-Queue and subscription names contain nothing that needs escaping.
+Queue, subscription and cursor names contain nothing that needs escaping.
 """
 
 import asyncio
@@ -17,14 +17,22 @@ from raftq.host import Group
 from raftq.ids import GroupId, QueueId
 from raftq.limits import MAX_FAILED_SPANS, SECOND
 from raftq.metadata import Queue
+from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.group import DELETED_QUEUES
 from raftq.queue.state.throttle import PAUSED
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.stats.discards import discarded
-from raftq.server.stats.hosted import numbers_in
+from raftq.server.stats.hosted import hosted, numbers_in
+from raftq.server.stats.logs import cursor_lags
 from raftq.server.stats.presence import NodeStats
-from raftq.server.stats.queues import ConsumerCounts, QueueSample, SubscriptionSample, sample_queue
+from raftq.server.stats.queues import (
+    ConsumerCounts,
+    QueueSample,
+    SubscriptionSample,
+    published_at,
+    sample_queue,
+)
 from raftq.server.stats.rates import DELIVERED, PUBLISHED, SETTLED, Totals
 
 OTHER: Final = "__other__"
@@ -33,7 +41,11 @@ OTHER: Final = "__other__"
 _Discards = Counter[tuple[str, GroupId, str]]
 """Messages by subscription, group and reason."""
 
+_Lags = dict[str, tuple[int, int]]
+"""By cursor, its unread messages and the age of the oldest in microseconds."""
+
 SUBSCRIPTIONS_MAX: Final = 16
+CURSORS_MAX: Final = 16
 SLICE_COST: Final = 200
 
 _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], float]]]] = {
@@ -74,6 +86,11 @@ _HELP: Final = {
     **{name: text for name, (text, _) in _SUBSCRIPTION_GAUGES.items()},
     "raftq_queue_partitions": "Partitions that this node leads.",
     "raftq_queue_backlog_bytes": "Size of the unacknowledged messages.",
+    "raftq_queue_unused": "For the subscription `default` of a log: 1 while it has never received and has no consumer; aggregate with min.",
+    "raftq_queue_retained_messages": "Messages that a log retains.",
+    "raftq_queue_retained_bytes": "Size of the messages that a log retains.",
+    "raftq_queue_cursor_lag": "Retained messages from a reader's cursor on, in the partitions where it is committed.",
+    "raftq_queue_cursor_lag_seconds": "Age of the oldest of those messages; aggregate with max.",
     "raftq_queue_published_total": "Messages that this node accepted as leader.",
     "raftq_queue_delivered_total": "Messages that this node delivered, including redeliveries.",
     "raftq_queue_settled_total": "Messages acknowledged to this node as leader.",
@@ -101,8 +118,9 @@ class QueueMetrics:
         recent = self._stats.counts.take_totals()
         self._totals = {each.queue: self._totals.get(each.queue, {}) for each in labelled}
         page, other, other_discards = _Page(), QueueSample(), _Discards()
+        other_lags: _Lags = {}
         for queue in labelled:
-            sample, discards = await self._sample(queue, consumers)
+            sample, discards, lags = await self._sample(queue, consumers)
             totals, new = self._totals[queue.queue], recent.pop(queue.queue, {})
             # A node that no longer leads keeps its counters, so that their sum does not drop.
             known = list(sample.subscriptions) or list(totals | new)
@@ -110,17 +128,22 @@ class QueueMetrics:
             _fold(sample, names)
             _accumulate(totals, new, names)
             page.add(queue.name, sample, totals)
+            page.add_lags(queue.name, lags)
             page.add_discards(queue.name, _folded(discards, names))
         if metadata and len(metadata.queue_rows) > len(labelled) == limit:
             in_use, other = await self._in_use([*recent, *consumers.queues()])
             for number in sorted(in_use):
                 if number not in self._totals and (found := metadata.queue_by_id(number)):
                     _accumulate(self._other_totals, recent.get(number, {}), [])
-                    sample, discards = await self._sample(found, consumers)
+                    sample, discards, lags = await self._sample(found, consumers)
+                    for lag in lags.values():
+                        _add_lag(other_lags, OTHER, lag)
+                    _drop_unused(sample, discards)
                     _fold(sample, [])
                     other.add(sample)
                     other_discards.update(_folded(discards, []))
         page.add(OTHER, other, self._other_totals)
+        page.add_lags(OTHER, other_lags)
         page.add_discards(OTHER, other_discards)
         for group in context.host.groups.values():
             if group.leading:
@@ -148,8 +171,9 @@ class QueueMetrics:
 
     async def _sample(
         self, queue: Queue, consumers: ConsumerCounts
-    ) -> tuple[QueueSample, _Discards]:
+    ) -> tuple[QueueSample, _Discards, _Lags]:
         total, discards = QueueSample(), _Discards()
+        lags: _Lags = {}
         for number in dict.fromkeys(queue.groups):
             self._cost += 1
             if self._cost >= SLICE_COST:
@@ -158,13 +182,45 @@ class QueueMetrics:
             group = self._context.host.groups.get(number)
             if group is not None and group.leading and not group.stopped:
                 numbers = numbers_in(queue, number)
-                sample = sample_queue(group, queue.queue, numbers, self._stats.lease_activity)
+                sample = sample_queue(
+                    group, queue.queue, queue.name, numbers, self._stats.lease_activity
+                )
                 if number == queue.groups[0]:
                     consumers.fill(queue.queue, sample)
                 total.add(sample)
                 discards.update(_discards(group, queue.queue, numbers))
                 self._cost += sample.cost
-        return total, discards
+                if sample.log_partitions:
+                    self._cost += _add_lags(lags, group, queue, numbers)
+        for name in sorted(lags)[CURSORS_MAX:]:
+            _add_lag(lags, OTHER, lags.pop(name))
+        return total, discards, lags
+
+
+def _add_lags(lags: _Lags, group: Group, queue: Queue, numbers: list[int]) -> int:
+    """Returns the cost."""
+    partitions, now = hosted(machine_of(group), queue.queue, numbers), group.raft.log_time()
+    for partition in partitions:
+        for name, lag in cursor_lags(partition, queue.name).items():
+            oldest = partition.next_offset - lag if lag else None
+            since = published_at(group, queue.queue, partition.number, oldest)
+            _add_lag(lags, name, (lag, 0 if since is None else now - since))
+    return sum(len(each.cursors) for each in partitions)
+
+
+def _add_lag(lags: _Lags, name: str, lag: tuple[int, int]) -> None:
+    messages, age_micros = lags.get(name, (0, 0))
+    lags[name] = (messages + lag[0], max(age_micros, lag[1]))
+
+
+def _drop_unused(sample: QueueSample, discards: _Discards) -> None:
+    """In a sum over queues, alerts could not tell an unused subscription from one that is stuck."""
+    if (found := sample.subscriptions.get(DEFAULT_SUBSCRIPTION)) and found.is_unused:
+        sample.subscriptions[DEFAULT_SUBSCRIPTION] = SubscriptionSample(
+            dead=found.dead, limit=found.limit
+        )
+        for key in [key for key in discards if key[0] == DEFAULT_SUBSCRIPTION]:
+            del discards[key]
 
 
 def _discards(group: Group, queue: QueueId, numbers: list[int]) -> _Discards:
@@ -207,6 +263,13 @@ class _Page:
             self._put("raftq_queue_partitions", of_queue, sample.partitions)
             self._put("raftq_queue_backlog_bytes", of_queue, sample.backlog_bytes)
             totals.setdefault("", [0, 0, 0])
+        if sample.log_partitions:
+            self._put("raftq_queue_retained_messages", of_queue, sample.retained_messages)
+            self._put("raftq_queue_retained_bytes", of_queue, sample.retained_bytes)
+            if found := sample.subscriptions.get(DEFAULT_SUBSCRIPTION):
+                self._put(
+                    "raftq_queue_unused", f'{of_queue},subscription="default"', found.is_unused
+                )
         for name, subscription in sample.subscriptions.items():
             totals.setdefault(name, [0, 0, 0])
             for family, (_, value) in _SUBSCRIPTION_GAUGES.items():
@@ -218,6 +281,12 @@ class _Page:
                 self._put("raftq_queue_settled_total", labels, counts[SETTLED])
             else:
                 self._put("raftq_queue_published_total", of_queue, counts[PUBLISHED])
+
+    def add_lags(self, queue: str, lags: _Lags) -> None:
+        for name, (messages, age_micros) in lags.items():
+            labels = f'queue="{queue}",cursor="{name}"'
+            self._put("raftq_queue_cursor_lag", labels, messages)
+            self._put("raftq_queue_cursor_lag_seconds", labels, age_micros / SECOND)
 
     def add_discards(self, queue: str, discards: _Discards) -> None:
         for (name, group, reason), count in discards.items():

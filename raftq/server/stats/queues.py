@@ -9,10 +9,12 @@ from raftq.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
 from raftq.presence import Row
 from raftq.presence.facts import CONSUMERS
 from raftq.queue.administration import backlog
+from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.server.context import machine_of
 from raftq.server.stats.hosted import hosted
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.server.stats.limits import holding_limit
+from raftq.server.stats.logs import log_status
 from raftq.server.stats.rates import RateCounters
 
 
@@ -36,6 +38,8 @@ class SubscriptionSample(Struct, gc=False):
     deliverable: int = 0
     limit: str = ""
     """What `holding_limit` says of some partition."""
+    is_unused: bool = False
+    """It is the "default" of a log, has never received, and has no consumer."""
 
     def add(self, other: "SubscriptionSample") -> None:
         self.ready += other.ready
@@ -52,6 +56,7 @@ class SubscriptionSample(Struct, gc=False):
         self.failed_spans = max(self.failed_spans, other.failed_spans)
         self.deliverable += other.deliverable
         self.limit = self.limit or other.limit
+        self.is_unused &= other.is_unused
 
 
 class QueueSample(Struct):
@@ -62,17 +67,26 @@ class QueueSample(Struct):
     published: int = 0
     publish_rate: float = 0.0
     subscriptions: dict[str, SubscriptionSample] = {}
+    log_partitions: int = 0
+    retained_messages: int = 0
+    retained_bytes: int = 0
+    cursor_lag: int = 0
+    """The sum of the largest lag in each partition."""
 
     def add(self, other: "QueueSample") -> None:
         self.partitions += other.partitions
         self.backlog_bytes += other.backlog_bytes
         self.published += other.published
         self.publish_rate += other.publish_rate
+        self.log_partitions += other.log_partitions
+        self.retained_messages += other.retained_messages
+        self.retained_bytes += other.retained_bytes
+        self.cursor_lag += other.cursor_lag
         for name, subscription in other.subscriptions.items():
             self.add_subscription(name, subscription)
 
     def add_subscription(self, name: str, sample: SubscriptionSample) -> None:
-        self.subscriptions.setdefault(name, SubscriptionSample()).add(sample)
+        self.subscriptions.setdefault(name, SubscriptionSample(is_unused=True)).add(sample)
 
     @property
     def cost(self) -> int:
@@ -83,6 +97,7 @@ class QueueSample(Struct):
 def sample_queue(
     group: Group,
     queue: QueueId,
+    queue_name: str,
     numbers: Iterable[int] | None,
     activity: LeaseActivity,
     rates: RateCounters | None = None,
@@ -97,9 +112,17 @@ def sample_queue(
         total.partitions += 1
         total.backlog_bytes += partition.message_bytes
         total.published += partition.next_offset % GENERATION_OFFSETS
-        publish_rate = 0.0
+        publish_rate, is_unused = 0.0, False
+        if partition.config.is_log:
+            log = log_status(partition, queue_name)
+            total.log_partitions += 1
+            total.retained_messages += partition.next_offset - partition.earliest
+            total.retained_bytes += log["retained_bytes"]
+            total.cursor_lag += log["cursor_lag"] or 0
+            is_unused = log["default_is_unused"]
         for name, subscription in partition.subscriptions.items():
             sample = SubscriptionSample(*backlog.counts(subscription))
+            sample.is_unused = is_unused and name == DEFAULT_SUBSCRIPTION
             sample.failed_spans = subscription.failed_spans
             sample.deliverable = subscription.deliverable
             sample.limit = holding_limit(subscription, group.raft.log_time())
@@ -151,3 +174,4 @@ class ConsumerCounts:
         for name, subscription in sample.subscriptions.items():
             known = subscription.consumers + self._counts.get(f"{queue}/{name}", 0)
             subscription.consumers = known or int(subscription.is_polled)
+            subscription.is_unused &= not subscription.consumers

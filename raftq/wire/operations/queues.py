@@ -164,7 +164,8 @@ class DeleteQueue(QueueRequest):
 DELETE_QUEUE = Operation(
     "delete_queue", DeleteQueue, Empty, "manage", "metadata leader", linearizable=True
 )
-"""With `id`, a queue that was created again under the same name is not deleted."""
+"""With `id`, a queue that was created again under the same name is not deleted. Without `force`, only the
+messages of subscriptions keep a queue; a client checks a log's cursors first, with `describe_queue`."""
 
 Queues = TypedDict("Queues", {"queues": list[QueueDefinition], "next": NotRequired[int | None]})
 LIST_QUEUES = Operation("list_queues", PageRequest, Queues, "authenticated")
@@ -188,6 +189,7 @@ class SubscriptionSample(Counts):
     `consumers` includes an estimate of the lease clients. `is_polled` says whether one of those
     made a request in the last 30 seconds. `failed_spans` and `deliverable` are as in
     `SubscriptionStatus`. `limit` is "paused", an option that holds ready messages back, or "".
+    `is_unused` marks the subscription "default" of a log, while it has no consumer and has never received.
     """
 
     oldest_age_us: int
@@ -198,16 +200,24 @@ class SubscriptionSample(Counts):
     failed_spans: NotRequired[int]
     deliverable: NotRequired[int]
     limit: NotRequired[str]
+    is_unused: NotRequired[bool]
 
 
 class QueueSample(TypedDict):
-    """The statistics of some partitions of a queue."""
+    """The statistics of some partitions of a queue.
+
+    The last three fields are sums over its `log_partitions`, which leave out those on older nodes.
+    """
 
     partitions: int
     backlog_bytes: int
     published: int
     publish_rate: float
     subscriptions: dict[str, SubscriptionSample]
+    log_partitions: NotRequired[int]
+    retained_messages: NotRequired[int]
+    retained_bytes: NotRequired[int]
+    cursor_lag: NotRequired[int]
 
 
 class NamedSample(QueueSample, StandbyLag):
@@ -268,6 +278,16 @@ class SubscriptionStatus(TypedDict):
     rates: Rates
 
 
+class LogStatus(TypedDict):
+    """A partition of a log. `cursor_lag` is that of the reader's cursor that is furthest behind, or null
+    without one. `default_is_unused` says that the subscription "default" has never received.
+    """
+
+    retained_bytes: int
+    cursor_lag: int | None
+    default_is_unused: bool
+
+
 class PartitionStatus(PartitionRoute):
     """One partition. `not_forwarded` says, by subscription, why dead letters are not forwarded.
 
@@ -281,6 +301,7 @@ class PartitionStatus(PartitionRoute):
     subscriptions: dict[str, Counts]
     not_forwarded: dict[str, str]
     moving: NotRequired[bool]
+    log: NotRequired[LogStatus]
 
 
 class Describe(QueueRequest, total=False):

@@ -1,0 +1,59 @@
+"""Asks at a terminal before a log's retained messages are deleted."""
+
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import typer
+
+from raftq.cli.framework.output import print_note
+from raftq.client.client import AsyncClient
+from raftq.client.results import QueueDescription
+from raftq.errors import InvalidArgument, QueueNotFound
+
+if TYPE_CHECKING:
+    from raftq.federation.client import AsyncFederatedClient
+
+
+def can_ask() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
+def backlogs(queue: QueueDescription) -> str:
+    """What the subscriptions hold; empty if nothing."""
+    return ", ".join(
+        f"{its.depth} unacknowledged and {its.dead} dead for {subscription!r}"
+        for subscription, its in sorted(queue.subscriptions.items())
+        if its.depth or its.dead
+    )
+
+
+async def losses(client: "AsyncClient | AsyncFederatedClient", name: str) -> str | None:
+    """What deleting a log would cost; None if there is nothing to ask about."""
+    with suppress(QueueNotFound):  # The deletion reports that, or removes what a move has left.
+        config = (await client.get_queue(name)).config
+        if config.get("retain") != "log" or config.get("protected"):
+            return None
+        log = await client.describe_queue(name)
+        if not (count := sum(each.next_offset - each.first_offset for each in log.partitions)):
+            return None
+        lines = [f"{name} is a log. Retained messages that would be deleted, read or not: {count}"]
+        if isinstance(client, AsyncClient) and (
+            lag := (await client.queue_stats(name))[0].cursor_lag
+        ):
+            lines.append(f"Its cursors have yet to read {lag}.")
+        if held := backlogs(log):
+            lines.append(f"It holds {held}.")
+        return "\n".join(lines)
+    return None
+
+
+def confirm(text: str | None) -> bool:
+    """Whether the user was asked, and so has agreed to force. Raises: InvalidArgument for a no."""
+    if text is None:
+        return False
+    for line in text.splitlines():
+        print_note(line)
+    if not typer.confirm("Delete it?", err=True):
+        raise InvalidArgument("not confirmed; nothing was deleted")
+    return True

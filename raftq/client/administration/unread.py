@@ -1,0 +1,84 @@
+"""Keeps a log from being deleted while its readers are behind.
+
+The `delete_queue` operation looks only at subscriptions, and released moves between clusters rely on that.
+"""
+
+from contextlib import suppress
+from typing import Any, Final
+
+from raftq.client.transport.paging import Send, fetch_pages
+from raftq.errors import AccessDenied, ProtocolError, QueueNotEmpty, QueueNotFound
+from raftq.security.permissions import Grant, User
+from raftq.wire import operations as ops
+from raftq.wire.cursors import cursor_lag, is_marker
+
+_UNREADABLE: Final = frozenset({"creating", "restoring", "standby", "deleting"})
+
+
+async def check_read(send: Send[Any], queue: ops.QueueDefinition) -> None:
+    """Raises: QueueNotEmpty, unless the node will refuse the deletion for a better reason."""
+    if queue["config"].get("protected") or not (problem := await _unread(send, queue)):
+        return
+    with suppress(ProtocolError):  # Release 0.1.0 has no users.
+        row = await send(ops.WHOAMI())
+        if not User(row["name"], tuple(map(Grant._make, row["grants"]))).may(
+            "manage", queue["name"]
+        ):
+            return
+    raise QueueNotEmpty(
+        f"log {queue['name']!r} {problem}; let its readers finish, drop their cursors, or "
+        "delete it with force"
+    )
+
+
+async def _unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
+    """What readers would miss, in words that follow the log's name.
+
+    Once a log has cursors, a partition without any is unread: a reader may not have got there yet.
+    """
+    if queue["config"].get("retain") != "log" or queue["state"] in _UNREADABLE:
+        return None
+    name = queue["name"]
+    try:
+        paged = ops.DESCRIBE_QUEUE(name=name, subscription="default")
+        pages = await fetch_pages(send, ops.DESCRIBE_QUEUE(name=name), paged)
+    except QueueNotFound:  # It may have moved to another cluster, which leaves a part to delete.
+        return None
+    rows: list[ops.PartitionStatus] = [row for page in pages for row in page["partitions"]]
+    sizes = [row["next_offset"] - row["first_offset"] for row in rows]
+    if not any(sizes):
+        return None
+    try:
+        lags = await _largest_lags(send, name, rows)
+    except AccessDenied:
+        return (
+            f"may have readers for its {sum(sizes)} messages, which older nodes tell only a user "
+            "with the receive permission"
+        )
+    if all(lag is None for lag in lags):
+        return None
+    count = sum(size if lag is None else lag for lag, size in zip(lags, sizes, strict=True))
+    return (
+        f"has a cursor that is behind, with {count} of {sum(sizes)} messages unread"
+        if count
+        else None
+    )
+
+
+async def _largest_lags(
+    send: Send[Any], name: str, rows: list[ops.PartitionStatus]
+) -> list[int | None]:
+    """For each partition; None without a cursor. Raises: AccessDenied."""
+    if all("log" in row for row in rows):
+        return [row["log"]["cursor_lag"] for row in rows]
+    lowest: dict[int, int] = {}
+    for page in await fetch_pages(send, ops.CURSORS(name=name)):
+        for cursor, positions in page["cursors"].items():
+            for partition, offset in () if is_marker(queue=name, cursor=cursor) else positions:
+                lowest[partition] = min(offset, lowest.get(partition, offset))
+    return [
+        cursor_lag(lowest[row["partition"]], first=row["first_offset"], end=row["next_offset"])
+        if row["partition"] in lowest
+        else None
+        for row in rows
+    ]

@@ -1,0 +1,36 @@
+"""How the dashboard shows a log: by its size and its cursors, not as a backlog that nobody consumes."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from raftq.client.administration.stats import QueueStats
+from raftq.client.results import DEFAULT_SUBSCRIPTION, QueueDescription
+from raftq.wire.cursors import cursor_lag, is_marker
+
+
+def without_unused_backlog(queue: QueueStats) -> QueueStats:
+    """The messages of a dead-letter queue still count, because they wait for an operator."""
+    found = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if found is None or not found.is_unused or queue.dead_letter_sources:
+        return queue
+    emptied = replace(found, depth=0, ready=0, delayed=0, oldest_age=0)
+    return replace(queue, subscriptions={**queue.subscriptions, DEFAULT_SUBSCRIPTION: emptied})
+
+
+def cursor_rows(
+    queue: QueueDescription, cursors: Mapping[str, Mapping[int, int]]
+) -> list[tuple[str, int, int, int]]:
+    """The name, partition, offset and lag of readers' cursors."""
+    is_log = queue.config.get("retain") == "log"
+    return [
+        (
+            name,
+            row.partition,
+            at,
+            cursor_lag(at, first=row.first_offset if is_log else row.released, end=row.next_offset),
+        )
+        for name, offsets in cursors.items()
+        if not is_marker(queue=queue.name, cursor=name)
+        for row in queue.partitions
+        if (at := offsets.get(row.partition)) is not None
+    ]

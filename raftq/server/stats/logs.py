@@ -1,0 +1,36 @@
+"""What a partition with retain="log" holds, and who has yet to read it."""
+
+from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.queue.ordering.ready_queue import FifoQueue
+from raftq.queue.state.partition import Partition
+from raftq.wire import operations as ops
+from raftq.wire.cursors import cursor_lag, is_marker
+
+
+def log_status(partition: Partition, queue: str) -> ops.LogStatus:
+    first, end = partition.earliest, partition.next_offset
+    return {
+        "retained_bytes": partition.sizes.between(first, end) if first < end else 0,
+        "cursor_lag": max(cursor_lags(partition, queue).values(), default=None),
+        "default_is_unused": _default_is_unused(partition),
+    }
+
+
+def cursor_lags(partition: Partition, queue: str) -> dict[str, int]:
+    """By the names of readers' cursors."""
+    return {
+        name: cursor_lag(offset, first=partition.earliest, end=partition.next_offset)
+        for name, offset in partition.cursors.items()
+        if not is_marker(queue=queue, cursor=name)
+    }
+
+
+def _default_is_unused(partition: Partition) -> bool:
+    found = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if found is None or found.settled or found.in_flight_messages:
+        return False
+    # Resuming a queue sets `used` too, so it counts only if a message may have come back.
+    ready = found.ready_queue
+    return not (
+        found.used and (found.failed_spans or type(ready) is not FifoQueue or ready.waiting)
+    )

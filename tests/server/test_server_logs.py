@@ -1,0 +1,163 @@
+"""A log's messages are data: readers keep it from being deleted, and it needs no consumer."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from secured_world import SecuredWorld
+from server_world import SHORT_LOGS, World
+from test_server_metrics import Scraper
+
+from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
+from raftq.server.admin.group_description import GroupDescription
+from raftq.wire import operations as ops
+
+pytestmark = pytest.mark.sampled
+
+MARKERS = ("raftq-mirror-1-2", "raftq-origin-1-2", "raftq-slot-0-of-1-order-0")
+KEYS = [b"%d" % number for number in range(20)]
+
+
+@pytest.fixture(params=["current", "older"])
+def nodes(request, monkeypatch):
+    if request.param == "older":
+        monkeypatch.setattr(
+            GroupDescription, "_rows", lambda self, call, found: [self._row(call, e) for e in found]
+        )
+    return request.param
+
+
+async def fill(client, lags, name="events", **options):
+    """Twenty messages in two partitions. `lags` places cursors, by name and partition."""
+    await client.create_queue(name, partitions=2, **(options or {"retain": "log"}))
+    await client.send_many(name, [b"event"] * 20, keys=KEYS)
+    ends = [each.next_offset for each in (await client.describe_queue(name)).partitions]
+    assert min(ends) > 3
+    for (cursor, partition), lag in (lags | {(each, 0): ends[0] for each in MARKERS}).items():
+        at = ends[partition] - lag
+        await client._call(
+            ops.COMMIT_CURSOR(name=name, cursor=cursor, partition=partition, offset=at)
+        )
+
+
+async def consume(client):
+    while messages := await client.receive("events", max_messages=20, wait=1):
+        await client.ack(messages)
+
+
+async def codes(client, **options):
+    await asyncio.sleep(7)
+    return [each.code for each in await client.why("events", **options)]
+
+
+@pytest.mark.usefixtures("nodes")
+@pytest.mark.parametrize(
+    ("lags", "options", "refusal"),
+    [
+        ({("a", 0): 0, ("a", 1): 2, ("b", 1): 3}, {}, "3 of 20 messages unread"),
+        ({("raftq-report", 0): 1, ("checkpoint", 1): 1}, {}, "2 of 20"),
+        ({("a", 0): 0}, {}, "of 20 messages unread"),
+        ({("a", 0): 0, ("b", 1): 0}, {}, None),
+        ({}, {}, None),
+        ({("a", 0): 3}, {"retain": "until_settled"}, None),
+        ({("a", 0): 3}, {"retain_seconds": 5}, None),
+    ],
+)
+def test_a_log_is_kept_while_a_cursor_is_behind(lags, options, refusal):
+    async def scenario(client):
+        await fill(client, lags, **options)
+        await consume(client)
+        if "retain_seconds" in options:
+            await asyncio.sleep(90)
+        if refusal:
+            with pytest.raises(QueueNotEmpty, match=refusal):
+                await client.delete_queue("events")
+        await client.delete_queue("events", force=bool(refusal))
+        assert await client.list_queues() == []
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+def test_the_operation_ignores_cursors_and_protection_comes_first():
+    async def scenario(client):
+        await fill(client, {("a", 0): 3}, retain="log", protected=True)
+        await consume(client)
+        with pytest.raises(InvalidArgument, match="is protected"):
+            await client.delete_queue("events")
+        await client.update_queue("events", protected=False)
+        await client._call(ops.DELETE_QUEUE(name="events", force=False))
+        assert await client.list_queues() == []
+
+    with World("n1") as world:
+        world.carry_out(scenario)
+
+
+def test_the_check_needs_only_the_manage_permission(nodes):
+    def delete(user):
+        world.call(lambda client: client.delete_queue("events"), user)
+
+    with SecuredWorld(groups=1) as world:
+        world.call(lambda client: fill(client, {("a", 0): 3, ("a", 1): 0}))
+        world.call(consume)
+        world.add_user("owner", manage="events")
+        world.add_user("reader", receive="events")
+        with pytest.raises(AccessDenied):
+            delete("reader")
+        with pytest.raises(QueueNotEmpty, match="3 of 20" if nodes == "current" else "older nodes"):
+            delete("owner")
+        world.call(lambda client: client.drop_cursor("events", "a"))
+        delete("owner" if nodes == "current" else "admin")
+
+
+def test_a_log_that_is_only_read_reports_its_size_and_lag():
+    async def scenario(client):
+        await fill(client, {("a", 0): 1, ("a", 1): 2, ("b", 1): 0})
+        await client.pause_queue("events")
+        assert await codes(client) == ["paused", "log"]
+        await client.resume_queue("events")
+        [reason], [stats] = await client.why("events"), await client.queue_stats()
+        assert (reason.code, reason.facts["cursors"]) == ("log", {"a": 3, "b": 0})
+        assert "20 messages are retained" in reason.text
+        assert "cursor 'a' is 3 behind; cursor 'b' is at the end" in reason.text
+        assert (stats.retained_messages, stats.cursor_lag) == (20, 3)
+        assert stats.retained_bytes == reason.facts["retained_bytes"] == stats.backlog_bytes
+        await scraper.scrape()
+        assert set(scraper.values("queue_unused")) == {1}
+        assert scraper.total("queue_retained_messages") == scraper.total("queue_ready") == 20
+        assert (
+            scraper.total("queue_cursor_lag") == scraper.total("queue_cursor_lag", cursor="a") == 3
+        )
+        assert 7 <= max(scraper.values("queue_cursor_lag_seconds", cursor="a")) < 12
+        assert scraper.values("queue_cursor_lag_seconds", cursor="b") == [0]
+
+        await client.subscribe("events", "named")
+        assert await codes(client, subscription="named") == ["no_consumer", "log"]
+        assert len(await client.lease("events", max_messages=1, visibility_timeout=1)) == 1
+        await asyncio.sleep(31)
+        assert await codes(client) == ["no_consumer", "log"]
+        [stats] = await client.queue_stats()
+        assert not any(each.is_unused for each in stats.subscriptions.values())
+        await scraper.scrape()
+        assert min(scraper.values("queue_unused")) == 0
+
+    with World() as world:
+        scraper = Scraper(world)
+        world.carry_out(scenario)
+
+
+def test_logs_without_labels_add_no_backlog_and_cursors_have_few_labels():
+    async def scenario(client):
+        await fill(client, {(f"c{number}", 0): 1 for number in range(20)})
+        await fill(client, {("a", 0): 2}, "second")
+        await fill(client, {("checkpoint", 0): 3}, "shop.kombu.topology")
+        await scraper.scrape()
+        assert scraper.values("queue_cursor_lag", queue="events") == [1] * 16 + [4]
+        figures = {"ready": 0, "retained_messages": 40, "cursor_lag": 2}
+        assert {
+            each: scraper.total(f"queue_{each}", queue="__other__") for each in figures
+        } == figures
+
+    with World("n1", tuning=replace(SHORT_LOGS, metrics_max_queues=1)) as world:
+        scraper = Scraper(world)
+        world.carry_out(scenario)
