@@ -6,7 +6,6 @@ A run is *clean* if no checker saw a violation and no exception went unhandled. 
 arguments determine the whole run; identical runs have the same `trace_hash`.
 """
 
-import asyncio
 import contextlib
 import logging
 import traceback
@@ -45,6 +44,7 @@ from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.hosts import CRASHING, HOSTS, WITH_LIMITS
 from raftq.sim.workloads.probes import Probes
 from raftq.sim.workloads.workload import Workload
+from raftq.tasks import together
 
 SECONDS = 30
 OPERATIONS = 2_000
@@ -356,11 +356,8 @@ class _Run:
     async def _work(self, host: str, environment: Environment) -> None:
         workload = self.workload
         client = workload.client(environment, host)
-        loop = asyncio.get_running_loop()
         kinds = (WITH_LIMITS if self.plan.limits else HOSTS)[host]
-        tasks = [loop.create_task(kind(workload, client, host).run()) for kind in kinds]
-        for task in tasks:
-            await task
+        await together(kind(workload, client, host).run() for kind in kinds)
         await client.close()
 
     def _plan_client_crashes(self) -> None:
