@@ -1,20 +1,38 @@
-"""The scenario in which a reader stays with a leader that has been replaced."""
+"""A scenario in which a reader stays with a leader that has been replaced, and the check of its pass."""
 
+from functools import partial
 from typing import Final
 
+from raftq.client.client import AsyncClient
+from raftq.env import Environment
 from raftq.ids import GroupId
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.cluster import CLIENT_PORT
 from raftq.sim.scenario import ScenarioDriver
 
-READER_HOST: Final = "c4"
+_LOG: Final = "events"
 
 
 async def reader_stays_with_old_leader(driver: ScenarioDriver) -> None:
-    """The followers and the producers lose the leader at once, and go on before it steps down."""
-    for _ in range(8):
-        old = await driver.leader(GroupId(1))
-        await driver.pause(0.8, 1.2)
-        hosts = [*driver.others(old), *(c for c in driver.cluster.clients if c != READER_HOST)]
-        driver.reset(old, hosts)
-        driver.cut(old, hosts)
-        await driver.pause(0.7, 0.9)
+    """The followers lose their leader at once, and store a message before it has stepped down."""
+    process, outside = driver.cluster.add_machine("reader").start()
+    for _ in range(4):
+        await process.spawn(_read_beside_cut(driver, outside))
         driver.heal()
+        await driver.pause(1.0, 1.5)
+
+
+async def _read_beside_cut(driver: ScenarioDriver, outside: Environment) -> None:
+    connect = partial(AsyncClient, outside=outside)
+    async with connect(driver.cluster.url) as near:
+        await near.create_queue(_LOG, retain="log")
+        group = GroupId((await near.describe_queue(_LOG)).partitions[0].group)
+        reader = await near.reader(_LOG, start="latest", follow=False).open()
+        old = await driver.leader(group)
+        driver.reset(old, driver.others(old))
+        driver.cut(old, driver.others(old))
+        new = await driver.new_leader(old, seconds=2.0, group=group)
+        async with connect(f"{new or old}:{CLIENT_PORT}") as far:
+            receipt = await far.send(_LOG, b"")
+        if receipt.offset not in [message.offset async for message in reader]:
+            raise ViolationError(f"a pass beside {old} missed acknowledged offset {receipt.offset}")

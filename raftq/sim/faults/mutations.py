@@ -56,7 +56,6 @@ from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.storage import recovery
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
-from raftq.wire.reading import LATEST
 
 Function = Callable[..., Any]
 
@@ -258,10 +257,11 @@ def _open_unfinished(original: Function, view: MetadataView) -> bool:
     return has_changed
 
 
-async def _moves_end(fetch: Function, partition: PartitionReader[Any], **options: int) -> None:
-    if partition.end != LATEST:
-        await partition.find_end()
-    await fetch(partition, **options)
+async def _asks_for_end_again(original: Function, reader: Reader[Any]) -> object:
+    try:
+        return await original(reader)
+    except StopAsyncIteration:
+        return await original(reader)
 
 
 def _drops_batch(take: Function, partition: PartitionReader[Any], stored: object) -> None:
@@ -431,8 +431,8 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "end_not_confirmed": [
         Wrap(ReadHandler, "_serve_confirmed", lambda _, it, *args: it._serve(*args))
     ],
-    # A pass takes a new end with every request.
-    "pass_chases_end": [Wrap(PartitionReader, "fetch", _moves_end)],
+    # A pass goes on until it finds no new message.
+    "pass_chases_end": [Wrap(Reader, "__anext__", _asks_for_end_again)],
     # Opening a reader does not fix its position.
     "latest_at_first_read": [Wrap(Reader, "open", lambda _, it: asyncio.sleep(0, it))],
     # A reader goes on after a batch that it could not decrypt.

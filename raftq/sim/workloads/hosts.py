@@ -19,7 +19,7 @@ from raftq.sim.workloads.producing import (
     Windowed,
 )
 from raftq.sim.workloads.queue_names import QueueChurner
-from raftq.sim.workloads.reading import CursorReader, Describer, Replayer
+from raftq.sim.workloads.reading import CursorReader, Describer, LogRecreator, QueueReader, Replayer
 from raftq.sim.workloads.subscribing import FanOutSubscriber
 from raftq.sim.workloads.transactions import Mover
 from raftq.sim.workloads.worker import WorkloadWorker
@@ -32,11 +32,20 @@ HOSTS: Final[dict[str, tuple[type[WorkloadWorker], ...]]] = {
         Describer,
         PartitionAdder,
         HoldReader,
+        LogRecreator,
         FanOutSubscriber,
     ),
     "c2": (Windowed, Parallel, DedupSender, QueueChurner),
     "c3": (ReceivingWorker, ReceivingWorker, Mover, CursorReader, LeaseConsumer),
-    "c4": (ReceivingWorker, Prefetcher, Replayer, TemporarySubscriber, Redriver, QueueChurner),
+    "c4": (
+        ReceivingWorker,
+        Prefetcher,
+        Replayer,
+        QueueReader,
+        TemporarySubscriber,
+        Redriver,
+        QueueChurner,
+    ),
 }
 
 WITH_LIMITS: Final = HOSTS | {

@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
@@ -102,18 +102,20 @@ class CursorReader(WorkloadWorker):
 
 
 class QueueReader(WorkloadWorker):
-    """Opens a whole queue at "latest", and then reads it in passes or follows it."""
+    """Opens a partition or all, mostly at "latest", and then reads it in passes or follows it."""
 
     name = "passer"
-    share = 0.01
+    share = 0.005
 
     async def work(self) -> None:
         plan, ledger = self.queue(), self.workload.ledger
         follow, skips = not self.choose.randrange(4), not self.choose.randrange(3)
+        # Duplicates are rare, and their records must outlast moves and restarts.
+        replays = "ids" in plan.features and self.choose.randrange(2)
         reader = self.client.reader(
             plan.name,
-            partition="all",
-            start="latest",
+            partition=self.choose.randrange(plan.partitions) if self.choose.randrange(2) else "all",
+            start=0 if replays else "latest",
             follow=follow,
             skip_duplicates=skips,
             reconnect=follow,
@@ -121,7 +123,7 @@ class QueueReader(WorkloadWorker):
         ends = ledger.ends(plan.name)
         if not await self.call_ok("read", reader.open()):
             return
-        if not follow:  # After an outage, one that reconnects begins at a time.
+        if not (replays or follow):  # After an outage, one that reconnects begins at a time.
             _check_reached(reader, ends, 'opening at "latest"')
         offsets = ReadOffsets(self.workload, plan, reader, skips_duplicates=skips)
         if follow:
@@ -165,16 +167,21 @@ class QueueReader(WorkloadWorker):
 
         reading = asyncio.ensure_future(read())
         await asyncio.sleep(self.choose.choice((0.5, 0.5, 1.0, 5.0)))
-        await reader.close()
-        for _ in range(CLOSE_ITERATIONS):
-            await asyncio.sleep(0)
-        if not reading.done():
-            raise ViolationError(f"a closed reader of {reader.queue} is still waiting")
-        reading.result()
+        await _close(reader, reading)
         offsets.check()
 
 
+async def _close(reader: Reader[Message], reading: "asyncio.Future[Any]") -> None:
+    await reader.close()
+    for _ in range(CLOSE_ITERATIONS):
+        await asyncio.sleep(0)
+    if not reading.done():
+        raise ViolationError(f"a closed reader of {reader.queue} is still waiting")
+    reading.result()
+
+
 def _check_reached(reader: Reader[Message], ends: dict[int, int], what: str) -> None:
+    ends = {at: end for at, end in ends.items() if reader.partition in (at, "all")}
     if any(reader.positions.get(partition, 0) < end for partition, end in ends.items()):
         raise ViolationError(
             f"{what} left a reader of {reader.queue} at {reader.positions}, but messages up to "
@@ -228,7 +235,10 @@ class ReadOffsets:
 
 
 class LogRecreator(WorkloadWorker):
-    """Reads a log of its own up to an unreadable message, creates the log again, and commits."""
+    """Reads a log of its own up to an unreadable message, creates the log again, and commits.
+
+    In the new log it closes a waiting reader, and retries a message during a pass.
+    """
 
     name = "recreator"
     share = 0.002
@@ -255,11 +265,28 @@ class LogRecreator(WorkloadWorker):
             if reader.next_offset != 1:
                 raise ViolationError(f"an error moved a reader of {name} to {reader.next_offset}")
         await client.delete_queue(name, force=True)
-        await client.create_queue(name, retain="log")
+        await client.create_queue(name, retain="log", dedup_window="1h")
         with suppress(QueueNotFound):
             await reader.commit()
         if await client.cursors(name):
             raise ViolationError(f"a cursor was committed into another queue named {name}")
+        idle = client.reader(name, reconnect=True)
+        waiting = asyncio.ensure_future(anext(idle, None))
+        await asyncio.sleep(self.choose.random() / 10)
+        await _close(idle, waiting)
+        await self._retry_during_pass(name)
+
+    async def _retry_during_pass(self, name: str) -> None:
+        reader = await self.client.reader(name, start="latest", follow=False).open()
+        await self.client.send(name, b"", dedup_id="id")
+        if (first := await anext(reader, None)) is None:
+            raise ViolationError(f"a reader of {name} missed what was sent after it was opened")
+        await self.client.send(name, b"", dedup_id="id")
+        if late := await anext(reader, None):
+            raise ViolationError(f"a pass went on to {late}, which was sent after it began")
+        marks = [first.duplicate, *[each.duplicate async for each in reader]]
+        if marks != [False, True]:
+            raise ViolationError(f"a message and its retry in {name} have duplicate={marks}")
 
 
 class Describer(WorkloadWorker):
