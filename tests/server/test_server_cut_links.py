@@ -13,7 +13,7 @@ from raftq.errors import AccessDenied, Busy, ProtocolError
 from raftq.gateway.ui.health import problems
 from raftq.host.transport.tunnels import Tunnels
 from raftq.limits import MIB
-from raftq.wire.tunnels import WINDOW_BYTES, decode_tunnel
+from raftq.wire.tunnels import WINDOW_BYTES, Step, TunnelMessage, decode_tunnel, encode_tunnel
 
 pytestmark = pytest.mark.slow
 
@@ -142,6 +142,13 @@ def test_a_node_restarts_during_a_cut(world, name):
     world.until(lambda: not any(map(not_ready, world.nodes.values())))
 
 
+def test_the_node_between_the_ends_cannot_be_spared(world):
+    cut(world, "n1", "n2")
+    for name in NAMES:
+        groups = world.connect().control(do="what_if", names=name)["groups"]
+        assert [each["quorum"] for each in groups] == [name != "n3"] * 2
+
+
 def test_another_node_takes_over_a_tunnel():
     with World(*FIVE, groups=1) as world:
         world.run(2)
@@ -197,3 +204,9 @@ def test_a_cluster_below_level_five_sends_no_tunnel_frames(monkeypatch):
 def test_a_malformed_frame_is_refused(body):
     with pytest.raises(ProtocolError):
         decode_tunnel(memoryview(body))
+
+
+def test_a_frame_has_the_documented_bytes():
+    message, body = TunnelMessage(Step.DATA, "n2", b"data", is_relayed=True), b"\4\1\2\0n2data"
+    assert b"".join(encode_tunnel(message)) == body
+    assert decode_tunnel(memoryview(body)) == message

@@ -25,7 +25,6 @@ from raftq.wire import (
     repair_messages,
     requests,
     transactions,
-    tunnels,
 )
 from raftq.wire import errors as wire_errors
 from raftq.wire import operations as ops
@@ -278,8 +277,6 @@ def samples():
     yield "not_leader", wire_errors.encode_error(wire_errors.NotLeader("n3")), decoded_error
     yield "control", cbor.encode(CONTROL), _control
     yield "forward", joined(forwarding.encode_forward(16, b"rest")), forwarding.decode_forward
-    seek = tunnels.TunnelMessage(tunnels.Step.SEEK, "n2")
-    yield "tunnel", joined(tunnels.encode_tunnel(seek)), tunnels.decode_tunnel
 
 
 ALL = list(samples())

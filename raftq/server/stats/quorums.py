@@ -31,14 +31,20 @@ class Quorum(NamedTuple):
     """Why a voter cannot vote, as a phrase that follows its node's name."""
     has_leader: bool
     """Whether any node reports one."""
+    neighbours: Mapping[str, Collection[str]] | None = None
+    """While a link is cut: the nodes that each reaches directly."""
 
     def able(self, without: Collection[str] = ()) -> set[ReplicaId]:
-        """The voters that could vote if these nodes stopped."""
-        return {
+        """The voters that could vote if these nodes stopped, with the tunnels through them."""
+        able = {
             replica
             for replica, node in self.nodes.items()
             if replica not in self.obstacles and node not in without
         }
+        if not (self.neighbours and without and able):
+            return able
+        sides = (_reached(self.neighbours, self.nodes[each], without) for each in sorted(able))
+        return max(({each for each in able if self.nodes[each] in side} for side in sides), key=len)
 
     def is_majority(self, replicas: set[ReplicaId]) -> bool:
         return all(2 * len(replicas.intersection(each)) > len(each) for each in self.majorities)
@@ -61,6 +67,15 @@ class Quorum(NamedTuple):
         return f"group {self.group} has no quorum: {causes}"
 
 
+def _reached(
+    neighbours: Mapping[str, Collection[str]], start: str, without: Collection[str]
+) -> list[str]:
+    reached = [start]
+    for node in reached:
+        reached += sorted({*neighbours[node]} - {*reached, *without})
+    return reached
+
+
 class Survey:
     """The responses to `status`, by node."""
 
@@ -74,6 +89,11 @@ class Survey:
         members = [node for status in statuses.values() for node in status["nodes"]]
         self._up = {node["name"] for node in members if node["up"]}
         self._empty = {node["name"] for node in members if node.get("replacement")}
+        cuts = [{*cut["nodes"]} for each in statuses.values() for cut in each.get("cut_links", ())]
+        self._neighbours = {
+            name: [other for other in statuses if {name, other} not in cuts]
+            for name in (statuses if cuts else ())
+        }
         self._led = {
             row["group"]
             for status in statuses.values()
@@ -91,7 +111,7 @@ class Survey:
             if (why := self._obstacle(group, replica, node))
         }
         has_leader = group.group in self._led or any(row["role"] == "leader" for row in rows)
-        return Quorum(group.group, nodes, majorities, obstacles, has_leader)
+        return Quorum(group.group, nodes, majorities, obstacles, has_leader, self._neighbours)
 
     def _obstacle(self, group: Group, replica: ReplicaId, node: str) -> str | None:
         if node not in self.nodes:
