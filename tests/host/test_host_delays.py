@@ -5,6 +5,7 @@ from host_world import NAMES, SECOND, World
 
 from raftq.host.delays.samples import DelaySamples
 from raftq.limits import SLOW_MEMORY_MICROS
+from raftq.pauses import OwnPauses, Pauses
 
 
 def sampled(*pauses):
@@ -57,6 +58,62 @@ def test_the_skipped_heartbeats_of_an_idle_group_count_as_no_pause(pause, is_slo
         for name in {*NAMES} - {leader}:
             assert (leader in world.nodes[name].host.delays.current.silences) == is_slow
         assert world.group(leader).raft.term == term
+
+
+@pytest.mark.parametrize(
+    ("pauses", "seconds", "once_steady"),
+    [
+        ([(start, 3) for start in range(0, 24, 4)], 0, 0),
+        ([(0, 0.9), (1, 0.8)], 0.8, 0),
+        ([(start, 0.3) for start in range(0, 20, 5)], 0.3, 0.3),
+        ([(0, 3), (5, 0.6), *((start, 0.15) for start in range(7, 23))], 0.6, 0.6),
+    ],
+)
+def test_starvation_recurs_and_failures_do_not(pauses, seconds, once_steady):
+    found = Pauses()
+    for start, duration in pauses:
+        now = round((start + duration) * SECOND)
+        found.add(round(duration * SECOND), now)
+    assert found.recurring(now) == round(seconds * SECOND)
+    found.ran_at = now = now + 3 * SECOND
+    assert found.recurring(now) == round(once_steady * SECOND)
+    assert found.recurring(now + SLOW_MEMORY_MICROS) == 0
+
+
+@pytest.mark.parametrize("has_timer_fired", [False, True])
+def test_a_wait_leaves_out_a_freeze(has_timer_fired):
+    own = OwnPauses()
+    own.timer_set(SECOND, SECOND + 100_000)
+    if has_timer_fired:
+        own.timer_set(21 * SECOND, 21 * SECOND + 100_000)
+    assert own.deduct(21 * SECOND, 21 * SECOND) == SECOND
+
+
+def starve(world, name, *, until):
+    for _ in range(10):
+        world.machines[name].pause()
+        world.run(0.9)
+        world.machines[name].resume()
+        world.run(0.1)
+        if until():
+            return
+    pytest.fail("the starvation went unnoticed")
+
+
+def test_a_starved_follower_blames_nobody_and_votes_at_once():
+    with World() as world:
+        world.start()
+        leader = world.led()
+        world.run(1)
+        starved, fast = (name for name in NAMES if name != leader)
+        delays, seen = world.nodes[starved].host.delays, world.nodes[leader].host.delays
+        starve(world, starved, until=lambda: starved in seen.current.silences)
+        assert delays.silence_limit(leader) > 2 * SECOND
+        assert (delays.current.silences, delays.current.sync) == ({}, 0)
+        assert world.group(leader).raft.delays.exchange == 0, "its quorum is fast"
+        world.machines[leader].pause()
+        world.run(0.7)
+        assert world.group(fast).leading
 
 
 def write_for(world, seconds):

@@ -247,12 +247,10 @@ def test_whatever_befalls_a_leader_nothing_is_lost_or_doubled(whose, fault):
         assert world.failures == []
 
 
-def test_letters_are_here_or_there_when_forwarding_ends(monkeypatch):
+def test_letters_are_here_or_there_when_forwarding_ends():
     """Goal: what did not arrive comes back, and does not arrive later. Method: the other queue's leader falls
     silent at every step, the option is taken back, and the leader wakes up again.
     """
-    # Otherwise each pause of the same node would stretch the timeouts for the next.
-    monkeypatch.setattr("raftq.host.delays.samples.SLOW_MEMORY_MICROS", 500_000)
     with World(seed=7) as world:
         client = world.connect("n1")
         graveyard = client.create("graveyard")

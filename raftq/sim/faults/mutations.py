@@ -390,10 +390,15 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # Election timeouts ignore the measured delays.
     "fixed_election_timeout": [Wrap(DelayMonitor, "update", _returns(None))],
-    # A node takes its own freezes for its peers' pauses, and expects them again.
+    # A node takes its own freezes for its peers' pauses, expects them again, and withholds its vote.
     "own_pause_blames_peers": [
         Wrap(OwnPauses, "deduct", lambda _original, _self, micros, _now: micros),
         Wrap(Pauses, "recurring", _second_longest),
+        Wrap(
+            election,
+            "_is_without_leader",
+            lambda _, it: it.now - it.contact >= it.silence_limit(it.leader),
+        ),
     ],
     # A node that has failed twice passes for a starved one.
     "failures_pass_for_slowness": [Wrap(Pauses, "recurring", _second_longest)],
