@@ -36,6 +36,7 @@ def test_a_terminal_is_asked_and_a_script_is_refused(run, tmp_path, monkeypatch,
             declined = delete(answer=answer)
             assert declined.exit_code != 0
             assert "would be deleted, read or not: 12" in declined.stderr
+            assert ("11 of 12 messages unread" in declined.stderr) == (noun == "queue")
         assert delete(answer="y\n").exit_code == 0
         assert delete("--force", name="forced").exit_code == 0
         assert delete("--yes", name="agreed").exit_code == 0

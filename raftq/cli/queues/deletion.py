@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 import typer
 
 from raftq.cli.framework.output import print_note
+from raftq.client.administration.unread import unread
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
 from raftq.errors import InvalidArgument, QueueNotFound
+from raftq.wire import operations as ops
 
 if TYPE_CHECKING:
     from raftq.federation.client import AsyncFederatedClient
@@ -38,10 +40,11 @@ async def losses(client: "AsyncClient | AsyncFederatedClient", name: str) -> str
         if not (count := sum(each.next_offset - each.first_offset for each in log.partitions)):
             return None
         lines = [f"{name} is a log. Retained messages that would be deleted, read or not: {count}"]
-        if isinstance(client, AsyncClient) and (
-            lag := (await client.queue_stats(name))[0].cursor_lag
-        ):
-            lines.append(f"Its cursors have yet to read {lag}.")
+        if isinstance(client, AsyncClient):
+            send = client._call  # noqa: SLF001
+            [queue] = (await send(ops.METADATA(queue=name, fresh=True)))["queues"]
+            if problem := await unread(send, queue):
+                lines.append(f"It {problem}.")
         if held := backlogs(log):
             lines.append(f"It holds {held}.")
         return "\n".join(lines)

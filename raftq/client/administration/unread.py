@@ -17,7 +17,7 @@ _UNREADABLE: Final = frozenset({"creating", "restoring", "standby", "deleting"})
 
 async def check_read(send: Send[Any], queue: ops.QueueDefinition) -> None:
     """Raises: QueueNotEmpty, unless the node will refuse the deletion for a better reason."""
-    if queue["config"].get("protected") or not (problem := await _unread(send, queue)):
+    if queue["config"].get("protected") or not (problem := await unread(send, queue)):
         return
     with suppress(ProtocolError):  # Release 0.1.0 has no users.
         row = await send(ops.WHOAMI())
@@ -31,7 +31,7 @@ async def check_read(send: Send[Any], queue: ops.QueueDefinition) -> None:
     )
 
 
-async def _unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
+async def unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
     """What readers would miss, in words that follow the log's name.
 
     Once a log has cursors, a partition without any is unread: a reader may not have got there yet.
