@@ -101,12 +101,17 @@ class LinkFaults:
         pairs = [(a, b) for a in rest[:half] for b in rest[half:]]
         return self._cut([*pairs, *[(b, a) for a, b in pairs]], f"bridge {bridge}")
 
+    def _leaders_link(self) -> list[str]:
+        """The ends of one of the leader's links, in either order. A link between followers is idle."""
+        leader = self._cluster.leader()
+        return self._choose.sample(sorted(self._shuffled(), key=lambda node: node != leader)[:2], 2)
+
     def cut_link(self, _fault: Fault) -> Callable[[], None]:
-        one, other = self._shuffled()[:2]
+        one, other = self._leaders_link()
         return self._cut([(one, other), (other, one)], f"cut {one} from {other}")
 
     def cut_one_way(self, _fault: Fault) -> Callable[[], None]:
-        source, target = self._shuffled()[:2]
+        source, target = self._leaders_link()
         return self._cut([(source, target)], f"{target} does not hear {source}")
 
     def flap(self, fault: Fault) -> Callable[[], None]:
