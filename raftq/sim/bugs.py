@@ -13,6 +13,7 @@ from raftq.host.tuning import Tuning
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
 from raftq.sim.backups.run import run_backups
+from raftq.sim.failover import run_failover
 from raftq.sim.faults.mutations import planted
 from raftq.sim.fleet.plan import FleetPlan, Restart, Work, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
@@ -33,6 +34,12 @@ class BackupPlan(NamedTuple):
     operations: tuple[str, ...]
     is_busy: bool = False
     """See `run_backups`."""
+
+
+class FailoverPlan(NamedTuple):
+    """The faults of a run of the failover mode, in their order."""
+
+    kinds: tuple[str, ...]
 
 
 async def power_fails_everywhere(driver: ScenarioDriver) -> None:
@@ -290,7 +297,7 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
 
 _plan = partial(Plan, nodes=3, seconds=20, operations=600)
 
-BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan]] = {
+BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan]] = {
     "ack-before-fsync": _plan(scenario=power_fails_everywhere),
     "vote-not-synced": _plan(scenario=voter_forgets),
     "recovered-tail-not-synced": _plan(
@@ -327,6 +334,9 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan]] = {
     "duplicates-unmarked": _plan(scenario=nothing_fails),
     "subscribed-in-part": _plan(scenario=nothing_fails, moves=True),
     "polls-are-no-use": _plan(scenario=nothing_fails),
+    "own-pause-blames-peers": FailoverPlan(("freezes", "pause")),
+    "failures-pass-for-slowness": FailoverPlan(("isolate_leader", "pause") * 3),
+    "no-tunnels": FailoverPlan(("cut_link",) * 2),
     "fixed-silence-limit": Conditions.parse("groups=1 client_round_trip=700ms"),
     "upload-not-reported": Conditions.parse("groups=1 client_mbit=4 message=400KB"),
     "fixed-attempt-limit": Conditions.parse("groups=1 client_mbit=4 message=4MB"),
@@ -379,6 +389,8 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
     with planted(mutation) if inject else planted():
         if isinstance(run, Conditions):
             return run_progress(seed, run, table=table)
+        if isinstance(run, FailoverPlan):
+            return run_failover(seed, run.kinds, table=table)
         if isinstance(run, FleetPlan):
             return run_fleet(seed, run, table=table)
         if isinstance(run, BackupPlan):
