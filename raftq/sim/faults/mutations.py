@@ -363,7 +363,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # A client retries after five seconds, even while its request or the response is under way.
     "fixed_attempt_limit": [
-        Wrap(Patience, "for_response", lambda _original, _self, _now, seconds: seconds),
+        Wrap(Patience, "for_response", lambda _original, _self, _now, seconds, *_: seconds),
         Wrap(Watchdog, "_advanced", _returns(None)),
     ],
     # Prune keeps only the newest backups, whatever they lack.
