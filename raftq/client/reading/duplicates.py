@@ -8,7 +8,7 @@ from typing import Final
 from raftq.batch import DUE, EXPIRE, Header
 from raftq.client.compat import older_nodes
 from raftq.client.reading.requests import QueueReads
-from raftq.errors import ProtocolError
+from raftq.errors import ProtocolError, UnsupportedVersion
 from raftq.ids import Partition
 
 _DISCARDING_OPTIONS: Final = ("message_ttl_us", "delay_us")
@@ -41,8 +41,8 @@ class Duplicates:
         while start < stop:
             try:
                 page = await self._reads.unsettled(self._partition, start)
-            except ProtocolError as error:
-                if not older_nodes.lacks_operation(error):
+            except (ProtocolError, UnsupportedVersion) as error:
+                if isinstance(error, ProtocolError) and not older_nodes.lacks_operation(error):
                     raise
                 if self._are_skipped:
                     raise older_nodes.too_old("this node does not report duplicates") from error
