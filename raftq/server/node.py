@@ -219,7 +219,7 @@ class Node:
         disconnects = add(DisconnectHandler(context, calls, relay))
         upkeep = self.receive_handler.upkeep
         add(SubscriptionCopies(upkeep.is_idle))
-        add(SubscriptionCoordinator())
+        add(SubscriptionCoordinator(upkeep.renew))
         add(GuestOperations(relay, upkeep))
         add(LeaseOperations(context, stats, relay, upkeep))
         self.access = AccessControl(context, router, self.dispatcher, calls)

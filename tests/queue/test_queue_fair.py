@@ -7,6 +7,7 @@ import pytest
 from queue_world import QUEUE, SECOND, Client, World, copy_of, offsets
 
 from raftq.errors import InvalidArgument, UnsupportedVersion
+from raftq.limits import FEATURE_LEVEL
 from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import QueueConfig
@@ -18,9 +19,9 @@ from raftq.queue.ordering.ready_queue import FifoQueue
 class Keyed(World):
     """Remembers each message's key, which is one letter; "-" is none."""
 
-    def __init__(self, *, partitions=1, **options):
+    def __init__(self, *, partitions=1, level=FEATURE_LEVEL, **options):
         super().__init__(partitions=partitions, configure=False)
-        self.apply(encode_activate_level())
+        self.apply(encode_activate_level(level))
         self.configure(**options)
         self.client = Client(self)
         self.keys = [[] for _ in range(partitions)]
@@ -229,7 +230,7 @@ def test_a_lower_rate_keeps_what_the_old_one_has_earned(option):
 
 
 def test_a_pause_stops_deliveries_and_keeps_an_expiring_subscription():
-    world = Keyed()
+    world = Keyed(level=4)  # From level 5, the leader decides on expiry.
     world.operate(commands.encode_subscribe, subscription="brief", expires_us=10 * SECOND)
     world.update(paused=True)
     world.send("ab")
@@ -242,7 +243,7 @@ def test_a_pause_stops_deliveries_and_keeps_an_expiring_subscription():
 
 
 def test_a_subscription_expires_only_once_a_rate_no_longer_holds_it_back():
-    world = Keyed(delivery_rate="1/m", delivery_burst=4)
+    world = Keyed(level=4, delivery_rate="1/m", delivery_burst=4)
     world.operate(commands.encode_subscribe, subscription="brief", expires_us=10 * SECOND)
     world.send("abcde")
     world.client.ack(world.client.take(subscription="brief"))

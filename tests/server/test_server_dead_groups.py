@@ -234,6 +234,7 @@ def test_a_transaction_leaves_a_group_that_the_client_took_for_alive(five):
 def test_receivers_do_not_wait_for_the_dead_group(five):
     client = five.client
     five.call(client.send("jobs", b"stranded", key=five.key))
+    five.call(client.subscribe("jobs", "other"))
     five.kill_group()
 
     async def round_trips():
@@ -245,7 +246,7 @@ def test_receivers_do_not_wait_for_the_dead_group(five):
             await client.ack_leases("jobs", [lease.handle])
 
     async def consume():
-        async with client.consumer("jobs", subscription="new") as consumer:
+        async with client.consumer("jobs", subscription="other") as consumer:
             for number in range(10):
                 await client.send("jobs", b"%d" % number)
                 message = await anext(consumer)
@@ -253,6 +254,7 @@ def test_receivers_do_not_wait_for_the_dead_group(five):
         await client.ack(await client.receive("jobs", max_messages=10))
 
     assert five.timed(round_trips())[1] < 2
+    five.call(client.ack(five.call(client.receive("jobs", subscription="other", max_messages=20))))
     assert five.timed(consume())[1] < 2
     waiting = five.client_process.spawn(client.receive("jobs", wait=20))
     five.run(1)

@@ -206,6 +206,7 @@ def use_groups(world, wire, queue):
     for request in (
         ops.OPEN_NODE_PRODUCER(**of, producer=6, opener=1, epoch=0),
         ops.MEMBERS(),
+        ops.DROP_MARKERS(group=group, queue=queue.id, partitions=[0]),
         ops.HAS_ROOM(),
         ops.LOG_RANGES(),
         ops.CHECK_ENTRIES(group=group, first=1, last=1),

@@ -7,8 +7,11 @@ from server_world import World
 
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError
 from raftq.limits import LOG_LEVEL, MAX_CURSORS
+from raftq.queue.administration import operations
+from raftq.queue.state.group import State
 from raftq.server.routing.router import Router
 from raftq.server.subscriptions import copies
+from raftq.server.subscriptions.pending import marker
 from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.sampled
@@ -206,5 +209,61 @@ def test_a_consumer_of_an_expired_subscription_gets_an_error_from_any_leader(wor
             consumer.prefetch = 1
             with pytest.raises(InvalidArgument, match="has ended"):
                 await anext(consumer)
+
+    world.carry_out(scenario)
+
+
+def test_subscribing_again_is_use(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        for _ in range(2):
+            await client.subscribe("q", "billing", expires_after=4)
+            await asyncio.sleep(3.5)
+        assert holders(world) == 6
+
+    world.carry_out(scenario)
+
+
+def test_a_consumer_keeps_it_while_the_application_is_busy_with_other_work(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        await client.subscribe("q", "billing", expires_after=2)
+        await client.send_many("q", KEYS, keys=KEYS)
+        async with client.consumer("q", subscription="billing", auto_ack=True) as consumer:
+            await anext(consumer)
+            await asyncio.sleep(2)
+            world.kill("n1")
+            await asyncio.sleep(14)
+            assert holders(world) == 6
+        await asyncio.sleep(4)
+        assert holders(world) == 0
+
+    world.carry_out(scenario)
+
+
+def test_it_does_not_expire_while_it_reads_the_backlog(world, monkeypatch):
+    monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
+
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send_many("q", KEYS)
+        await client.ack((await client.receive("q", max_messages=60))[::2])
+        with monkeypatch.context() as slow:
+            slow.setattr(State, "watch_sweeps", lambda *_: None)
+            with pytest.raises(Busy, match="reading the backlog"):
+                await client.subscribe("q", "billing", expires_after=2)
+            await asyncio.sleep(8)
+        assert holders(world) == 1
+
+    world.carry_out(scenario, timeout=3)
+
+
+def test_a_client_cannot_write_a_marker(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        fields = {"name": "q", "cursor": marker("default")}
+        for each in ops.COMMIT_CURSOR(**fields, partition=0, offset=1), ops.DROP_CURSOR(**fields):
+            with pytest.raises(InvalidArgument, match="reserved"):
+                await client._call(each)
 
     world.carry_out(scenario)

@@ -196,6 +196,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._thread_acks.loop = self._loop
         self.is_open = True
         works = [self._fetch(receiver), self._keep_alive.run(), self._reconnect.watch_loop()]
+        works.append(receiver.renew_while(self._is_busy_elsewhere))
         if self._handling_us:
             works.append(self._nack_overdue())
         if self._auto_ack:
@@ -634,6 +635,10 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self.feed.report(has_supply)
         if self.feed.is_shared:
             self.changed()
+
+    def _is_busy_elsewhere(self) -> bool:
+        """Whether it is not paused, but neither holds a message nor waits for one."""
+        return self.prefetch > 0 and not (self.error or self._unacked.count or self.feed.is_idle())
 
     def _wake_fetcher(self) -> None:
         if self._flow is not None:

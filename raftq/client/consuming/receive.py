@@ -34,6 +34,7 @@ from raftq.client.encryption import MARK, Open
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, Target, messages_of, sources_of
 from raftq.client.ports import SECOND_US
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import Credit
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline, pause_before
@@ -68,6 +69,8 @@ SKIP_US: Final = 2 * SECOND_US
 
 WATCH_GRACE_SECONDS: Final = 2.0
 """How late a watch's response may be before the watch is abandoned."""
+
+RENEWAL_SECONDS_MIN: Final = 0.5
 
 
 class Receiver(Generic[AnyMessage]):
@@ -265,6 +268,25 @@ class Receiver(Generic[AnyMessage]):
         """Try to create the subscription if it is missing, without receiving anything."""
         with suppress(RaftqError):
             await self._watch(0)
+
+    async def renew_while(self, is_due: Callable[[], bool]) -> None:
+        """Keep the subscription from expiring whenever `is_due`. Returns if it has no expiry."""
+        name, expires_us = self._subscription, 0
+        while name != DEFAULT_SUBSCRIPTION:  # A queue begins with one that has no expiry.
+            await asyncio.sleep(max(expires_us / SECOND_US / 4, RENEWAL_SECONDS_MIN))
+            if not is_due():
+                continue
+            with suppress(RaftqError):  # The next receive reports what is wrong.
+                # Without a wait, the watch would create a subscription that was deleted.
+                _, problem = await self._watch(0.001, connect_seconds=GROUP_RETRY_SECONDS)
+                if isinstance(problem, Moved):
+                    await self._follow_move(self._info, GROUP_RETRY_SECONDS)
+                if not expires_us:
+                    request = ops.DESCRIBE_QUEUE(name=self._info.name, after=-1)
+                    reply = await self._router.call(request, GROUP_RETRY_SECONDS)
+                    status = reply.get("outlooks", {}).get(name)
+                    if not (expires_us := status.get("expires_after_us", 0) if status else 0):
+                        return
 
     @property
     def _placement(self) -> int:
@@ -567,7 +589,9 @@ class Receiver(Generic[AnyMessage]):
 
     # --- Watches -----------------------------------------------------------------------------
 
-    async def _watch(self, seconds: float) -> tuple[GroupId | None, WireError | None]:
+    async def _watch(
+        self, seconds: float, *, connect_seconds: float = 0
+    ) -> tuple[GroupId | None, WireError | None]:
         """Wait until a group has a message ready. Returns that group, or the error that ended the wait."""
         groups, loop = self._groups_to_poll(), asyncio.get_running_loop()
         future: asyncio.Future[tuple[GroupId | None, WireError | None]] = loop.create_future()
@@ -592,7 +616,7 @@ class Receiver(Generic[AnyMessage]):
             partitions=self._relayed,
         )
         try:
-            await watches.connect(groups, seconds or GROUP_RETRY_SECONDS)
+            await watches.connect(groups, connect_seconds or seconds or GROUP_RETRY_SECONDS)
             for group in groups:
                 watches.send(group, int(seconds * SECOND_US))
             async with asyncio.timeout(seconds + self._router.allow(WATCH_GRACE_SECONDS)):

@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Any
 
-from raftq.errors import Busy, OffsetOutOfRange, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue.commands import SESSIONLESS
@@ -15,6 +15,7 @@ from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.subscriptions.coordinator import change_subscription
+from raftq.server.subscriptions.pending import MARKER_PREFIX
 from raftq.wire import operations as ops
 
 
@@ -111,6 +112,8 @@ async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
 
 
 def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: Partition) -> bytes:
+    if cursor.startswith(MARKER_PREFIX):
+        raise InvalidArgument(f"cursor names that begin with {MARKER_PREFIX!r} are reserved")
     return encode_set_cursor(
         SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset
     )

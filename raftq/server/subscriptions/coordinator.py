@@ -1,6 +1,6 @@
 """Runs a change of a subscription: it surveys the queue's groups, takes the planned step, and repeats."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -13,6 +13,7 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
+from raftq.host import Group
 from raftq.ids import QueueId
 from raftq.metadata import Queue
 from raftq.queue.administration.operations import still_joining
@@ -84,7 +85,8 @@ def _queue(context: NodeContext, queue_id: QueueId) -> Queue:
 class SubscriptionCoordinator:
     """Runs one change at a time for each subscription, so that they do not fence each other."""
 
-    def __init__(self) -> None:
+    def __init__(self, renew: Callable[[Group, QueueId, str], Awaitable[None]]) -> None:
+        self._renew = renew
         self._locks = Locks[tuple[QueueId, str]]()
 
     @serves(ops.CHANGE_SUBSCRIPTION)
@@ -102,6 +104,8 @@ class SubscriptionCoordinator:
                 with suppress(*WIRE_ERRORS):  # One partition has refused: undo it in the others.
                     await change.run("recover")
                 raise
+            if fields["goal"] == "create":  # An existing one may have been about to expire.
+                await self._renew(call.group, *key)
         return {}
 
 

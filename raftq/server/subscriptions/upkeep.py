@@ -141,6 +141,13 @@ class SubscriptionUpkeep:
         if any(token_of(p, name) for p in _holding(group, queue, name)):
             raise Busy(f"subscription {name!r} of queue {queue} is being created or deleted")
 
+    async def renew(self, group: Group, queue: QueueId, name: str) -> None:
+        """Record a use, if that is due. Raises: RaftqError."""
+        if not group.leading:
+            raise group.redirect()
+        if self.needs(group, queue, name) == "renew":
+            await self.prepare(group, queue, name)
+
     def _do(self, work: Work, group: Group, queue: QueueId, name: str) -> Coroutine[Any, Any, Any]:
         if work == "tidy":
             numbers: list[int] = [each.number for each in machine_of(group).partitions_of(queue)]
@@ -168,8 +175,8 @@ class SubscriptionUpkeep:
             or (group, queue, name, "renew") in self._running
         ):
             return True
-        held = _holding(group, queue, name)
-        return any(each.subscriptions[name].is_busy or each.config.paused for each in held)
+        held = ((each.subscriptions[name], each.config) for each in _holding(group, queue, name))
+        return any(each.is_busy or each.is_joining or config.paused for each, config in held)
 
     def _use(self, group: Group, queue: QueueId, name: str) -> _Use:
         """Times count from when this leader sees a new record, so that a slow commit uses none of them."""
@@ -197,6 +204,7 @@ class SubscriptionUpkeep:
                 continue
             changed = group.machine.take_changed("subscriptions")
             if not group.leading:
+                self._led.pop(group, None)  # A request can outlast the leadership.
                 continue
             led = self._leadership(group)
             if changed is None:
