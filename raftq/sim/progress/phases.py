@@ -115,8 +115,7 @@ class Phases:
         await self._finish(testbed.spawn(MAIN, self._perform(SLOW_SECONDS_MIN)), ticking)
         if conditions.ending == "kill":
             testbed.fail(await self._leader_of(self._ticker), "kill")
-            self._allowed += ELECTIONS_MAX
-            self._calls.expect_elections()
+            self.expect_elections()
             await self._finish(testbed.spawn(MAIN, self._perform(0)), ticking)
         self._ticker.is_stopping = True
         await self._finish(ticking)
@@ -127,6 +126,11 @@ class Phases:
             self._calls.excuse(conditions.bound(ONE_COMMIT))
             self._calls.conditions = fast
             await self._fail_over(conditions.ending.removeprefix("recover-"))
+
+    def expect_elections(self) -> None:
+        """Allow for the loss of a node, from now on."""
+        self._allowed += ELECTIONS_MAX
+        self._calls.expect_elections()
 
     def _slow_down(self, terms: dict[int, Terms]) -> None:
         self._at_onset = terms

@@ -82,10 +82,16 @@ async def _run(seed: int, phases: Phases, cluster: SimCluster, calls: CallHistor
         are_up = len(cluster.serving()) == len(cluster.nodes)
         return are_up and cluster.is_upgraded and has_converged(cluster)
 
+    def upgrade() -> None:
+        """It stands for a restart, and every node pauses for two syncs to store the new level."""
+        phases.expect_elections()
+        cluster.upgrade()
+
     async def prepare() -> None:
         await cluster.create_users({host: {"*": EVERYTHING} for host in cluster.clients})
-        after = generator(seed, "upgrade").uniform(0, SLOW_SECONDS_MIN)
-        cluster.loop.call_later(after, cluster.upgrade)
+        if cluster.setup.needs_upgrade:
+            after = generator(seed, "upgrade").uniform(0, SLOW_SECONDS_MIN)
+            cluster.loop.call_later(after, upgrade)
 
     await phases.run(calls.conditions.fast(), prepare)
     for host in cluster.clients:
