@@ -146,6 +146,15 @@ class FollowerProgress:
         self.inflight.append((last, size))
         self.inflight_bytes += size
 
+    def arrived(self, last_index: Index) -> None:
+        """Allow one more append if all that are in flight only wait for the follower's sync."""
+        inflight = self.inflight
+        if inflight and inflight[-1][0] == last_index and self.inflight_bytes < MAX_INFLIGHT_BYTES:
+            self.paused = False
+            if len(inflight) >= MAX_INFLIGHT_APPENDS:
+                _, size = inflight.popleft()
+                inflight[0] = (inflight[0][0], inflight[0][1] + size)
+
     def stop_deferring(self) -> None:
         self.is_deferred = False
         self.deferred_until = Micros(0)

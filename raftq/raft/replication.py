@@ -16,6 +16,8 @@ Rules:
 7. An idle group sends fewer heartbeats. Election timeouts count from the last one, so failover takes no
    longer. An entry, a missed response or a measured delay brings the usual rate back. From feature
    level 4 an idle group goes quiet instead, as soon as its links confirm it (`quiet.py`).
+8. A follower whose sync stalls still gets one append per heartbeat, up to the window's bytes, also
+   during a probe. Its node may lead other groups, which need current metadata.
 """
 
 from typing import Final
@@ -114,6 +116,8 @@ def send_entries(leader: Replica, progress: FollowerProgress, like: Append | Non
     """
     log = leader.log
     index = progress.next
+    if progress.stage is ReplicationStage.PROBE and progress.inflight:
+        index = Index(progress.inflight[-1][0] + 1)  # Rule 8.
     previous = Index(index - 1)
     throttled = False
     if like is not None and like.prev_index == previous:
@@ -241,6 +245,8 @@ def on_append_reply(leader: Replica, message: AppendReply) -> None:
     match = message.match_index
     if match > leader.log.last_index:
         return
+    # A probe has several appends only if it has arrived (rule 8).
+    arrived = progress.inflight[-1][0] if len(progress.inflight) > 1 else message.last_index
     if match > progress.match:
         progress.acknowledged(match)
         if progress.round_acked <= progress.snapshot_round:
@@ -254,7 +260,7 @@ def on_append_reply(leader: Replica, message: AppendReply) -> None:
                     deferred.choose(leader)
     if progress.stage is not ReplicationStage.REPLICATE and match >= progress.next - 1:
         # It may still need a snapshot; `send_entries` finds that out.
-        progress.begin_replicate(message.last_index)
+        progress.begin_replicate(arrived)
     if leader.transfer_to == message.sender:
         transfer.maybe_send_timeout_now(leader)
 
@@ -301,6 +307,8 @@ def on_heartbeat_reply(leader: Replica, message: HeartbeatReply) -> None:
         return
     if progress.match < leader.log.last_index or progress.stage is not ReplicationStage.REPLICATE:
         _resend_if_lost(leader, progress, message)
+        if message.last_index < leader.log.last_index:
+            progress.arrived(message.last_index)
     if leader.transfer_to == message.sender:
         transfer.maybe_send_timeout_now(leader)
 
@@ -344,7 +352,7 @@ def _resend_if_lost(leader: Replica, progress: FollowerProgress, reply: Heartbea
     """After a heartbeat response, resend whatever may have been lost in either direction."""
     stage, last_index = progress.stage, reply.last_index
     if stage is ReplicationStage.PROBE:
-        if progress.paused or progress.next > leader.log.last_index:
+        if progress.paused or progress.inflight or progress.next > leader.log.last_index:
             send_empty(leader, progress)
         return
     if stage is ReplicationStage.SNAPSHOT:
@@ -470,5 +478,6 @@ def link_up(leader: Replica, replica: ReplicaId) -> None:
         request_chunk(leader, progress)
     elif progress.stage is ReplicationStage.REPLICATE:
         progress.begin_probe(Index(progress.match + 1))
-    progress.paused = False
+    else:
+        progress.begin_probe(progress.next)
     send_heartbeat(leader, progress)

@@ -5,7 +5,7 @@ from raft_harness import Violated
 from raft_scenarios import deposed_with_tail, led
 
 from raftq.ids import Index, ReplicaId, Term
-from raftq.limits import HEARTBEAT_MICROS
+from raftq.limits import HEARTBEAT_MICROS, MAX_INFLIGHT_APPENDS
 from raftq.raft.messages import (
     Append,
     AppendReply,
@@ -243,3 +243,22 @@ def test_new_learner_of_an_idle_group_is_brought_up():
     cluster.heal()
     cluster.advance(300_000)
     assert cluster.core(4).commit_index == core.last_index
+
+
+@pytest.mark.parametrize("is_probing", [False, True])
+def test_a_follower_whose_sync_stalls_gets_every_entry_once(is_probing):
+    cluster, sent = led(), []
+    progress, before = cluster.core(1).progress[ReplicaId(3)], cluster.core(1).last_index
+    if is_probing:
+        progress.begin_probe(progress.next)
+    cluster[3].auto_sync = False
+    cluster.drop = lambda m: isinstance(m, Append) and m.to == 3 and sent.extend(m.entries)
+    for _ in range(MAX_INFLIGHT_APPENDS + 10):
+        cluster.propose(1)
+        cluster.advance(HEARTBEAT_MICROS)
+    cluster.advance(3 * HEARTBEAT_MICROS)
+    last = cluster.core(1).last_index
+    assert (cluster.core(3).commit_index, progress.match) == (last, before)
+    cluster.sync(3)
+    cluster.advance(HEARTBEAT_MICROS)
+    assert (progress.match, progress.inflight_bytes, len(sent)) == (last, 0, last - before)
