@@ -13,12 +13,12 @@ Rules:
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from operator import index
 from types import TracebackType
-from typing import Final, Generic, Literal, Self
+from typing import Any, Final, Generic, Literal, Self
 
 from raftq.client.consuming.reconnect import Reconnect
 from raftq.client.message import AnyMessage
@@ -85,6 +85,7 @@ class Reader(Generic[AnyMessage]):
         self._opening, self._fetching = asyncio.Lock(), asyncio.Lock()
         self._polls: dict[int | None, asyncio.Task[None]] = {}
         """While following all: the request for each partition, and under None that for new ones."""
+        self._poll_ended = asyncio.Event()
         self._waits: dict[asyncio.Timeout, asyncio.AbstractEventLoop] = {}
 
     @property
@@ -293,10 +294,16 @@ class Reader(Generic[AnyMessage]):
                 raise error
         for number, partition in self._partitions.items():
             if number not in polls:
-                polls[number] = router.in_background(self._poll(partition))
+                polls[number] = self._begin(self._poll(partition))
         if None not in polls:
-            polls[None] = router.in_background(self._grow(reads, GROWTH_POLL_SECONDS))
-        await asyncio.wait(polls.values(), return_when=asyncio.FIRST_COMPLETED)
+            polls[None] = self._begin(self._grow(reads, GROWTH_POLL_SECONDS))
+        self._poll_ended.clear()
+        await self._poll_ended.wait()
+
+    def _begin(self, request: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        poll = self._router.in_background(request)
+        poll.add_done_callback(lambda _: self._poll_ended.set())
+        return poll
 
 
 async def _beginnings(
