@@ -1,9 +1,13 @@
 """Half of the seeds have users, and half raise the feature level during the run."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from raftq import levels
+from raftq.server.admin import sessions
 from raftq.sim.deployment.setup import draw_setup
+from raftq.sim.failover import run_failover
 from raftq.sim.run import simulate
 from raftq.sim.workloads.workload import PERMISSIONS
 
@@ -24,6 +28,14 @@ def test_a_run_with_logins_and_an_upgrade_is_clean_and_repeatable():
     assert first.violations == ()
     assert first.counters["secured"] == first.counters["upgrades"] == 1
     assert first.trace_hash == again.trace_hash
+
+
+def test_a_users_own_session_attaches_in_one_commit(monkeypatch):
+    attach, claim = Mock(wraps=sessions.commands.encode_attach), Mock(wraps=sessions.encode_claim)
+    monkeypatch.setattr(sessions.commands, "encode_attach", attach)
+    monkeypatch.setattr(sessions, "encode_claim", claim)
+    assert run_failover(4, ["power_loss_of_all"]).violations == ()
+    assert (attach.called, claim.called) == (True, False)
 
 
 def test_a_host_has_only_the_permissions_that_it_was_granted(monkeypatch):

@@ -31,8 +31,9 @@ async def _open_session(call: ServerCall, _fields: ops.GroupRequest) -> ops.Sess
 @serves(ops.ATTACH)
 async def _attach(call: ServerCall, fields: ops.Attach) -> ops.Attached:
     header = commands.encode_attach(fields["session"], fields["attachment"], fields["last_seen"])
+    user, owner = call.request.user_id, call.machine.owners.session(fields["session"])
     attached = await call.propose(header, Attached)
-    if user := call.request.user_id:
+    if user and user != owner:
         await call.propose(encode_claim(user, attached.session))
     return {
         "attachment": attached.attachment,
