@@ -26,6 +26,14 @@ COUNT_MAX: Final = 1 << 50
 Kind = Literal["duration", "size", "count", "rate", "flag", "choice", "queue"]
 
 
+class SubscriptionSpec(NamedTuple):
+    """A subscription's settings, which are the same in every partition. Each copy carries them whole."""
+
+    name: str
+    expires_us: int = 0
+    """It is deleted after this long without use; 0 is never."""
+
+
 class Values(NamedTuple):
     """What an option accepts."""
 

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, Self
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import share_readers
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
@@ -17,7 +18,6 @@ from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
 from raftq.federation.subscriptions import PartSubscriptions
 from raftq.placement.federation import Layout
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
 
 _FOLLOW_SECONDS: Final = 0.2
 

@@ -4,11 +4,12 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.client.ports import SECOND_US
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import PROBE_SECONDS, MemberClient, log
 from raftq.placement.federation import Layout
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, SubscriptionSpec
+from raftq.queue_options import SubscriptionSpec
 from raftq.tasks import together
 from raftq.wire import operations as ops
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from numbers import Real
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.ids import Partition
@@ -67,14 +67,6 @@ def check_subscription_name(name: object) -> str:
             "starting neither with '.' nor with '__'"
         )
     return name
-
-
-class SubscriptionSpec(NamedTuple):
-    """A subscription's settings, which are the same in every partition. Each copy carries them whole."""
-
-    name: str
-    expires_us: int = 0
-    """It is deleted after this long without use; 0 is never."""
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)

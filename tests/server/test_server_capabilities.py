@@ -401,7 +401,7 @@ def test_a_queue_and_a_log_are_the_same_thing_seen_two_ways(run):
 
         await client.send("events", b"new")
         assert await take(client, "events", 1, subscription="newcomer") == [b"new"]
-        await asyncio.sleep(50)
+        await asyncio.sleep(39)  # The leaders are rebalanced meanwhile, which adds a quarter.
         assert "replay" not in (await client.describe_queue("events")).subscriptions
         await client.unsubscribe("events", "analyst")
         assert sorted((await client.describe_queue("events")).subscriptions) == [

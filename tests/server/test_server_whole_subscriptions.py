@@ -188,7 +188,7 @@ def test_use_keeps_it_with_few_entries_and_then_it_expires_everywhere(world, use
         assert sum(group.applied_index for group in leaders(world)) - before < 60
         await asyncio.sleep(3.8)
         assert holders(world) == 6
-        await asyncio.sleep(2.5)
+        await asyncio.sleep(1.5)
         assert holders(world) == 0
 
     world.carry_out(scenario)

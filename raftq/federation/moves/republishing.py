@@ -35,8 +35,7 @@ from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
-from raftq.queue.config import SubscriptionSpec
-from raftq.queue_options import exported_options
+from raftq.queue_options import SubscriptionSpec, exported_options
 from raftq.tasks import together
 from raftq.wire import operations as ops
 

@@ -16,7 +16,8 @@ from raftq.queue.commands import layout
 from raftq.queue.commands.origin import By, encode_named, session_prefix
 from raftq.queue.commands.packing import Names, packed, packed_items, packed_names, packed_ranges
 from raftq.queue.commands.tenant import Tenant
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig, SubscriptionSpec
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.queue_options import SubscriptionSpec
 
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"

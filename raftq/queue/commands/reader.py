@@ -48,7 +48,8 @@ from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
 from raftq.queue.commands.sweep import Sweep, read_sweep
 from raftq.queue.commands.tenant import split_open_as
-from raftq.queue.config import SubscriptionSpec, check_subscription_name, shared_config
+from raftq.queue.config import check_subscription_name, shared_config
+from raftq.queue_options import SubscriptionSpec
 
 Command = (
     core.Tick

@@ -28,7 +28,7 @@ from raftq.ids import Partition as PartitionNumber
 from raftq.limits import FEATURE_LEVEL
 from raftq.machine import finish
 from raftq.queue.commands.forward import Shipment
-from raftq.queue.config import QueueConfig, SubscriptionSpec, shared_config
+from raftq.queue.config import QueueConfig, shared_config
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import decode_stored, encode_stored
 from raftq.queue.snapshots import compat, extensions
@@ -46,6 +46,7 @@ from raftq.queue.state.transit import Export, Transit
 from raftq.queue.structures.chunks import Chunks, Steps, batches, run
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import ROWS_PER_SPAN
+from raftq.queue_options import SubscriptionSpec
 
 _MAGIC: Final = b"rqqs"
 _BYTES_PER_SPAN: Final = 4_096

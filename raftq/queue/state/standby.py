@@ -3,8 +3,8 @@
 from collections.abc import Generator
 
 from raftq.errors import RaftqError
-from raftq.queue.config import SubscriptionSpec
 from raftq.queue.state.partition import Partition
+from raftq.queue_options import SubscriptionSpec
 
 
 class Generation:

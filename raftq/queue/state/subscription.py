@@ -13,7 +13,6 @@ from itertools import islice
 from typing import Final
 
 from raftq.ids import QueueId
-from raftq.queue.config import SubscriptionSpec
 from raftq.queue.delivery_limits import DeliveryLimits
 from raftq.queue.effects import Available
 from raftq.queue.ordering.fair import FairQueue
@@ -26,6 +25,7 @@ from raftq.queue.state.sweeps import JOIN, RUNNING, SweepProgress
 from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import START, Span
+from raftq.queue_options import SubscriptionSpec
 
 SETTLED: Final = "settled"
 SETTLED_BEFORE: Final = "settled_before"

@@ -15,7 +15,8 @@ from raftq.metadata import Queue
 from raftq.metadata.commands import PartitionsAdded
 from raftq.queue.commands.core import encode_add_partition
 from raftq.queue.commands.holds import SetHold, encode_set_hold
-from raftq.queue.config import QueueConfig, SubscriptionSpec
+from raftq.queue.config import QueueConfig
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.fan_out import by_group

@@ -8,7 +8,7 @@ from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
-from raftq.queue.config import SubscriptionSpec
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions

@@ -8,7 +8,7 @@ leaves it half done until the call is repeated.
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
-from raftq.queue.config import SubscriptionSpec
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.wire import operations as ops

@@ -12,7 +12,8 @@ from raftq.metadata import MetadataMachine, Queue, ReplicaWork
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import encode_add_partition
 from raftq.queue.commands.restart import encode_restart_partition
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig, SubscriptionSpec
+from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.context import NodeContext
 from raftq.server.controller.survey import Findings, ReplicaSurvey
 from raftq.server.routing.calls import Calls

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from raftq.host import Group
 from raftq.ids import NOBODY, GroupId, QueueId, ReplicaId
-from raftq.queue.config import SubscriptionSpec
 from raftq.queue.machine import QueueMachine
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.context import NodeContext
 from raftq.server.replicas.inspection import stored_copies
 from raftq.server.replicas.store import ReplicaStore

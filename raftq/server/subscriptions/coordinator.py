@@ -17,7 +17,7 @@ from raftq.host import Group
 from raftq.ids import QueueId
 from raftq.metadata import Queue
 from raftq.queue.administration.operations import still_joining
-from raftq.queue.config import SubscriptionSpec
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.compat.subscriptions import change_directly
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls, whole_error

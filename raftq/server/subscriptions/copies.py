@@ -11,10 +11,10 @@ from raftq.queue.administration.operations import last_subscription
 from raftq.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.offsets import encode_set_cursor
-from raftq.queue.config import SubscriptionSpec
 from raftq.queue.feature_level import concerns_expiry
 from raftq.queue.state import sweeps
 from raftq.queue.state.partition import Partition
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall

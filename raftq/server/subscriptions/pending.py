@@ -9,8 +9,8 @@ from typing import Final
 
 from xxhash import xxh3_128_hexdigest
 
-from raftq.queue.config import SubscriptionSpec
 from raftq.queue.state.partition import Partition
+from raftq.queue_options import SubscriptionSpec
 
 MARKER_PREFIX: Final = "raftq-pending-"
 

@@ -2,6 +2,7 @@
 
 Use is recorded in the log at most once in each *renewal interval*. A receive that finds an older record
 waits for a new one. So any leader knows that the last use was at most one interval after the record.
+The leader that served it knows the exact time, so expiry is late only after an election or a move.
 """
 
 from collections.abc import Callable, Coroutine
@@ -14,9 +15,9 @@ from raftq.host import Group
 from raftq.ids import GroupId, Micros, QueueId
 from raftq.limits import SECOND
 from raftq.queue.commands.core import encode_renew_subscription
-from raftq.queue.config import SubscriptionSpec
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
+from raftq.queue_options import SubscriptionSpec
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.eager import Signal
@@ -31,8 +32,10 @@ _RENEWAL_MICROS_MAX: Final = 60 * SECOND
 _TICK_SLACK_MICROS: Final = SECOND // 2
 """A receive that waits is renewed by a tick, which may be this late."""
 _GRACE_MICROS_MIN: Final = 5 * SECOND
+"""Receivers get this long to find a new leader."""
 _GRACE_MICROS_MAX: Final = 300 * SECOND
-"""Receivers get `expires_after`, within these bounds, to find a new leader."""
+"""If the time ran out while they had none, they get `expires_after` again, up to this."""
+_LOOKS_PER_INTERVAL: Final = 16
 _RECOVERY_MICROS: Final = 2 * SECOND
 _SCANNED_PER_TICK: Final = 500
 
@@ -44,13 +47,24 @@ Done = Callable[[RaftqError | None], object]
 class _Use:
     """A subscription's record of use, and what follows from it. A clock jump changes no monotonic time."""
 
-    used: int
+    used: int = 0
     """The log time in the record."""
-    interval: int
-    renew_at: int
-    idle_at: int
+    partitions: tuple[tuple[int, int], ...] = ()
+    """The number and arrival of each that has a copy here."""
+    expires: int = 0
+    renew_at: int = 0
+    idle_at: int = 0
+    is_lasting: bool = False
+    """Whether a use may have gone on since the last look."""
     retry_at: int = 0
     """When to ask the other groups again whether it may expire."""
+
+    @property
+    def interval(self) -> int:
+        return min(max(self.expires // 4, _RENEWAL_MICROS_MIN), _RENEWAL_MICROS_MAX)
+
+    def keep_until(self, time: int) -> None:
+        self.idle_at = max(self.idle_at, time)
 
 
 @dataclass(slots=True)
@@ -92,7 +106,7 @@ class SubscriptionUpkeep:
     # --- Receivers ----------------------------------------------------------------------------
 
     def needs(self, group: Group, queue: QueueId, name: str) -> Work | None:
-        """What must be done before a receive is served here."""
+        """What must be done before a receive is served here. Asking counts as use."""
         work: Work | None = None
         for partition in machine_of(group).partitions_of(queue):
             found = partition.subscriptions.get(name)
@@ -104,9 +118,11 @@ class SubscriptionUpkeep:
                 work = "renew"
         if work is None or not self.is_queue_wide:
             return None
-        if work == "renew" and self._context.now() < self._use(group, queue, name).renew_at:
-            return None
-        return work
+        if work != "renew":
+            return work
+        use = self._use(group, queue, name)
+        use.is_lasting, self._led[group].queues[queue].due = True, 0
+        return work if self._context.now() >= use.renew_at else None
 
     def start(
         self, work: Work, group: Group, queue: QueueId, name: str, done: Done | None = None
@@ -166,7 +182,8 @@ class SubscriptionUpkeep:
         copies = [each.subscriptions[name] for each in held]
         if not all(each.expires_us and not each.check_at for each in copies):
             return False
-        is_due = self._context.now() >= self._use(group, queue, name).idle_at
+        use = self._use(group, queue, name)
+        is_due = self._context.now() >= use.idle_at and not use.is_lasting
         return is_due and not self._is_used(group, queue, name)
 
     def _is_used(self, group: Group, queue: QueueId, name: str) -> bool:
@@ -181,17 +198,24 @@ class SubscriptionUpkeep:
     def _use(self, group: Group, queue: QueueId, name: str) -> _Use:
         """Times count from when this leader sees a new record, so that a slow commit uses none of them."""
         now, led = self._context.now(), self._leadership(group)
-        uses = led.queues.setdefault(queue, _Watched()).uses
-        copies = [each.subscriptions[name] for each in _holding(group, queue, name)]
-        used, expires = max(each.used for each in copies), max(each.expires_us for each in copies)
-        if name not in uses or uses[name].used != used:
-            interval = min(max(expires // 4, _RENEWAL_MICROS_MIN), _RENEWAL_MICROS_MAX)
-            lifetime = expires + interval + _TICK_SLACK_MICROS
-            age = 0 if name in uses else group.raft.log_time() - used
-            idle_at = now + max(lifetime - age, min(lifetime, _GRACE_MICROS_MAX))
-            idle_at = max(idle_at, led.since + _GRACE_MICROS_MIN)
-            uses[name] = _Use(used, interval, now - age + interval, idle_at)
-        return uses[name]
+        use = led.queues.setdefault(queue, _Watched()).uses.setdefault(name, _Use())
+        held = _holding(group, queue, name)
+        used = max(each.subscriptions[name].used for each in held)
+        expires = max(each.subscriptions[name].expires_us for each in held)
+        partitions = tuple((each.number, each.arrival) for each in held)
+        if expires != use.expires:  # It is new, or was created anew.
+            use.expires, use.idle_at, use.partitions = expires, 0, ()
+        if partitions != use.partitions:  # Another leader may have served the last use.
+            age = group.raft.log_time() - used
+            left = expires + use.interval + _TICK_SLACK_MICROS - age
+            use.keep_until(now + min(expires, left if left > 0 else _GRACE_MICROS_MAX))
+            use.keep_until(led.since + _GRACE_MICROS_MIN)
+            use.renew_at = now - age + use.interval
+        elif used != use.used:
+            use.keep_until(now + expires)
+            use.renew_at = now + use.interval
+        use.used, use.partitions = used, partitions
+        return use
 
     def _leadership(self, group: Group) -> _Led:
         if group not in self._led:
@@ -245,14 +269,19 @@ class SubscriptionUpkeep:
         """Renew or expire the subscription if that is due. Returns when to look again."""
         held, use = _holding(group, queue, name), self._use(group, queue, name)
         has_timer = any(each.subscriptions[name].check_at for each in held)  # From a lower level.
-        if has_timer or (now >= use.renew_at and self._is_used(group, queue, name)):
+        was_used, use.is_lasting = use.is_lasting, self._is_used(group, queue, name)
+        if was_used or use.is_lasting:
+            use.keep_until(now + use.expires)
+        if has_timer or (now >= use.renew_at and use.is_lasting):
             self.start("renew", group, queue, name)
             return now
+        if use.is_lasting:
+            return min(now + use.interval // _LOOKS_PER_INTERVAL, use.renew_at)
         if now >= max(use.idle_at, use.retry_at):
             use.retry_at = now + max(use.interval, SECOND)
             if all(len(each.subscriptions) > 1 for each in held):
                 self.start("expire", group, queue, name)
-        return use.renew_at if now < use.renew_at else max(use.idle_at, use.retry_at)
+        return max(use.idle_at, use.retry_at)
 
 
 def _for_receiver(error: WireError) -> RaftqError:
