@@ -233,7 +233,7 @@ class Guard:
 
     def _require(self, need: Need, pending: _Pending) -> str:
         """Returns the queue's name, or "" for a cluster permission."""
-        permission, queue = need
+        permission, queue, alternative = need
         shown = queue
         if isinstance(queue, int):
             found = self._services.router.metadata().queue_by_id(QueueId(queue))
@@ -244,6 +244,8 @@ class Guard:
                 shown = queue  # Otherwise guessing ids would list the queues.
         name = pending.queue = queue or ""
         if self.user.sees(name) if permission == DESCRIBE else self.user.may(permission, queue):
+            return name
+        if alternative and self.user.may(alternative, queue):
             return name
         raise denied(self._name, permission, shown)
 

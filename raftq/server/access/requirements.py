@@ -18,6 +18,8 @@ class Need(NamedTuple):
 
     permission: str
     queue: str | int | None = None
+    alternative: str | None = None
+    """Another permission that is enough."""
 
 
 def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[Need]:
@@ -35,7 +37,7 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[N
     if operation.cleans_system_queues and fields["name"] in SYSTEM_QUEUES:
         return [Need("admin")]
     if operation is ops.COMMIT_CURSOR and fields["cursor"].startswith(NOTE_PREFIX):
-        permission = "manage"  # A note can put the queue into a federation's registry.
+        return [Need(permission, fields["name"], "manage")]  # Whoever creates a queue notes it.
     needs = [Need(permission, queue) for queue in queues] or [Need("admin")]
     if operation not in (ops.CREATE_QUEUE, ops.UPDATE_QUEUE):
         return needs
