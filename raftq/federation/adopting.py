@@ -1,7 +1,8 @@
 """Finds queues that were federated and that the registry lacks, and registers them again.
 
-They are on a cluster that was removed by force, or a shard created them after it was given up. Their
-notes prove that they belong to this federation. No queue is deleted, and no record loses a part.
+They are on a cluster that was removed by force, or a shard created or moved them after it was given up.
+Their notes prove that they belong to this federation. No queue is deleted, and no record loses a part
+that still exists.
 """
 
 import asyncio
@@ -98,14 +99,16 @@ def _conflict(queue: QueueRecord, held: list[Held]) -> ConflictRow:
 
 def _rivals(queue: QueueRecord, held: list[Held]) -> list[Held]:
     """Without what a move has left behind."""
-    return [e for e in held if _is_stray(queue, e.member) and not (e.is_copy or e.has_switched)]
+    strays = (each for each in held if _is_stray(queue, each.member, each.queue.id))
+    return [each for each in strays if not (each.is_copy or each.has_switched)]
 
 
-def _is_stray(queue: QueueRecord | None, member: MemberClient) -> bool:
+def _is_stray(queue: QueueRecord | None, member: MemberClient, part: int) -> bool:
     if queue is None:
         return True
-    move = queue.layout.move
-    return member.name not in queue.layout.involved and not (move and move.source == member.name)
+    if move := queue.layout.move:
+        return member.name not in {*queue.layout.involved, move.source}
+    return queue.layout.parts.get(member.name) != part
 
 
 async def _await_fence(registry: Registry, member: MemberClient) -> None:
@@ -145,11 +148,12 @@ async def _survey(
 
     async def search(member: MemberClient) -> None:
         try:
-            await member.reach()
+            await member.probe(min(member.allow(ATTEMPT_SECONDS), registry.timeout))
+            member.problem = None
             queues = (
                 each
                 for each in filter(may_be_part, await member.run(member.list_queues()))
-                if is_wanted(each.name) and _is_stray(records.get(each.name), member)
+                if is_wanted(each.name) and _is_stray(records.get(each.name), member, each.id)
             )
             await at_most(_AT_ONCE, (look_at(member, each) for each in queues))
         except RaftqError as error:
@@ -164,27 +168,70 @@ async def _register(registry: Registry, name: str, held: list[Held], result: Ado
     try:
         queue = await registry.fetch(name)
     except QueueNotFound:
-        if await _create_record(registry, name, held):
+        if await _write_record(registry, name, 0, held):
             result["adopted"].append(name)
         return
     if not (rivals := _rivals(queue, held)):
         return
-    if await _rejoin(registry, queue, rivals):
+    gone = [] if queue.layout.move else await _gone_parts(registry, queue)
+    if len(gone) == len(queue.layout.parts):
+        is_adopted = await _write_record(registry, name, queue.revision, held)
+    elif gone:
+        is_adopted = await _follow_moves(registry, queue, gone, rivals)
+    else:
+        is_adopted = await _rejoin(registry, queue, rivals)
+    if is_adopted:
         result["adopted"].append(name)
     else:
         result["conflicts"].append(_conflict(queue, rivals))
 
 
-async def _create_record(registry: Registry, name: str, held: list[Held]) -> bool:
+async def _exists(member: MemberClient, name: str, part: int) -> bool:
+    found = await member.run(ending.find_queue(member, name))
+    return found is not None and found.id == part
+
+
+async def _gone_parts(registry: Registry, queue: QueueRecord) -> list[str]:
+    """The clusters whose part was deleted or moved away without a change of this record."""
+    return [
+        cluster
+        for cluster, part in sorted(queue.layout.parts.items())
+        if not await _exists(registry.member(cluster), queue.name, part)
+    ]
+
+
+async def _follow_moves(
+    registry: Registry, queue: QueueRecord, gone: list[str], held: list[Held]
+) -> bool:
+    """Replace each part that is gone with the one that notes its slots. False unless all match."""
+    layout, slots = queue.layout, queue.layout.slots
+    heirs = {
+        slots[note.slot]: each
+        for each in held
+        for note in each.notes
+        if note.slot is not None and note.slots == len(slots)
+    }
+    if sorted(heirs) != gone or any(each not in heirs.values() for each in held):
+        return False
+    parts = {name: part for name, part in layout.parts.items() if name not in gone}
+    await registry.update(
+        queue,
+        parts=parts | {each.member.name: each.queue.id for each in held},
+        slots=tuple(heirs[name].member.name if name in heirs else name for name in slots),
+    )
+    return True
+
+
+async def _write_record(registry: Registry, name: str, revision: int, held: list[Held]) -> bool:
     assert registry.shards is not None
     held = [
         await inspect(registry.shards.home, each.member, each.queue)
         for each in held
-        if (now := await ending.find_queue(each.member, name)) and now.id == each.queue.id
+        if await _exists(each.member, name, each.queue.id)
     ]
     if (layout := layout_of(held)) is None:
         return False
-    queue = QueueRecord(name, await registry.write(name, 0, layout), layout)
+    queue = QueueRecord(name, await registry.write(name, revision, layout), layout)
     if any(each.departure.destination or each.is_copy for each in held):
         await end_move(registry, queue, held)
     return True

@@ -1,7 +1,7 @@
 """Goal: what a shard acknowledged after it was given up is found again when its cluster is added."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 from federation_world import bodies, simulate, simulated, take_all
@@ -9,6 +9,7 @@ from federation_world import bodies, simulate, simulated, take_all
 import raftq
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.moves import ending
+from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.simulation
 
@@ -101,6 +102,41 @@ async def test_a_part_of_a_split_queue_returns_unless_the_options_differ(world, 
         assert bodies(await take_all(client, subscription=subscription)) == [b"late"]
 
 
+@simulated
+async def test_queues_that_the_shard_moved_or_created_anew_are_adopted(world, client):
+    await client.add_shard("b")
+    places = {"anew": "c", "elsewhere": "b", "moved": "b", "split": "ab"}
+    for name in places:
+        await fill(client, name, "ac" if name == "split" else "c")
+    async with given_up(world), world.client("mover", at="b") as site:
+        for name in ("anew", "elsewhere"):
+            await site.delete_queue(name, force=True)
+            await fill(site, name, places[name])
+        for name in ("moved", "split"):
+            await site.move_queue(name, "b", source="c")
+    assert await add_again(world) == {"adopted": list(places), "conflicts": [], "incomplete": []}
+    assert {each.name: "".join(each.clusters) for each in await client.list_queues()} == places
+    for name in places:
+        await client.send(name, b"again")
+        assert sorted(bodies(await take_all(client, name))) == [b"again", b"paid"]
+
+
+@simulated
+async def test_a_note_is_written_with_receive_or_manage(world, client):
+    async with world.direct("a") as direct:
+        await direct.create_queue("q")
+        await direct.create_user(*ADMIN.values())
+    note = ops.COMMIT_CURSOR(name="q", cursor="raftq-slot-1", partition=0, offset=0)
+    for permission in ("receive", "manage", "send"):
+        login = {"user": permission, "password": "user-password"}
+        async with world.direct("a", **ADMIN) as direct:
+            await direct.create_user(*login.values())
+            await direct.grant(permission, [permission])
+        async with world.direct("a", **login) as direct:
+            with pytest.raises(raftq.AccessDenied) if permission == "send" else nullcontext():
+                await direct.call(note)
+
+
 def test_the_queue_of_a_client_that_writes_no_notes_is_adopted(monkeypatch):
     async def scenario(world, client):
         await client.add_shard("b")
@@ -134,7 +170,9 @@ async def test_an_unreachable_member_is_named_and_searched_later(world, client):
     async with given_up(world), world.client("site", at="b") as site:
         await fill(site, "q", "c")
     world.fabric.partition(["admin"], ["c"])
+    began = asyncio.get_running_loop().time()
     [reason] = (await add_again(world))["incomplete"]
+    assert asyncio.get_running_loop().time() - began < 10
     assert reason.startswith("cluster 'c'")
     await client.add_shard("b")
     assert bodies(await take_all(client)) == [b"paid"]
