@@ -56,7 +56,9 @@ async def codes(client, **options):
     [
         ({("a", 0): 0, ("a", 1): 2, ("b", 1): 3}, {}, "3 of 20 messages unread"),
         ({("raftq-report", 0): 1, ("checkpoint", 1): 1}, {}, "2 of 20"),
-        ({("a", 0): 0}, {}, "of 20 messages unread"),
+        ({("a", 0): 0}, {}, "none is committed after partition 0"),
+        ({("a", 1): 2}, {}, "with 2 of 20"),
+        ({("a", 1): 0}, {}, None),
         ({("a", 0): 0, ("b", 1): 0}, {}, None),
         ({}, {}, None),
         ({("a", 0): 3}, {"retain": "until_settled"}, None),
@@ -93,7 +95,7 @@ def test_the_operation_ignores_cursors_and_protection_comes_first():
         world.carry_out(scenario)
 
 
-def test_the_check_needs_only_the_manage_permission(nodes):
+def test_the_check_needs_only_the_manage_permission(nodes, caplog):
     def delete(user):
         world.call(lambda client: client.delete_queue("events"), user)
 
@@ -104,10 +106,11 @@ def test_the_check_needs_only_the_manage_permission(nodes):
         world.add_user("reader", receive="events")
         with pytest.raises(AccessDenied):
             delete("reader")
-        with pytest.raises(QueueNotEmpty, match="3 of 20" if nodes == "current" else "older nodes"):
-            delete("owner")
+        with pytest.raises(QueueNotEmpty, match="3 of 20"):
+            delete("owner" if nodes == "current" else "admin")
         world.call(lambda client: client.drop_cursor("events", "a"))
-        delete("owner" if nodes == "current" else "admin")
+        delete("owner")
+        assert ("cannot check the cursors" in caplog.text) == (nodes == "older")
 
 
 def test_a_log_that_is_only_read_reports_its_size_and_lag():

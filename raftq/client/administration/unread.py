@@ -3,6 +3,7 @@
 The `delete_queue` operation looks only at subscriptions, and released moves between clusters rely on that.
 """
 
+import logging
 from contextlib import suppress
 from typing import Any, Final
 
@@ -11,6 +12,8 @@ from raftq.errors import AccessDenied, ProtocolError, QueueNotEmpty, QueueNotFou
 from raftq.security.permissions import Grant, User
 from raftq.wire import operations as ops
 from raftq.wire.cursors import cursor_lag, is_marker
+
+_log = logging.getLogger("raftq.client")
 
 _UNREADABLE: Final = frozenset({"creating", "restoring", "standby", "deleting"})
 
@@ -34,7 +37,8 @@ async def check_read(send: Send[Any], queue: ops.QueueDefinition) -> None:
 async def unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
     """What readers would miss, in words that follow the log's name.
 
-    Once a log has cursors, a partition without any is unread: a reader may not have got there yet.
+    A reader of all partitions commits in each that it knows. So if just the first ones have cursors,
+    the others may have been added since, and are unread.
     """
     if queue["config"].get("retain") != "log" or queue["state"] in _UNREADABLE:
         return None
@@ -51,18 +55,19 @@ async def unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
     try:
         lags = await _largest_lags(send, name, rows)
     except AccessDenied:
-        return (
-            f"may have readers for its {sum(sizes)} messages, which older nodes tell only a user "
-            "with the receive permission"
+        _log.warning(
+            "cannot check the cursors of %r: older nodes need the receive permission", name
         )
-    if all(lag is None for lag in lags):
         return None
-    count = sum(size if lag is None else lag for lag, size in zip(lags, sizes, strict=True))
-    return (
-        f"has a cursor that is behind, with {count} of {sum(sizes)} messages unread"
-        if count
-        else None
-    )
+    count = sum(lag or 0 for lag in lags)
+    read = sorted(row["partition"] for row, lag in zip(rows, lags, strict=True) if lag is not None)
+    unseen = sum(size for size, lag in zip(sizes, lags, strict=True) if lag is None)
+    where = ""
+    if unseen and read and read[-1] == len(read) - 1:
+        count += unseen
+        where = f" (none is committed after partition {read[-1]})"
+    text = f"has a cursor that is behind{where}, with {count} of {sum(sizes)} messages unread"
+    return text if count else None
 
 
 async def _largest_lags(
