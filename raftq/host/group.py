@@ -427,6 +427,18 @@ class Group:
         else:
             self._read(done)
 
+    def read_with_early_acks(self, done: Done) -> None:
+        """As `read`, but also wait for the commands that were acknowledged before their commit."""
+        index = self._proposals.early.last_index
+
+        def confirmed(error: object, position: LogPosition | None) -> None:
+            if error is None and index > self.applied_index:
+                self._reads.wait_for(index, done)
+            else:
+                done(error, position)
+
+        self.read(confirmed)
+
     def _read(self, done: Done) -> None:
         if not self.leading or self.stopped:
             done(self.redirect(), None)
@@ -738,6 +750,7 @@ class Group:
         if raft.apply_next == prediction.position.index and (entries := raft.take_committed()):
             try:
                 self._apply(entries)
+                self._reads.serve((), self.applied_index, self._position)
             except Exception as error:
                 self.crashed(error)
             self.wake()

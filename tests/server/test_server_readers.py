@@ -6,6 +6,7 @@ import pytest
 from secured_world import SecuredWorld
 
 from raftq.client.partitions import PartitionClient
+from raftq.client.reading.requests import QueueReads
 from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound, RaftqError
 from raftq.wire import operations as ops
 from raftq.wire.errors import NotLeader
@@ -41,6 +42,20 @@ def test_a_leader_that_is_cut_off_reports_no_end(world, offset, wait_us):
     world.isolate(leader)
     with pytest.raises(NotLeader):
         wire.read(queue, offset, wait_us=wait_us)
+
+
+@pytest.mark.parametrize("acks", ["leader", "none"])
+def test_the_end_includes_what_was_acknowledged_before_its_commit(world, acks):
+    leader = world.leader(world.connect().create("log")["partitions"][0]["group"])
+
+    async def scenario(client):
+        await client.send("log", b"a")
+        for name in sorted(set(world.names) - {leader}):
+            world.machines[name].disk.stall(200_000, times=3)
+        await client.send("log", b"b", acks=acks)
+        assert await bodies(client.reader("log", follow=False)) == [b"a", b"b"]
+
+    world.carry_out(scenario)
 
 
 def test_each_pass_stops_at_the_end_that_it_saw(world):
@@ -248,6 +263,40 @@ def test_all_includes_added_partitions(world):
         assert await client.cursors("log") == {"c": following.positions}
         whole = await bodies(client.reader("log", partition="all", follow=False))
         assert all(whole.index(b"old" + key) < whole.index(key) for key in KEYS)
+
+    world.carry_out(scenario)
+
+
+def test_the_first_send_after_growth_goes_to_the_partition_of_its_key(world):
+    async def scenario(client):
+        await client.create_queue("log")
+        await client.send("log", b"")
+        await client.update_queue("log", partitions=4)
+        home, key = max([(await client.partition_of("log", key), key) for key in KEYS])
+        assert (await client.send("log", b"", key=key)).partition == home == 3
+
+    world.carry_out(scenario)
+
+
+def test_a_commit_writes_only_the_positions_that_the_cursor_lacks(world, monkeypatch):
+    written, commit = [], QueueReads.commit
+    monkeypatch.setattr(QueueReads, "commit", lambda *args: written.append(args) or commit(*args))
+
+    async def scenario(client):
+        await client.create_queue("log", partitions=4)
+        await send_keys(client)
+        reader = client.reader("log", partition="all", cursor="c")
+        for _ in range(3):
+            await anext(reader)
+            await reader.commit()
+        assert len(written) == 4 + 1 + 1
+        await client.drop_cursor("log", "c")
+        await reader.commit()
+        assert await client.cursors("log") == {"c": reader.positions}
+        await client.delete_queue("log", force=True)
+        await client.create_queue("log", partitions=4)
+        with pytest.raises(QueueNotFound):
+            await reader.commit()
 
     world.carry_out(scenario)
 

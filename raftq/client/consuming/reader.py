@@ -76,6 +76,7 @@ class Reader(Generic[AnyMessage]):
         self._reconnect = Reconnect(router.outside, queue, enabled=reconnect)
         self._reads: QueueReads | None = None
         self._partitions: dict[int, PartitionReader[AnyMessage]] = {}
+        self._committed: dict[int, int] = {}
         self._turns: deque[PartitionReader[AnyMessage]] = deque()
         """The partitions that are left in this pass; with `follow`, those that may have messages."""
         self._ready: deque[AnyMessage] = deque()
@@ -211,9 +212,22 @@ class Reader(Generic[AnyMessage]):
         """
         if self.cursor is None:
             raise InvalidArgument("this reader has no cursor; open it with cursor='NAME'")
-        await self._reconnect.run(self._open)
-        commits = [partial(p.commit, self.cursor, p.position) for p in self._partitions.values()]
-        await finish_all(map(self._reconnect.run, commits))
+        reads, cursor = await self._reconnect.run(self._open), self.cursor
+        positions = self.positions
+        idle = [number for number, at in positions.items() if self._committed.get(number) == at]
+
+        async def store(number: int) -> None:
+            await self._partitions[number].commit(cursor, positions[number])
+            self._committed[number] = positions[number]
+
+        async def store_if_dropped() -> None:
+            """One read replaces a log entry for each partition that has not moved."""
+            stored = await reads.cursor(cursor)
+            await finish_all(store(each) for each in idle if stored.get(each, -1) < positions[each])
+
+        skipped = set(idle) if self.partition == "all" else set()
+        steps = [partial(store, each) for each in positions if each not in skipped]
+        await finish_all(map(self._reconnect.run, [*steps, store_if_dropped] if skipped else steps))
 
     # --- Iterating ---------------------------------------------------------------------------
 

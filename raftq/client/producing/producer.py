@@ -411,8 +411,9 @@ class Producer:
                 check_extras([key], [headers])
             if options:
                 extras, shared = read_options(options, self._clock.wall())
-            route = key or extras.dedup  # Duplicates must reach the same partition.
-            partition = partition_for(route, len(self._outboxes), partition)
+            if route := key or extras.dedup:  # Duplicates must reach the same partition.
+                self._follow_metadata()
+                partition = partition_for(route, len(self._outboxes))
         outbox = self._outboxes[partition]
         batch = outbox.open
         if batch is not None and batch.shared != shared:

@@ -79,6 +79,8 @@ class EarlyAcks:
     """
 
     def __init__(self) -> None:
+        self.last_index = Index(0)
+        """This leader's last entry with such a proposal."""
         self._taken: list[tuple[Done, int]] = []
         self._unsynced: deque[tuple[LogPosition, Done]] = deque()
 
@@ -93,6 +95,7 @@ class EarlyAcks:
         if not self._taken:
             return
         taken, self._taken = self._taken, []
+        self.last_index = position.index
         for done, when in taken:
             if when == TAKEN:
                 done(None, position)
@@ -108,5 +111,6 @@ class EarlyAcks:
 
     def fail(self) -> None:
         """This replica no longer leads."""
+        self.last_index = Index(0)
         self._taken.clear()
         self._unsynced.clear()

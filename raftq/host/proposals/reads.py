@@ -21,6 +21,10 @@ class Reads:
     def add(self, done: Done) -> None:
         self._unconfirmed.append(done)
 
+    def wait_for(self, index: Index, done: Done) -> None:
+        """Add a read that is confirmed, and needs an entry that is not applied yet."""
+        self._waiting.append((index, done))
+
     def serve(
         self,
         confirmed: Iterable[tuple[Done, Index]],

@@ -61,7 +61,7 @@ class ReadHandler:
             else:
                 self._serve_or_fail(group, request, read)
 
-        group.read(confirmed)
+        group.read_with_early_acks(confirmed)
 
     def _wait(self, group: Group, request: Request, read: reading.Read) -> None:
         key = (read.queue, read.partition)
