@@ -226,8 +226,9 @@ class Reader(Generic[AnyMessage]):
             await finish_all(store(each) for each in idle if stored.get(each, -1) < positions[each])
 
         skipped = set(idle) if self.partition == "all" else set()
-        steps = [partial(store, each) for each in positions if each not in skipped]
-        await finish_all(map(self._reconnect.run, [*steps, store_if_dropped] if skipped else steps))
+        steps: list[Callable[[], Awaitable[None]]] = [store_if_dropped] if skipped else []
+        steps += [partial(store, each) for each in positions if each not in skipped]
+        await finish_all(map(self._reconnect.run, steps))
 
     # --- Iterating ---------------------------------------------------------------------------
 
