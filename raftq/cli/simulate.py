@@ -25,6 +25,12 @@ KindsOption = Annotated[
     list[str] | None,
     typer.Option("--kind", help="Only faults of this kind, e.g. kill; may be repeated."),
 ]
+OneSeedOption = Annotated[
+    int | None, typer.Option(min=0, help="One seed: the same as --first SEED --seeds 1.")
+]
+MovesOption = Annotated[
+    bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")
+]
 LimitsOption = Annotated[
     bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
 ]
@@ -116,9 +122,7 @@ class _Campaign(NamedTuple):
 
 
 def simulate(
-    seed: Annotated[
-        int | None, typer.Option(min=0, help="One seed: the same as --first SEED --seeds 1.")
-    ] = None,
+    seed: OneSeedOption = None,
     seeds: Annotated[int, typer.Option("--seeds", "-n", min=1, help="Number of seeds.")] = 20,
     lasting: Annotated[
         float | None,
@@ -132,9 +136,7 @@ def simulate(
     operations: Annotated[int, typer.Option(min=1, help="Client operations.")] = 2_000,
     faults: Annotated[int, typer.Option(min=0, help="Number of faults to inject per seed.")] = 5,
     kind: KindsOption = None,
-    moves: Annotated[
-        bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")
-    ] = False,
+    moves: MovesOption = False,
     limits: LimitsOption = False,
     progress: ProgressOption = False,
     conditions: FixedConditionsOption = None,
