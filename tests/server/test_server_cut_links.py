@@ -149,6 +149,30 @@ def test_the_node_between_the_ends_cannot_be_spared(world):
         assert [each["quorum"] for each in groups] == [name != "n3"] * 2
 
 
+@pytest.mark.parametrize("unreachable", [["n1"], ["n1", "n2"]])
+def test_a_node_is_not_removed_while_it_alone_connects_others(unreachable):
+    async def remove(client):
+        await client.cluster.remove("n3")
+
+    def is_removed():
+        return world.nodes["n1"].host.identity.member("n3") is None
+
+    with World(*NAMES, "n4", groups=1) as world:
+        world.run(2)
+        world.fabric.partition(unreachable, ["n4"])
+        world.run(3)
+        world.carry_out(remove)
+        if "n2" in unreachable:
+            world.run(20)
+            assert not is_removed()
+            assert "cut link" in world.connect().control(do="cluster_progress")["departing"]["n3"]
+            world.fabric.heal()
+        world.until(is_removed, 20)
+        world.run(3)
+        assert [not_ready(world.nodes[name]) for name in ("n1", "n2", "n4")] == [[]] * 3
+        assert world.nodes["n3"].host.links.up() == []
+
+
 def test_another_node_takes_over_a_tunnel():
     with World(*FIVE, groups=1) as world:
         world.run(2)

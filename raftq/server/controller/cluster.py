@@ -28,6 +28,7 @@ from raftq.server.routing.calls import Calls
 from raftq.server.routing.leaders import voter_nodes
 from raftq.server.routing.router import Router
 from raftq.server.stats.presence import NodeStats
+from raftq.server.stats.quorums import reached_from
 from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
@@ -151,7 +152,17 @@ class ClusterController:
             return f"{', '.join(away)} is down and may need it to find the cluster again"
         if self._context.now() - self._joined_at < DISCOVERY_MICROS:
             return "clients are still learning the new nodes"
+        if self._would_split(view):
+            return "the other nodes may need it to bypass a cut link; see `raftq cluster status`"
         return None
+
+    def _would_split(self, view: ClusterView) -> bool:
+        """Whether the nodes that stay are connected only through those that are being removed."""
+        nodes = self._router.metadata().nodes()
+        staying = [n.name for n in nodes if n.name in view.up and n.departure != "remove"]
+        cuts = [{*each["nodes"]} for each in self._stats.cut_links()]
+        neighbours = {a: [b for b in staying if {a, b} not in cuts] for a in staying}
+        return bool(staying) and len(reached_from(neighbours, staying[0], ())) < len(staying)
 
     def _finish_rebalance(
         self, leader: Group, view: ClusterView, transfers: list[PlanStep], now: Micros

@@ -43,7 +43,7 @@ class Quorum(NamedTuple):
         }
         if not (self.neighbours and without and able):
             return able
-        sides = (_reached(self.neighbours, self.nodes[each], without) for each in sorted(able))
+        sides = (reached_from(self.neighbours, self.nodes[each], without) for each in sorted(able))
         return max(({each for each in able if self.nodes[each] in side} for side in sides), key=len)
 
     def is_majority(self, replicas: set[ReplicaId]) -> bool:
@@ -67,9 +67,10 @@ class Quorum(NamedTuple):
         return f"group {self.group} has no quorum: {causes}"
 
 
-def _reached(
+def reached_from(
     neighbours: Mapping[str, Collection[str]], start: str, without: Collection[str]
 ) -> list[str]:
+    """The nodes that `start` reaches over any number of hops, and itself."""
     reached = [start]
     for node in reached:
         reached += sorted({*neighbours[node]} - {*reached, *without})
