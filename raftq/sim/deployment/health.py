@@ -4,6 +4,7 @@ import itertools
 from typing import Final
 
 from raftq import levels
+from raftq.host.copies.guard import STRAGGLER_SECONDS
 from raftq.sim.checks.majority import Hosts, Situation
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.clock import RATE_ONE
@@ -55,10 +56,8 @@ class Health:
         return frozenset(found)
 
     def _runs(self, host: str) -> bool:
-        """Whether the process of the previous sample is running."""
-        machine = self._cluster.machine(host)
-        before, self._starts[host] = self._starts.get(host), machine.starts
-        return bool(machine.process and not machine.process.is_paused and before == machine.starts)
+        process = self._cluster.machine(host).process
+        return process is not None and not process.is_paused
 
     def _is_healthy(self, node: str) -> bool:
         cluster, now = self._cluster, self._cluster.loop.time()
@@ -67,6 +66,10 @@ class Health:
         self._stalled[node] = machine.disk.stalled_micros
         if stall or cluster.fabric.is_slow:
             self._slow_until[node] = now + stall / MICROS + MEMORY_SECONDS
+        if self._starts.get(node, machine.starts) != machine.starts:
+            # It waits for absent members, which might know that its directory is an old copy.
+            self._slow_until[node] = max(self._slow_until.get(node, 0), now + STRAGGLER_SECONDS)
+        self._starts[node] = machine.starts
         return (
             self._runs(node)
             and server is not None
