@@ -21,14 +21,15 @@ Rules:
    term, which avoids split votes. Granting a pre-vote postpones its own campaign by 50 ms. After a
    defeat it retries with the same delay, for one minimum election timeout in all. Then normal timeouts
    apply, so a voter that is alone in having lost the leader does not keep campaigning at that rate.
-6. A voter that refuses a pre-vote only because its own log is newer campaigns after 5 ms * rank.
+6. A voter that refuses a pre-vote only because its own log is newer campaigns after 5 ms * rank,
+   where neither the requester nor the silent leader has a rank.
 7. Two pre-candidates whose requests cross both win the pre-vote and split the vote, and a slow network
    repeats that term after term. So one that was a candidate in its current term withdraws when it
    grants a pre-vote to a lower id.
 8. Slow is not dead. A follower waits for its leader as long as that node's recent pauses require. The
    times in rule 5 and the timeout of a campaign grow by the measured round trip and sync time. A voter's
    timeout begins when its vote is durable, because only then is the vote sent. For the measured time
-   of one exchange after that, it grants no pre-vote. Its own pauses delay its campaigns, never its vote.
+   of one exchange after that, it grants no pre-vote. Pauses delay its campaigns, never its vote.
 9. A vote counts however late it comes. A candidate that has timed out, and has since met neither a
    leader nor a higher term, resumes its candidacy. Its log cannot have changed through a leader of that
    term, so the vote is as valid as a prompt one. One slow disk thus costs time, but no further term.
@@ -194,20 +195,19 @@ def _on_pre_vote_request(voter: Replica, message: VoteRequest) -> None:
         if progress is not None:
             replication.send_heartbeat(voter, progress)
     elif _is_without_leader(voter) and _has_newer_log(voter, message):
-        _campaign_instead(voter)
+        _campaign_instead(voter, message.sender)
     _reply(voter, message, term if granted else voter.term, granted=granted, out=voter.send_now)
 
 
 def _is_without_leader(voter: Replica) -> bool:
-    limit = max(voter.timing.election_min, voter.delays.silences.get(voter.leader, 0))
-    return voter.now - voter.contact >= limit
+    return voter.now - voter.contact >= voter.timing.election_min
 
 
-def _campaign_instead(voter: Replica) -> None:
+def _campaign_instead(voter: Replica, requester: ReplicaId) -> None:
     """The requester cannot win, but this voter may. The rank staggers voters that notice together."""
     if voter.role is Role.FOLLOWER and voter.may_campaign and voter.now >= voter.yields_until:
         step = voter.timing.scaled(FAST_ELECTION_BASE_MICROS) + voter.delays.round_trip
-        voter.fast_deadline = Micros(voter.now + step * _rank(voter))
+        voter.fast_deadline = Micros(voter.now + step * _rank(voter, requester, voter.leader))
 
 
 def _may_grant(voter: Replica, message: VoteRequest) -> bool:
@@ -296,10 +296,9 @@ def _retry_fast(voter: Replica) -> None:
         voter.fast_deadline = Micros(voter.now + _fast_delay(voter))
 
 
-def _rank(voter: Replica) -> int:
+def _rank(voter: Replica, *excluded: ReplicaId) -> int:
     """This voter's position among the possible candidates, rotated by the term."""
-    candidates = [voter.replica, *other_voters(voter)]
-    candidates = sorted(peer for peer in candidates if peer != voter.lost_leader)
+    candidates = sorted({*other_voters(voter)} - {voter.lost_leader, *excluded} | {voter.replica})
     return (candidates.index(voter.replica) - voter.term) % len(candidates)
 
 

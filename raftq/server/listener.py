@@ -756,6 +756,5 @@ class ClientConnection(BufferedProtocol):
             self._release()
         else:
             reconnect = _RECONNECT_ROUND_TRIPS * min(self._round_trip_millis * 1_000, 2 * SECOND)
-            self._disconnect_handler.later(
-                (self._disconnect_handler.reattach_micros() + reconnect) / SECOND, self._release
-            )
+            reattach = self._disconnect_handler.reattach_micros(each for each, _ in self._sessions)
+            self._disconnect_handler.later((reattach + reconnect) / SECOND, self._release)

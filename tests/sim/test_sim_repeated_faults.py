@@ -6,8 +6,9 @@ from contextlib import contextmanager
 import pytest
 
 from raftq import AsyncClient
-from raftq.limits import SECOND
+from raftq.limits import RELEASE_DELAY_MICROS, SECOND
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.faults.mutations import planted
 
@@ -17,7 +18,7 @@ FAILOVER_SECONDS = 1.0
 
 
 @contextmanager
-def sending():
+def sending(clients=1):
     """A cluster under light load, and the durations of the sends."""
 
     async def send():
@@ -30,7 +31,7 @@ def sending():
             await asyncio.sleep(0.15)
 
     with SimLoop(seed=1) as loop:
-        cluster, durations = SimCluster(loop, 1, nodes=3, clients=1, groups=1), []
+        cluster, durations = SimCluster(loop, 1, nodes=3, clients=clients, groups=1), []
         cluster.start()
         process, environment = cluster.machine("c1").start()
         task = process.spawn(send())
@@ -62,6 +63,51 @@ def test_a_follower_freezes_and_then_the_leader_hangs(between, bugs):
         cluster.loop.run_for(3 * SECOND)
         freeze(cluster, cluster.leader(), 3)
     assert (max(durations) > FAILOVER_SECONDS) == bool(bugs)
+
+
+def flap(cluster, node, seconds):
+    cluster.fabric.partition([node], [each for each in cluster.nodes if each != node])
+    cluster.loop.run_for(seconds * SECOND)
+    cluster.fabric.heal()
+    while len(cluster.servers[node].host.links.up()) < 2:
+        cluster.loop.run_for(SECOND // 20)
+    cluster.loop.run_for(SECOND // 4)
+
+
+def sync_slowly(cluster, node, seconds):
+    for sync in (SECOND, 0):
+        cluster.machine(node).disk.slow_down(sync, lambda _: None)
+        cluster.loop.run_for(seconds * SECOND)
+
+
+@pytest.mark.parametrize(("fault", "seconds"), [(flap, 2), (sync_slowly, 3)])
+def test_a_follower_that_expects_pauses_holds_up_no_failover(fault, seconds):
+    with sending() as (cluster, durations):
+        follower = next(each for each in cluster.nodes if each != cluster.leader())
+        for _ in range(3):
+            fault(cluster, follower, seconds)
+        freeze(cluster, cluster.leader(), 3)
+    assert max(durations) < FAILOVER_SECONDS
+
+
+def test_a_distant_follower_does_not_delay_the_messages_of_a_dead_consumer():
+    def receive():
+        process, environment = cluster.machine("c2").start()
+        client = process.call(AsyncClient, cluster.url, outside=environment)
+        task = process.spawn(client.receive("jobs"))
+        cluster.loop.run_for(5 * SECOND)
+        return client, task.result()[0]
+
+    with sending(clients=2) as (cluster, _):
+        _client, held = receive()
+        follower = next(each for each in cluster.nodes if each != cluster.leader())
+        cluster.fabric.lines[follower, cluster.leader()] = Line(
+            delay_micros=SECOND // 2, bytes_per_second=10**9, buffer_bytes=10**6
+        )
+        cluster.loop.run_for(5 * SECOND)
+        cluster.machine("c2").kill()
+        cluster.loop.run_for(RELEASE_DELAY_MICROS + SECOND // 5)
+        assert receive()[1].offset == held.offset
 
 
 @pytest.mark.parametrize(

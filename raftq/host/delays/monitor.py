@@ -39,6 +39,8 @@ class LinkDelays:
         """How much later than due the peer's next frame came."""
         self.alone_at = 0
         """When all peers were last silent at once."""
+        self.replaced_at = 0
+        """When another node last took over a group that this peer led."""
         self.round_trips = DelaySamples()
         self.unanswered = 0
         """For how long the peer has been sending without responding to the probe: one is backlogged."""
@@ -131,10 +133,10 @@ class DelayMonitor:
         current = self.current
         return max(self.timing.election_min, current.silences.get(node, 0), current.own_silence)
 
-    def commit_micros(self) -> int:
-        """How long a commit takes at present, through another node; 0 while that is fast."""
+    def commit_micros(self, *round_trips: int) -> int:
+        """How long a commit takes over links with these round trips, or over any; 0 if fast."""
         current = self.current
-        hop = max(current.round_trips.values(), default=0) + current.own_pause
+        hop = max(round_trips or current.round_trips.values(), default=0) + current.own_pause
         return max(2 * (hop + current.sync), self.commits.expected(self.clock.monotonic()))
 
     def stretch(self, micros: int) -> int:

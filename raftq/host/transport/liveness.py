@@ -142,9 +142,12 @@ class Liveness:
             delays.rate = self._bytes_since_beat * SECOND // stuck if is_bulk else 0
         elif not delays.unanswered:
             delays.rate = 0
-        limit = max(
-            2 * self._monitor.silence_limit(self._link.node), SILENT_TICKS_MAX * TICK_MICROS
-        )
+        silence = self._monitor.silence_limit(self._link.node)
+        arrived_at = self._read_at - self._monitor.current.own_pause
+        if delays.replaced_at > arrived_at + TICK_MICROS:
+            # A quorum has given up on the peer, and requests that were forwarded to it are stuck.
+            silence = self._monitor.timing.election_min
+        limit = max(2 * silence, SILENT_TICKS_MAX * TICK_MICROS)
         # Closing would discard a transfer that has been advancing, and a full link also loses packets.
         limit += min(delays.unanswered, DELAY_MEASURED_MICROS_MAX) // TICK_MICROS * TICK_MICROS
         if self._read_at == self._began:

@@ -9,7 +9,7 @@ time as a lost connection does, and the release is retried meanwhile.
 """
 
 from asyncio import TimerHandle
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from raftq.errors import Busy
 from raftq.host import Group
@@ -50,9 +50,16 @@ class DisconnectHandler:
             timer.cancel()
         self._timers.clear()
 
-    def reattach_micros(self) -> int:
+    def reattach_micros(self, groups: Iterable[int]) -> int:
         """How long a client has to attach its sessions again, which takes a handshake and a commit."""
-        return RELEASE_DELAY_MICROS + 2 * self._context.host.delays.commit_micros()
+        return RELEASE_DELAY_MICROS + 2 * max(map(self._commit_micros, groups))
+
+    def _commit_micros(self, group: int) -> int:
+        """A leader needs only its nearest quorum. Other nodes do not know which links that takes."""
+        host = self._context.host
+        if (replica := host.groups.get(GroupId(group))) is None or not replica.leading:
+            return host.delays.commit_micros()
+        return host.delays.commit_micros(replica.raft.delays.round_trip)
 
     def later(self, seconds: float, release: Callable[[], None]) -> None:
         """Call `release` after `seconds`, unless the node has stopped."""
@@ -88,7 +95,9 @@ class DisconnectHandler:
     async def _release(self, call: ServerCall, fields: ops.Release) -> ops.Empty:
         """Nothing waits before the proposal, which keeps its order with the session's commands."""
         number, goodbye = call.group.group, bool(fields["goodbye"])
-        is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_micros()
+        is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_micros(
+            [number]
+        )
         if is_new and not goodbye:
             raise Busy(f"group {number} has a new leader, and its clients may still reattach")
         header = commands.encode_release(fields["session"], fields["attachment"], goodbye=goodbye)

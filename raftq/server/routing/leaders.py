@@ -1,5 +1,6 @@
 """Tracks the leaders of groups without a voter on this node, from the leaders' announcements."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from raftq.host import Group
@@ -22,10 +23,14 @@ def voter_nodes(group: Group) -> tuple[str, ...]:
 
 
 class LeaderDirectory:
-    """Advisory: a wrong entry costs a hop or delays a move."""
+    """Advisory: a wrong entry costs a hop or delays a move. `on_replaced` gets a former leader."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(
+        self, context: NodeContext, on_replaced: Callable[[str], None] = lambda _: None
+    ) -> None:
         self._context = context
+        self._on_replaced = on_replaced
+        self._latest: dict[GroupId, tuple[str, int]] = {}
         self._announced: dict[GroupId, Leadership] = {}
         self._claims: dict[str, list[ops.LedGroup]] = {}
         """Each node's last announcement. All are kept, because none is repeated."""
@@ -53,3 +58,16 @@ class LeaderDirectory:
             for group, term, voters in rows:
                 if group not in self._announced or self._announced[group].term < term:
                     self._announced[group] = Leadership(node, term, tuple(voters))
+        for group, term, _ in groups:
+            self._observe(group, announcer, term)
+
+    def leader_found(self, replica: Group) -> None:
+        if (node := replica.leader_node) is not None:
+            self._observe(replica.group, node, replica.raft.term)
+
+    def _observe(self, group: GroupId, node: str, term: int) -> None:
+        former, former_term = self._latest.get(group, (node, 0))
+        if term > former_term:
+            self._latest[group] = node, term
+            if former != node:
+                self._on_replaced(former)

@@ -38,12 +38,14 @@ class Router:
         self._context = context
         self._handlers: dict[int, Handler] = {}
         self._forwarded: dict[tuple[str, int], Request] = {}
-        self.leaders = LeaderDirectory(context)
+        self.leaders = LeaderDirectory(context, self._leader_replaced)
         self.check_owner: Handler = lambda _: None
         """Called before every attempt to serve a request of a user; raises to refuse it."""
         self.awaiting_leader = AwaitingLeader(context, self.is_reachable, self.handle)
         self.awaiting_move = AwaitingMove(context, self.handle)
         context.events.link_lost.listen(self._link_lost)
+        context.events.led.listen(self.leaders.leader_found)
+        context.events.follows.listen(self.leaders.leader_found)
 
     def serve(self, kind: int, handler: Handler) -> None:
         self._handlers[kind] = handler
@@ -216,6 +218,10 @@ class Router:
     def is_busy(self) -> bool:
         """Whether a request that a peer forwarded is in progress, not counting long polls."""
         return any(each.kind not in CANCELLABLE for each in self._forwarded.values())
+
+    def _leader_replaced(self, node: str) -> None:
+        if (delays := self._context.host.delays.links.get(node)) is not None:
+            delays.replaced_at = self._context.now()
 
     def _link_lost(self, node: str) -> None:
         """Forget the node's announcements, and cancel the requests that it forwarded."""
