@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple
 from raftq.errors import QueueFull, RaftqError
 from raftq.queue_options import KEY_OPTIONS
 
-AUDIT_SECONDS: Final = (0.0, 0.0, 2.0, 10.0, 86_400.0)
-LONGEST_RUN_SECONDS: Final = 3_600.0
+LONGEST_RUN_SECONDS: Final = 7 * 86_400.0
+"""In log time, which each lasting jump of all clocks advances by up to a day."""
+AUDIT_SECONDS: Final = (0.0, 0.0, 2.0, 10.0, LONGEST_RUN_SECONDS)
 TIMESTAMPS_PER_SECOND: Final = 1
 PLAIN: Final[Mapping[str, Any]] = {"delivery_limit": None}
 ELASTIC: Final[Mapping[str, Any]] = {**PLAIN, "min_partitions": 1}
@@ -24,7 +25,7 @@ class QueuePlan(NamedTuple):
     name: str
     partitions: int
     visibility_seconds: float
-    audit_seconds: float = 86_400.0
+    audit_seconds: float = LONGEST_RUN_SECONDS
     """How long settled messages are kept; with 0 they may be compacted at once."""
     options: Mapping[str, Any] = PLAIN
     """Further arguments of `create_queue`."""
