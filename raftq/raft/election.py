@@ -22,7 +22,8 @@ Rules:
    defeat it retries with the same delay, for one minimum election timeout in all. Then normal timeouts
    apply, so a voter that is alone in having lost the leader does not keep campaigning at that rate.
 6. A voter that refuses a pre-vote only because its own log is newer campaigns after 5 ms * rank,
-   where neither the requester nor the silent leader has a rank.
+   where neither the requester nor the silent leader has a rank. A pre-candidate whose timeout has
+   been stretched repeats its requests, which may have been lost or refused as too early.
 7. Two pre-candidates whose requests cross both win the pre-vote and split the vote, and a slow network
    repeats that term after term. So one that was a candidate in its current term withdraws when it
    grants a pre-vote to a lower id.
@@ -205,7 +206,12 @@ def _is_without_leader(voter: Replica) -> bool:
 
 def _campaign_instead(voter: Replica, requester: ReplicaId) -> None:
     """The requester cannot win, but this voter may. The rank staggers voters that notice together."""
-    if voter.role is Role.FOLLOWER and voter.may_campaign and voter.now >= voter.yields_until:
+    if not voter.may_campaign or voter.now < voter.yields_until:
+        return
+    is_stretched = voter.election_deadline > voter.now + voter.timing.election_max
+    if voter.role is Role.PRE_CANDIDATE and is_stretched:
+        _request_votes(voter, Term(voter.term + 1), pre=True)
+    elif voter.role is Role.FOLLOWER:
         step = voter.timing.scaled(FAST_ELECTION_BASE_MICROS) + voter.delays.round_trip
         voter.fast_deadline = Micros(voter.now + step * _rank(voter, requester, voter.leader))
 

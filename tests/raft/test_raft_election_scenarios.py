@@ -14,6 +14,7 @@ from raftq.raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from raftq.raft.timing import Delays
 
 
 def test_duplicate_vote_counts_once():
@@ -321,3 +322,16 @@ def test_voter_removed_by_an_uncommitted_change_still_campaigns():
     assert cluster.leaders[2] == 1
     assert not cluster.core(1).may_campaign
     assert cluster.core(1).role is Role.FOLLOWER
+
+
+def test_the_only_electable_voter_asks_a_restarted_one_again_despite_a_long_timeout():
+    cluster = led()
+    cluster.crash(2)
+    cluster.crash(3)
+    cluster.propose(1)
+    cluster.advance(2 * ELECTION_MICROS_MAX)
+    cluster.core(1).delays = Delays({}, round_trip=4_000_000)
+    cluster.advance(ELECTION_MICROS_MAX)
+    cluster.restart(2)
+    cluster.advance(ELECTION_MICROS_MAX + HEARTBEAT_MICROS)
+    assert cluster.leader() == 1
