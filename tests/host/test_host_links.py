@@ -11,6 +11,7 @@ from raftq.host.transport import connection as connection_module
 from raftq.limits import FEATURE_LEVEL, MAX_FRAME_BYTES_BEFORE_AUTH
 from raftq.raft.messages import Heartbeat
 from raftq.sim.environment.hardware import Hardware
+from raftq.sim.environment.line import Line
 from raftq.wire import errors, forwarding, raft_messages
 from raftq.wire.feature_level import level_features
 from raftq.wire.frames import FrameKind, FrameReader, encode_frame
@@ -298,6 +299,23 @@ def test_a_silent_link_is_broken_at_both_ends_and_made_anew(world, way):
     world.run(3)
     assert all(end.is_up for end in ends)
     assert world.nodes["n3"].lost_links == []
+
+
+def test_a_distant_peer_that_begins_to_starve_keeps_its_link(world):
+    for pair in (("n1", "n2"), ("n2", "n1")):
+        world.fabric.lines[pair] = Line(
+            delay_micros=340_000, bytes_per_second=10**9, buffer_bytes=10**6
+        )
+    starved = "n2" if world.group("n1").leading else "n1"
+    observer = world.nodes["n2" if starved == "n1" else "n1"]
+    world.run(3)
+    for _ in range(4):
+        world.machines[starved].pause()
+        world.run(0.9)
+        world.machines[starved].resume()
+        world.run(0.2)
+    assert observer.lost_links == []
+    assert observer.host.delays.silence_limit(starved) > 900_000
 
 
 def test_a_short_pause_costs_no_link(world):

@@ -40,8 +40,8 @@ SILENT_TICKS_MAX: Final = 4
 PROBE_MICROS: Final = 1 * SECOND
 """The interval between measurements of the round trip. A slow one is repeated at the next tick."""
 
-_FIRST_FRAME_MICROS: Final = 2 * SECOND
-"""Extra time for the first frame, which takes a round trip that has not been measured yet."""
+_GRACE_MICROS_MAX: Final = 2 * SECOND
+"""It also stands for a round trip that has not been measured yet."""
 
 _BULK_BYTES: Final = 1 * KIB
 """A smaller read that ends with a frame has emptied the connection, so nothing is queued behind it."""
@@ -70,6 +70,9 @@ class Liveness:
         self._probe_due: int = self._began
         self._bytes_since_beat = 0
         self._probed_at: int | None = None
+        self._grace = _GRACE_MICROS_MAX
+        """Extra silence that is allowed: the time of the last probe, if slow. Reconnecting would take
+        several times that, and hide the peer's pauses."""
         self._resumed_at = 0
         """When the peer's last long pause ended."""
         self._has_received = self._is_answered = False
@@ -142,16 +145,15 @@ class Liveness:
             delays.rate = self._bytes_since_beat * SECOND // stuck if is_bulk else 0
         elif not delays.unanswered:
             delays.rate = 0
-        silence = self._monitor.silence_limit(self._link.node)
+        silence, grace = self._monitor.silence_limit(self._link.node), self._grace
         arrived_at = self._read_at - self._monitor.current.own_pause
         if delays.replaced_at > arrived_at + TICK_MICROS:
             # A quorum has given up on the peer, and requests that were forwarded to it are stuck.
-            silence = self._monitor.timing.election_min
+            silence, grace = self._monitor.timing.election_min, 0
         limit = max(2 * silence, SILENT_TICKS_MAX * TICK_MICROS)
         # Closing would discard a transfer that has been advancing, and a full link also loses packets.
         limit += min(delays.unanswered, DELAY_MEASURED_MICROS_MAX) // TICK_MICROS * TICK_MICROS
-        if self._read_at == self._began:
-            limit += _FIRST_FRAME_MICROS
+        limit += _GRACE_MICROS_MAX if self._read_at == self._began else grace
         return self._silent_ticks * TICK_MICROS < limit
 
     def _answered(self, _kind: int, body: Buffer | RaftqError) -> None:
@@ -163,6 +165,8 @@ class Liveness:
         probed_at, self._probed_at, self._is_answered = self._probed_at, None, False
         assert probed_at is not None
         self._probe_due = now + (PROBE_MICROS if now - probed_at < SLOW_MICROS else 0)
+        took = self._monitor.pauses.deduct(now - probed_at, now)
+        self._grace = min(took, _GRACE_MICROS_MAX) if took >= SLOW_MICROS else 0
         self._delays.unanswered = 0
         if self._resumed_at <= probed_at:
             self._monitor.record(self._delays.round_trips, now - probed_at)
