@@ -54,6 +54,7 @@ def test_a_dead_target_cancels_the_move_and_the_source_serves_again(single, step
     single.start(node)
     assert single.release() == "cancelled"
     single.check_one_copy()
+    single.run(0.5)  # Every node hears that the group is back.
     single.move_until(None)
     single.check_works()
 
