@@ -108,3 +108,15 @@ def test_late_timers_show_a_starved_process(late, is_starved):
 def test_a_malformed_progress_report_is_refused(fields):
     with pytest.raises(ProtocolError, match="progress report"):
         decode_progress(cbor.encode(fields))
+
+
+def test_a_replaced_leader_is_waited_for_only_if_it_keeps_returning():
+    patience = Patience()
+    silences = patience.silences("n1", reports_progress=True)
+    for now in (1, 2, 3):
+        silences.add(now, 0.75, was_given_up=False)
+    patience.replaced("n1")
+    assert silences.longest(3) == 0.75
+    silences.add(6, 2.25, was_given_up=True)
+    patience.replaced("n1")
+    assert silences.longest(6) == 0

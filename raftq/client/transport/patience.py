@@ -82,6 +82,10 @@ class Silences:
     def forget_since(self, since: float) -> None:
         self._recent = [each for each in self._recent if each.ended_at < since]
 
+    def keeps_returning(self) -> bool:
+        """Whether the node itself ended the last three silences."""
+        return sum(not each.was_given_up for each in self._recent[-3:]) == 3
+
     def longest(self, now: float) -> float:
         recent = (each.expected for each in self._recent if now - each.ended_at < MEMORY_SECONDS)
         return max([self.transfers.get(now), *recent])
@@ -114,7 +118,8 @@ class Patience:
             silences.forget_since(now - _ALERT_SECONDS)
 
     def replaced(self, node: str) -> None:
-        if node in self._silences:
+        """News of an election may come late, from a starved node that responds between its pauses."""
+        if node in self._silences and not self._silences[node].keeps_returning():
             self._silences[node].forget_since(NEVER)
 
     def answered_at(self, address: str) -> float:
