@@ -120,3 +120,15 @@ def test_a_replaced_leader_is_waited_for_only_if_it_keeps_returning():
     silences.add(6, 2.25, was_given_up=True)
     patience.replaced("n1")
     assert silences.longest(6) == 0
+
+
+@pytest.mark.parametrize(
+    ("steps", "allowed"),
+    [([0.1, 0.9, 1.0, 1.0], 3.0), ([0.1, 0.1, 0.1, 3.0], 0.0), ([1.0, 1.0], 0.0)],
+)
+def test_only_a_login_that_stays_slow_earns_its_node_patience(steps, allowed):
+    patience = Patience()
+    Watchdog(patience, Stopwatch(), "n1:7400", "n1", reports_progress=True).greeted(10.0, steps)
+    patience.alerted(11.0)
+    silences = patience.silences("n1", reports_progress=True)
+    assert patience.silence_allowed(12.0, "n1:7400", silences) == allowed

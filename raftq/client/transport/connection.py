@@ -163,7 +163,7 @@ class Connection(asyncio.BufferedProtocol):
         self._has_received = False
         self._sent_bytes = self._received_bytes = 0
         self._stopwatch = Stopwatch()
-        self._step_seconds = 0.0
+        self._step_seconds: list[float] = []
         self._tick_seconds = self._tick_due = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.close_when_idle = False
@@ -293,7 +293,8 @@ class Connection(asyncio.BufferedProtocol):
         self.patience.responses.add(self.watchdog.responses)
         self._wire.welcomed(takes_reports=reports_progress)
         self.is_open = True
-        if self._step_seconds > WAITING_TICK_SECONDS:
+        self.watchdog.greeted(self._loop.time(), self._step_seconds)
+        if self._step_seconds[-1] > WAITING_TICK_SECONDS:
             self._ping()  # The node may only have been paused, or busy with the login.
         self._tick()
 
@@ -318,8 +319,8 @@ class Connection(asyncio.BufferedProtocol):
         finally:
             self._stop_timer()
         now = self._loop.time()
-        self._step_seconds = self._stopwatch.elapsed(began, now)
-        self.patience.round_trip(now, str(self.address), self._step_seconds)
+        self._step_seconds.append(self._stopwatch.elapsed(began, now))
+        self.patience.round_trip(now, str(self.address), self._step_seconds[-1])
         return result
 
     def _tick_handshake(self) -> None:

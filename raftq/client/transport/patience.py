@@ -68,7 +68,7 @@ class Silences:
 
     def __init__(self) -> None:
         self.transfers = Peak()
-        """How long a full link may be silent."""
+        """How long a full link, or a node that was slow throughout a login, may be silent."""
         self._recent: list[_Silence] = []
 
     def add(self, now: float, seconds: float, *, was_given_up: bool) -> None:

@@ -18,7 +18,7 @@ from raftq.client.transport.patience import (
     TransferTracker,
 )
 from raftq.limits import SECOND
-from raftq.pauses import OwnPauses
+from raftq.pauses import BRIEF_MICROS, OwnPauses
 from raftq.redaction import printable
 from raftq.wire.progress import Progress
 
@@ -85,6 +85,11 @@ class Watchdog:
         self._upload = TransferTracker(stopwatch.elapsed)
         self._download = TransferTracker(stopwatch.elapsed)
         self._uploaded = 0
+
+    def greeted(self, now: float, step_seconds: list[float]) -> None:
+        """A node that was slow in each of a login's last two steps is starved, and costly to give up on."""
+        if len(step_seconds) > 2 and (seconds := min(step_seconds[-2:])) > BRIEF_MICROS / SECOND:
+            self._silences.transfers.add(now, min(seconds, QUEUEING_SECONDS_MAX))
 
     def pinged(self, now: float) -> None:
         self._pings.append(now)
