@@ -18,6 +18,7 @@ from raftq.metadata import CreateQueue, encode
 from raftq.metadata.commands import Avoid
 from raftq.placement import partition_for
 from raftq.server.replicas.store import amnesia_path
+from raftq.sim.faults.mutations import planted
 from raftq.storage import small_file
 
 pytestmark = pytest.mark.sampled
@@ -333,10 +334,13 @@ def test_a_group_that_died_of_damage_leaves_some_node_ready(three):
     assert "group 1 has no quorum" in str(unavailable(three.call(three.client.status())))
 
 
-def test_a_node_that_cannot_reach_a_live_group_is_not_ready(five):
+def test_a_node_is_not_ready_until_a_tunnel_reaches_its_live_group(five):
     cut, *others = five.nodes["n1"].metadata.nodes_of(five.dead)
     five.call(five.client.cluster.transfer(0, min(set(FIVE) - {cut, *others})))
-    five.fabric.partition([cut], others)
-    five.run(8)
+    with planted("no_tunnels"):
+        five.fabric.partition([cut], others)
+        five.run(8)
     assert f"group {five.dead} has no leader" in str(five.unready()[cut])
     assert not five.nodes[cut].health.dead_groups()
+    five.run(5)
+    assert not five.unready()
