@@ -118,11 +118,13 @@ class SubscriptionUpkeep:
                 work = "renew"
         if work is None or not self.is_queue_wide:
             return None
-        if work != "renew":
-            return work
+        return work if work != "renew" or self._note_poll(group, queue, name) else None
+
+    def _note_poll(self, group: Group, queue: QueueId, name: str) -> bool:
+        """Returns whether the log needs a new record of use."""
         use = self._use(group, queue, name)
         use.is_lasting, self._led[group].queues[queue].due = True, 0
-        return work if self._context.now() >= use.renew_at else None
+        return self._context.now() >= use.renew_at
 
     def start(
         self, work: Work, group: Group, queue: QueueId, name: str, done: Done | None = None

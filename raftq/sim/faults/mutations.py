@@ -286,10 +286,6 @@ def _create_in_one_partition(
     return next_step(held if is_begun else held + missing[:1], *rest, is_idle=is_idle)
 
 
-def _unless(value: object, unwanted: object) -> object:
-    return None if value == unwanted else value
-
-
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -452,7 +448,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "subscribed_in_part": [Wrap(plan, "next_step", _create_in_one_partition)],
     # Only a delivery counts as use of a subscription.
     "polls_are_no_use": [
-        Wrap(SubscriptionUpkeep, "needs", lambda needs, *at: _unless(needs(*at), "renew")),
+        Wrap(SubscriptionUpkeep, "_note_poll", _returns(False)),
         Wrap(SubscriptionUpkeep, "_is_used", _returns(False)),
     ],
     # Log truncation also drops messages that are still needed.
