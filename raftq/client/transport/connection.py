@@ -414,6 +414,9 @@ class Connection(asyncio.BufferedProtocol):
                 # Before the callback, which may send here again.
                 self._is_spare |= isinstance(error, NotLeader) and len(self._callbacks) == 1
                 self._callbacks.pop(stream)(error)
+            elif isinstance(error, ProtocolError) and "not finished in time" in str(error):
+                # This process was paused, or its link was. Another connection may work.
+                self._reason = ConnectionFailed(f"{self.address} closed the connection: {error}")
             elif isinstance(error, RaftqError):
                 self._reason = error
         elif kind != FrameKind.PONG:
