@@ -31,7 +31,7 @@ def subscribe(
     ] = "earliest",
     expires_after: Annotated[
         float | None,
-        typer.Option(help="Delete the subscription after this long without a receive.", **DURATION),
+        typer.Option(help="Delete the subscription after this long without use.", **DURATION),
     ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,

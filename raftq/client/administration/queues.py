@@ -383,6 +383,7 @@ class Administration:
         Raises:
             InvalidArgument: An argument is invalid.
             QueueNotFound: The queue does not exist.
+            NoQuorum: One of the queue's groups is down.
         """
         check_subscription(subscription)
         begin, now = read_start(start), self._router.outside.clock.wall()
@@ -408,6 +409,7 @@ class Administration:
         Raises:
             InvalidArgument: It is the queue's last subscription.
             QueueNotFound: The queue does not exist.
+            NoQuorum: One of the queue's groups is down.
         """
         check_subscription(subscription)
         await self._call(ops.UNSUBSCRIBE(name=name, subscription=subscription))
