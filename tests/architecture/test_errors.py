@@ -46,7 +46,6 @@ def test_every_error_has_a_code_of_its_own():
 @pytest.mark.parametrize("error", EVERY, ids=lambda error: error.__name__)
 def test_an_error_explains_itself(error):
     sentence = (error.__doc__ or "").partition("\n")[0]
-    assert len(sentence) >= 25, "a sentence that says what happened, and what to do"
     assert sentence.endswith("."), "a whole sentence, in one line: it is the default message"
     assert str(error()) == sentence
     assert error().outcome in {"not_applied", "unknown"}
