@@ -103,6 +103,19 @@ async def test_a_part_of_a_split_queue_returns_unless_the_options_differ(world, 
 
 
 @simulated
+async def test_a_deletion_by_the_shard_can_be_repeated(world, client):
+    await client.add_shard("b")
+    await fill(client, "q", "c")
+    async with given_up(world), world.client("mover", at="b") as site:
+        await site.delete_queue("q", force=True)
+    await add_again(world)
+    assert [each.state for each in await client.list_queues()] == ["unavailable"]
+    await client.delete_queue("q")
+    await fill(client, "q", "c", b"new")
+    assert bodies(await take_all(client)) == [b"new"]
+
+
+@simulated
 async def test_queues_that_the_shard_moved_or_created_anew_are_adopted(world, client):
     await client.add_shard("b")
     places = {"anew": "c", "elsewhere": "b", "moved": "b", "split": "ab"}

@@ -2,11 +2,13 @@
 
 import asyncio
 import random
+from dataclasses import replace
 from itertools import combinations, pairwise, product
 
 import pytest
 from secured_world import SecuredWorld
 from server_world import NAMES, SECOND, World, read_bodies
+from test_server_space import SMALL
 
 from raftq.embedded.readiness import not_ready
 from raftq.errors import AccessDenied, Busy, ProtocolError
@@ -192,6 +194,27 @@ def test_a_tunnel_carries_more_than_its_window(world):
     wire = world.connect(other)
     wire.publish(queue, bodies)
     assert read_bodies(wire.read(queue)) == bodies
+
+
+def test_a_snapshot_passes_through_a_tunnel():
+    with World(groups=1, tuning=replace(SMALL, snapshot_entries=10)) as world:
+        world.run(2)
+        leader = world.leader(1)
+        far = next(name for name in NAMES if name != leader)
+        queue = world.connect(leader).create("q", audit_retention=0)
+        last = world.group(far, 1).log.last_index
+        world.kill(far)
+        world.fabric.partition([leader], [far])
+        wire = world.connect(leader)
+        for _ in range(60):
+            wire.publish(queue, [bytes(2000)])
+        wire.control(do="delete_queue", force=True, name="q")
+        world.until(lambda: world.group(leader, 1).log.first_index > last + 10, 60)
+        world.start(far)
+        world.until(lambda: world.group(far, 1).applied_index > last + 60)
+        assert link(world, leader, far).via
+        assert world.group(far, 1).log.first_index > last + 10
+        assert (world.leader(1), world.failures) == (leader, [])
 
 
 @pytest.mark.parametrize("is_tunnel_lost", [False, True])
