@@ -115,8 +115,6 @@ def test_an_unknown_compression_is_refused():
 def test_stored_batches_are_read_for_ever(codec):
     """Libraries may write other bytes with time, but must read those that are there."""
     path = GOLDEN / f"{codec}.bin"
-    if os.environ.get("RAFTQ_REWRITE_GOLDEN") == "1":
-        path.write_bytes(encode(**GIVEN, compression=codec))
     golden = path.read_bytes()
     assert read_header(golden).codec == batch_codecs.CODECS[codec]
     assert unpacked(golden, verify(golden))[0][HEADER_BYTES:] == PLAIN[HEADER_BYTES:]

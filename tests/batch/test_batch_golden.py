@@ -1,9 +1,5 @@
-"""Bytes that must never change: data on disk was written with them.
+"""Bytes that must never change: data on disk was written with them."""
 
-Run with RAFTQ_REWRITE_GOLDEN=1 to write the files anew after a deliberate change of format.
-"""
-
-import os
 from pathlib import Path
 
 import pytest
@@ -52,8 +48,6 @@ BATCHES = {
 
 def same_as_golden(name: str, made: bytes) -> bytes:
     path = GOLDEN / f"{name}.bin"
-    if os.environ.get("RAFTQ_REWRITE_GOLDEN") == "1":
-        path.write_bytes(made)
     golden = path.read_bytes()
     assert golden == made
     return golden

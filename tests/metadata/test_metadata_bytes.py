@@ -1,9 +1,5 @@
-"""Goal: whatever the bytes, apply answers; and bytes that are on disk keep their meaning.
+"""Goal: whatever the bytes, apply answers; and bytes that are on disk keep their meaning."""
 
-Run with RAFTQ_REWRITE_GOLDEN=1 to write the files anew after a deliberate change of format.
-"""
-
-import os
 import random
 from pathlib import Path
 
@@ -156,8 +152,6 @@ COMMANDS = {
 
 def same_as_golden(name, made):
     path = GOLDEN / f"{name}.bin"
-    if os.environ.get("RAFTQ_REWRITE_GOLDEN") == "1":
-        path.write_bytes(made)
     golden = path.read_bytes()
     assert golden == made
     return golden

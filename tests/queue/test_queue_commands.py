@@ -1,6 +1,5 @@
 """Headers read back as they were meant, and whatever strangers write is refused with a type."""
 
-import os
 import re
 from pathlib import Path
 
@@ -205,8 +204,6 @@ def test_every_kind_is_shown():
 @named
 def test_the_bytes_of_a_header_never_change(name):
     path = GOLDEN / f"{name}.bin"
-    if os.environ.get("RAFTQ_REWRITE_GOLDEN"):
-        path.write_bytes(HEADERS[name])
     assert path.read_bytes() == HEADERS[name]
 
 

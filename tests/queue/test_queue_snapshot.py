@@ -1,6 +1,5 @@
 """Snapshots have one index, digests cover everything, and a restored machine goes on alike."""
 
-import os
 from pathlib import Path
 
 import cbor2
@@ -175,8 +174,6 @@ def featured(world, queue, **options):
 
 def test_the_bytes_of_a_snapshot_never_change():
     encoded = all_bytes(golden_world().machine)
-    if os.environ.get("RAFTQ_REWRITE_GOLDEN"):
-        GOLDEN.write_bytes(encoded)
     assert GOLDEN.read_bytes() == encoded
     machine = QueueMachine()
     machine.restore(iter([GOLDEN.read_bytes()]))

@@ -1,9 +1,5 @@
-"""The bytes of every format, as they lie in tests/golden/storage; an intended change is a new version.
+"""The bytes of every format, as they lie in tests/golden/storage; an intended change is a new version."""
 
-To make new ones: RAFTQ_GOLDEN=write pytest tests/storage/test_storage_formats.py
-"""
-
-import os
 from pathlib import Path
 
 import pytest
@@ -54,8 +50,6 @@ META = SnapshotMeta(41, 7, bytes(range(16)), 1_700_000_000_000_000, Membership((
 
 def golden(name: str, data: bytes) -> None:
     path = GOLDEN / name
-    if os.environ.get("RAFTQ_GOLDEN") == "write":
-        path.write_text(data.hex("\n", -32) + "\n")
     assert bytes.fromhex(path.read_text()) == data, f"the bytes of {name} have changed"
 
 
