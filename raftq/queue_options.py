@@ -212,7 +212,7 @@ _TABLE: Final = (
            help="A full queue rejects new messages, so that senders wait, or discards or dead-letters its oldest.",
            needs=None, mirror="never", replay=False),
     Option("compression", "Compression", _STORAGE, _choice(none="None", lz4="LZ4", zstd="Zstandard"),
-           help="Compress messages on the wire and on disk. Clients need the compression extra.",
+           help="Compress messages on the wire and on disk.",
            needs=None, mirror="follows", replay=True),
     Option("encrypted", "Encrypted", _STORAGE, _FLAG,
            help="Clients encrypt bodies with a key that no node has.",

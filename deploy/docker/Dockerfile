@@ -4,7 +4,7 @@ WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./
 COPY raftq raftq
 RUN python -m venv /opt/raftq \
-    && /opt/raftq/bin/pip install --no-cache-dir ".[security,compression,gateway,s3]"
+    && /opt/raftq/bin/pip install --no-cache-dir ".[security,gateway,s3]"
 
 FROM python:3.13-slim
 COPY --from=build /opt/raftq /opt/raftq

@@ -5,10 +5,9 @@
 
 Rules:
 
-1. Only code that writes or reads messages uses this module. Brokers store and deliver compressed
-   batches unchanged, and need no library for that.
-2. The libraries belong to the optional extra ``compression``. They are imported on first use, and
-   the error for a missing one gives the command that installs it.
+1. Nodes store and deliver compressed batches unchanged. They decompress to forward dead letters.
+2. The libraries are imported on first use, and the error for a missing one gives the command that
+   installs it.
 3. The columns give the uncompressed size. No more is allocated, whatever the compressed bytes
    claim, and any other size is a ProtocolError.
 """
@@ -63,7 +62,7 @@ def _library(codec: int) -> Any:
     try:
         return import_module(name)
     except ImportError as error:
+        package = name.partition(".")[0]
         raise NotInstalled(
-            f"messages are compressed, and {name.partition('.')[0]} is not installed here: "
-            "pip install '.[compression]' in a checkout"
+            f"messages are compressed, and {package} is not installed here: pip install {package}"
         ) from error

@@ -236,7 +236,7 @@ def test_a_missing_library_is_named_with_the_command_that_installs_it(codec, mon
     data = encode(**GIVEN, compression=codec)
     library = {"lz4": "lz4.block", "zstd": "zstandard"}[codec]
     monkeypatch.setitem(sys.modules, library, None)
-    words = rf"{library[:3]}.* is not installed here: pip install '\.\[compression\]'"
+    words = rf"{library[:3]}.* is not installed here: pip install {library[:3]}"
     with pytest.raises(NotInstalled, match=words):
         Batch(data)
     with pytest.raises(NotInstalled, match=words):

@@ -1,0 +1,25 @@
+"""What runs where: the client library anywhere, and everything else on POSIX systems."""
+
+import signal
+import sys
+from importlib import import_module
+
+from raftq.errors import NotInstalled
+
+
+def is_posix() -> bool:
+    """Whether the system has POSIX signals and file locks."""
+    try:
+        import_module("fcntl")
+    except ImportError:
+        return False
+    return hasattr(signal, "pthread_sigmask") and sys.platform != "win32"
+
+
+def require_posix(what: str) -> None:
+    """Raises: NotInstalled on Windows."""
+    if not is_posix():
+        raise NotInstalled(
+            f"{what} needs Linux or another POSIX system. On Windows, run it in WSL "
+            "(`wsl --install`); only the client library works without that"
+        )
