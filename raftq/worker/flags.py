@@ -1,8 +1,11 @@
 """Parses the flags that `raftq worker` and `manage.py raftq_worker` share."""
 
+import json
 import os
+import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 from raftq.worker.loading import NamedHandler
@@ -14,6 +17,11 @@ _SCHEDULE_FIELDS: Final[dict[str, Callable[[str], object]]] = {
     "key": os.fsencode,
     "priority": int,
 }
+
+_SPACE: Final = " \t\r\n"
+_WORD: Final = re.compile(r"""(?:\\.|'[^']*'|"(?:\\.|[^"\\])*"|[^ \t\r\n])+""", re.DOTALL)
+_BEFORE_JSON: Final = re.compile(r"(?:body|key)=(?=[{\[])")
+_STRING_IN_BRACKETS: Final = re.compile(r"""[{\[(](?:.*[,:=])?\s*(["']).*\1""", re.DOTALL)
 
 
 class BadFlag(ValueError):
@@ -44,7 +52,7 @@ def parse_schedules(text: str) -> list[Any]:
 def _schedule_fields(text: str) -> dict[str, Any]:
     """Raises: ValueError."""
     fields = {}
-    for word in shlex.split(text):
+    for word in _words(text):
         name, equals, value = word.partition("=")
         name = name.replace("-", "_")
         if not equals or name not in _SCHEDULE_FIELDS:
@@ -53,3 +61,29 @@ def _schedule_fields(text: str) -> dict[str, Any]:
     if not {"name", "queue"} <= fields.keys():
         raise ValueError("a schedule needs a name and a queue")
     return fields
+
+
+def _words(text: str) -> Iterator[str]:
+    """Split as a shell does, but keep a JSON object or array as written. Raises: ValueError."""
+    end = 0
+    while found := _WORD.search(text, end):
+        if end := _json_end(text, found.start()):
+            yield text[found.start() : end]
+            continue
+        [word], end = shlex.split(found[0]), found.end()
+        if _STRING_IN_BRACKETS.search(found[0]) and not {"'", '"'} & set(word):
+            raise ValueError(
+                f"{found[0]} would lose its quotes: give valid JSON without quotes around it, "
+                "or put a backslash before each quote"
+            )
+        yield word
+
+
+def _json_end(text: str, start: int) -> int:
+    """Where the field at `start` ends if its value is a JSON object or array, and otherwise 0."""
+    if name := _BEFORE_JSON.match(text, start):
+        with suppress(ValueError, RecursionError):
+            _, end = json.JSONDecoder().raw_decode(text, name.end())
+            if end == len(text) or text[end] in _SPACE:
+                return end
+    return 0

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 import raftq
 from raftq.cli.main import app
 from raftq.limits import SECOND
-from raftq.worker.flags import parse_schedules
+from raftq.worker.flags import BadFlag, parse_schedules
 from raftq.worker.ticks import Ticks
 
 SPRING, AUTUMN = datetime(2027, 3, 27, 23, tzinfo=UTC), datetime(2027, 10, 30, 23, tzinfo=UTC)
@@ -116,6 +116,38 @@ def test_a_worker_sends_and_handles_its_ticks(cluster, client):
     worker = raftq.Worker(handle, "jobs", url=cluster.url, schedules=[schedule(every=0.1)])
     asyncio.run(worker.serve())
     assert times == [times[0], times[0] + 1, times[0] + 2]
+
+
+@pytest.mark.parametrize(
+    "body",
+    ['{"kind":"daily"}', """{"a b": ["it's", "\\n\\" key=é"]}""", '["a", 1]', "{a}", "[1]x", ""],
+)
+def test_a_body_without_quotes_around_it_is_sent_as_written(body):
+    [found] = parse_schedules(f'name=r body={body} queue=q every=1 key=["k"]')
+    assert (found.body, found.key) == (body.encode(), b'["k"]')
+
+
+@pytest.mark.parametrize(
+    ("field", "body"),
+    [
+        (r"body={\"a\":1}", b'{"a":1}'),
+        (r'body="{\"a\": 1}"', b'{"a": 1}'),
+        ("""body={'"a"':1}""", b'{"a":1}'),
+        ("""'body=x key=["a"]'""", b'x key=["a"]'),
+        (r'body=[a" "b]\ c', b"[a b] c"),
+        ('body="daily"', b"daily"),
+    ],
+)
+def test_a_field_is_quoted_as_in_a_shell(field, body):
+    assert parse_schedules(f"name=r queue=q every=1 {field}")[0].body == body
+
+
+@pytest.mark.parametrize(
+    "body", ["{'a':'b'}", '{"a":b}', '{"a":"b"', '"{"a":"b"}"', 'f("a")', "it's"]
+)
+def test_a_body_that_would_lose_its_quotes_is_refused(body):
+    with pytest.raises(BadFlag, match="quot"):
+        parse_schedules(f"name=r queue=q every=1 body={body}")
 
 
 def test_the_command_line_takes_fields_or_a_name(tmp_path, monkeypatch):
