@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, NoReturn
 
 import typer
@@ -10,8 +10,9 @@ from typer.core import TyperCommand
 
 from raftq import __version__
 from raftq.cli.framework.conversion import CommandGroup
-from raftq.cli.framework.output import prepare_streams, print_failure, wants_json
+from raftq.cli.framework.output import print_failure, wants_json
 from raftq.cli.registry import COMMANDS, LazyCommands, load
+from raftq.env.stdio import finish_output, prepare_streams
 from raftq.errors import RaftqError
 from raftq.redaction import redact
 
@@ -95,13 +96,15 @@ app = typer.Typer(
     ```
 
     Every command has --help with examples, and --json for scripts. Select the cluster with --url or
-    RAFTQ_URL.
+    RAFTQ_URL; the default is that of `raftq dev`.
 
     Errors and warnings go to standard error. With --json an error has an `outcome`: "unknown" means that the
     request may have been applied, and "partial" that only the `sent` messages with a receipt were, or
     the promotions that were printed.
 
     Exit status: 0 success, 1 failure, 2 usage error (always plain text), 130 interrupted.
+    If the reader of its output leaves, a command stops silently with status 1, but servers, `send`
+    and `mirror` carry on.
     """,
 )
 
@@ -131,5 +134,18 @@ def preload(arguments: list[str]) -> None:
 def run() -> NoReturn:
     """Run the command line of this process, and exit."""
     prepare_streams()
-    app(prog_name="raftq")
+    try:
+        try:
+            app(prog_name="raftq")
+        except SystemExit as ending:
+            # A command that failed has reported its error already.
+            with suppress(OSError) if ending.code else nullcontext():
+                finish_output()
+            raise
+    except OSError as error:
+        with suppress(OSError):
+            finish_output()
+        if not isinstance(error, BrokenPipeError):
+            print_failure(error, as_json=False)
+        sys.exit(FAILED)
     raise AssertionError("the command line ends by itself")

@@ -26,6 +26,7 @@ from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.message import BaseMessage, Message, Nack, Settler, Source
 from raftq.env.process import never_finalize
 from raftq.env.signals import survive_hangup
+from raftq.env.stdio import prepare_streams
 from raftq.env.threads import RealThread
 from raftq.errors import RaftqError
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage, on_cluster
@@ -248,6 +249,7 @@ def main() -> None:
     connection.set_inheritable(False)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     survive_hangup()
+    prepare_streams()
     if isinstance(sys.stdout, io.TextIOWrapper):  # A killed process would lose its buffer.
         sys.stdout.reconfigure(line_buffering=True)
     with default_signals_in_forks():

@@ -7,7 +7,7 @@ import pytest
 from raftq.cli.framework import connect
 from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
-from raftq.errors import AccessDenied, ConnectionFailed, QueueNotEmpty
+from raftq.errors import AccessDenied, ClusterMismatch, ConnectionFailed, QueueNotEmpty
 
 
 class Failing:
@@ -35,6 +35,18 @@ def test_without_a_cluster_it_says_whom_it_awaits_and_what_to_do(monkeypatch, ru
     )
     at_a_terminal = run(*arguments, env={"FORCE_COLOR": "1"}).stderr
     assert "still trying to reach h:1, for up to 10 s" in at_a_terminal
+    without_url = run("queue", "list", env={"FORCE_COLOR": "1", "RAFTQ_URL": None}).stderr
+    assert "127.0.0.1:7402, for up to 10 s; is `raftq dev` running?" in without_url
+
+
+def test_the_first_default_port_wins_if_another_cluster_is_on_the_next(client, monkeypatch, run):
+    mixed = Failing(ClusterMismatch("two clusters"))
+    monkeypatch.setattr(
+        connect, "open_client", lambda to: client if to.url.endswith(":7400") else mixed
+    )
+    assert run("queue", "list").exit_code == 0
+    given = run("queue", "list", env={"RAFTQ_URL": connect.DEFAULT_URL})
+    assert "ClusterMismatch" in given.stderr
 
 
 def test_a_missing_key_is_asked_for_where_the_command_line_reads_it(monkeypatch, run):

@@ -136,6 +136,14 @@ def test_control_codes_are_escaped_only_on_a_terminal(monkeypatch, is_terminal, 
     assert output.buffer.getvalue() == expected
 
 
+def test_a_terminal_gets_a_body_in_its_own_encoding(monkeypatch):
+    output = io.TextIOWrapper(io.BytesIO(), encoding="latin-1")
+    output.isatty = lambda: True
+    monkeypatch.setattr(sys, "stdout", output)
+    print_body("é€".encode())
+    assert output.buffer.getvalue() == b"\xe9\\u20ac\n"
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_node_files(tmp_path, encoding):
     found = settings(tmp_path, 'log-level = "debug"\nlog_json = true', encoding=encoding)

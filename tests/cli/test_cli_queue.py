@@ -373,7 +373,7 @@ def test_a_label_needs_a_name(client, run):
 
 def test_the_url_comes_from_option_or_environment(client, run):
     run("queue", "list")
-    assert client.servers.url == "raftq://127.0.0.1:7400"
+    assert client.servers.url == "raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
     run("queue", "list", env={"RAFTQ_URL": "raftq://other:1"})
     assert client.servers.url == "raftq://other:1"
     run("queue", "list", "--url", "raftq://third:1", "--timeout", "2")

@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 from raftq.cli.cluster.scaling import NodeArgument
-from raftq.cli.framework.connect import advised, open_client
+from raftq.cli.framework.connect import advised, connected, open_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.client.client import AsyncClient
@@ -34,7 +34,7 @@ def wait_to_stop(
     ```
     """
     with advised():
-        loop.run(until_spared(name, lambda: open_client(servers), _resolves, print_note))
+        loop.run(until_spared(name, lambda: connected(servers, open_client), _resolves, print_note))
     if as_json:
         print_json({"node": name})
     else:

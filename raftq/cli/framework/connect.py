@@ -4,18 +4,23 @@ import asyncio
 import os
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
-from raftq.cli.framework.options import ServerOptions
+from raftq.cli.framework.options import DEFAULT_URL, FIRST_NODE_URL, ServerOptions
 from raftq.cli.framework.output import is_terminal, print_note
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import read_keys
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
-from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, TlsError
+from raftq.errors import AccessDenied, ClusterMismatch, ConnectionFailed, InvalidArgument, TlsError
 
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
 """Comma-separated `queue=64 hex digits`. Not an option, because other users can read arguments."""
@@ -67,22 +72,45 @@ def with_client(servers: ServerOptions, work: Callable[[AsyncClient], Awaitable[
     """
 
     async def main() -> Result:
-        slow_note = asyncio.get_running_loop().call_later(
-            SILENT_SECONDS, _note_slow_connect, servers
-        )
-        async with open_client(servers) as client:
-            slow_note.cancel()
+        async with connected(servers, open_client) as client:
             return await work(client)
 
     with advised():
         return loop.run(main())
 
 
+@asynccontextmanager
+async def connected(
+    servers: ServerOptions, connect: Callable[[ServerOptions], AbstractAsyncContextManager[Result]]
+) -> AsyncIterator[Result]:
+    """Enter the client that `connect` makes, with a note if that takes long."""
+    slow_note = asyncio.get_running_loop().call_later(SILENT_SECONDS, _note_slow_connect, servers)
+    async with AsyncExitStack() as stack:
+        try:
+            client = await stack.enter_async_context(connect(servers))
+        except ClusterMismatch:
+            if servers.url is not DEFAULT_URL:  # An equal URL that the user gave is an error.
+                raise
+            # Another cluster listens on one of the later ports.
+            first = ServerOptions(FIRST_NODE_URL, servers.timeout)
+            client = await stack.enter_async_context(connect(first))
+        finally:
+            slow_note.cancel()
+        yield client
+
+
+def note_default_cluster(servers: ServerOptions) -> None:
+    """For a command that waits for its cluster without limit."""
+    if servers.url is DEFAULT_URL and is_terminal(sys.stderr):
+        print_note("no --url or RAFTQ_URL is given: connecting to the cluster of `raftq dev`")
+
+
 def _note_slow_connect(servers: ServerOptions) -> None:
     if is_terminal(sys.stderr):
         # The URL itself is not printed, because it may hold a secret.
         nodes = ", ".join(map(str, parse_url(servers.url).addresses))
-        print_note(f"still trying to reach {nodes}, for up to {servers.timeout:g} s")
+        hint = "; is `raftq dev` running?" if servers.url == DEFAULT_URL else ""
+        print_note(f"still trying to reach {nodes}, for up to {servers.timeout:g} s{hint}")
 
 
 @contextmanager

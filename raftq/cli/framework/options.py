@@ -21,7 +21,10 @@ from raftq.parsing import (
 )
 from raftq.redaction import redact
 
-DEFAULT_URL = "raftq://127.0.0.1:7400"
+FIRST_NODE_URL = "raftq://127.0.0.1:7400"
+DEFAULT_URL = f"{FIRST_NODE_URL},127.0.0.1:7401,127.0.0.1:7402"
+"""The three nodes of `raftq dev`."""
+
 DEFAULT_SUBSCRIPTION = "default"
 DEFAULT_TIMEOUT = 10.0
 
@@ -64,7 +67,7 @@ def _check_url(context: typer.Context, url: str) -> str:
     try:
         servers = parse_url(url)
     except InvalidArgument as error:
-        raise typer.BadParameter(f"{error}; for example {DEFAULT_URL}") from error
+        raise typer.BadParameter(f"{error}; for example {FIRST_NODE_URL}") from error
     if context.meta.get(_TLS_CA_GIVEN) and not servers.tls:
         raise typer.BadParameter("--tls-ca is given, but the url is plain text; use raftqs://")
     if context.meta.get(_TOKEN_FILE_GIVEN) and servers.user is not None:

@@ -12,8 +12,6 @@ import re
 import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from io import TextIOWrapper
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import typer
@@ -31,15 +29,6 @@ _CONTROLS: Final = re.compile(
     "[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]"
 )
 """Line breaks, terminal control codes, bidirectional overrides and lone surrogates."""
-
-
-def prepare_streams() -> None:
-    """Discard what is printed to a closed stream, and escape what an open one cannot encode."""
-    for name, mode in ("stdin", "r"), ("stdout", "w"), ("stderr", "w"):
-        if getattr(sys, name) is None:
-            setattr(sys, name, Path(os.devnull).open(mode, encoding="utf-8"))  # noqa: SIM115
-    if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.errors == "strict":
-        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def note_json(context: typer.Context, value: bool) -> bool:
@@ -63,7 +52,8 @@ def escape_controls(text: str, *, keep: str = "") -> str:
 def print_body(body: bytes) -> None:
     """A message body and a newline: unchanged in a pipe, with control codes escaped on a terminal."""
     if sys.stdout.isatty():
-        body = escape_controls(body.decode("utf-8", "backslashreplace"), keep="\n\t").encode()
+        text = escape_controls(body.decode("utf-8", "backslashreplace"), keep="\n\t")
+        body = text.encode(sys.stdout.encoding, "backslashreplace")
     sys.stdout.buffer.write(body + b"\n")
 
 

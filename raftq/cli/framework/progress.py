@@ -31,7 +31,7 @@ class ProgressBar:
         self._bars: Bars | None = None
         if error_console().is_terminal:
             self._bars = transient_bars(
-                SpinnerColumn(),
+                SpinnerColumn("line" if error_console().options.ascii_only else "dots"),
                 TextColumn("{task.description}"),
                 BarColumn(),
                 MofNCompleteColumn(),

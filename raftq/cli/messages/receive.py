@@ -73,6 +73,10 @@ def receive(
     With --json, each line is an object, where a binary body is in base64 under body_base64, and
     a header of bytes is an object: {"base64": "/w=="}.
 
+    A message counts as printed once it is in the pipe, even if nothing reads it. So
+    `raftq receive orders -n 2000 | head -2` acknowledges as many as fit in the pipe, not two.
+    Limit them with --max, or look without consuming them with `raftq tail`.
+
     ```
     raftq receive orders
     raftq receive orders --max 100 --wait 5 --json
@@ -81,8 +85,7 @@ def receive(
     """
     if wait < 0:
         raise typer.BadParameter("--wait cannot be negative")
-    if sys.__stdout__ is None:
-        raise typer.BadParameter("standard output is closed, so the messages would be lost")
+    _require_output()
 
     async def work(client: AsyncClient) -> int:
         if subscription != DEFAULT_SUBSCRIPTION:
@@ -118,6 +121,11 @@ def receive(
     received = with_client(servers, work)
     if not received and not as_json:
         print_note(f"nothing is ready in {queue}")
+
+
+def _require_output() -> None:
+    if sys.__stdout__ is None:
+        raise typer.BadParameter("standard output is closed, so the messages would be lost")
 
 
 async def _note_if_new(client: AsyncClient, queue: str, subscription: str) -> None:
@@ -174,6 +182,8 @@ def tail(
     first = read_start(start)
     if partition is None and isinstance(first, int):
         raise typer.BadParameter("an offset needs --partition")
+    if cursor is not None:
+        _require_output()
 
     async def work(client: AsyncClient) -> None:
         if cursor is not None and first != "latest":

@@ -18,6 +18,7 @@ from raftq.cli.messages.send_json import JsonMessage
 from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
+from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 
 POSITIONS_SHOWN: Final = 3
@@ -72,13 +73,12 @@ class SendProgress:
     @contextmanager
     def reporting(self) -> Iterator[None]:
         """Report what was sent, however the command ends, so that the user can resume."""
+        survive_broken_pipe()
         try:
             yield
         except KeyboardInterrupt:
             unknown = f"; the outcome of {self.sending} more is unknown" if self.sending else ""
             self._print_summary("interrupted: ", unknown)
-            raise
-        except BrokenPipeError:
             raise
         except (RaftqError, OSError) as error:
             if not self.sent:

@@ -7,7 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.cli.framework.connect import advised, client_options, cluster_logins
+from raftq.cli.framework.connect import (
+    advised,
+    client_options,
+    cluster_logins,
+    note_default_cluster,
+)
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
@@ -18,6 +23,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_text
 from raftq.env.signals import survive_hangup
+from raftq.env.stdio import survive_broken_pipe
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
@@ -102,7 +108,7 @@ ScheduleOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="FIELDS",
-        help="Send a recurring message. Give FIELD=VALUE pairs of name, queue, cron or every, timezone, body, key, priority and catch_up; or MODULE:NAME of a raftq.Schedule or a list of them. Repeat it for several.",
+        help="Send a recurring message. Give FIELD=VALUE pairs of name, queue, cron or every, timezone, body, key, priority and catch_up, quoted as in a shell (a JSON object or array needs no quotes); or MODULE:NAME of a raftq.Schedule or a list of them. Repeat it for several.",
     ),
 ]
 
@@ -166,6 +172,7 @@ def worker(
         **client_options(servers),
     )
     log_to_stderr()
+    note_default_cluster(servers)
     with advised():
         running.run_as_command(partial(_print_stats, running.stats, as_json=json))
     if running.stats.abandoned:
@@ -180,6 +187,7 @@ def _usage(parse: Callable[..., Any], text: str, **options: Any) -> Any:
 
 
 def _print_stats(stats: WorkerStats, *, as_json: bool) -> None:
+    survive_broken_pipe()
     counts = asdict(stats)
     if as_json:
         print_json(counts)

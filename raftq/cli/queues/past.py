@@ -7,7 +7,7 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
-from raftq.cli.framework.connect import advised
+from raftq.cli.framework.connect import advised, connected
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DIRECTORY,
@@ -65,7 +65,9 @@ def _query(
 
             if data:
                 return await query(Files(*data), told)
-            async with Cluster(servers.url, timeout=servers.timeout) as cluster:
+            async with connected(
+                servers, lambda to: Cluster(to.url, timeout=to.timeout)
+            ) as cluster:
                 return await query(cluster, told)
 
     with advised():

@@ -5,7 +5,7 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
-from raftq.cli.framework.connect import LOGINS_VARIABLE, client_options, cluster_logins
+from raftq.cli.framework.connect import LOGINS_VARIABLE, client_options, cluster_logins, connected
 from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -51,9 +51,11 @@ _Redrive = Annotated[
 def _run(
     servers: ServerOptions, work: Callable[[AsyncFederatedClient], Awaitable[Result]]
 ) -> Result:
+    def connect(to: ServerOptions) -> AsyncFederatedClient:
+        return AsyncFederatedClient(cluster_options=cluster_logins(), **client_options(to))
+
     async def main() -> Result:
-        options = client_options(servers)
-        async with AsyncFederatedClient(cluster_options=cluster_logins(), **options) as client:
+        async with connected(servers, connect) as client:
             return await work(client)
 
     return loop.run(main())

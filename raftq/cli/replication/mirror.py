@@ -21,6 +21,7 @@ from raftq.env import loop
 from raftq.env.descriptors import open_file_limit
 from raftq.env.network import RealNetwork
 from raftq.env.signals import stop_on_signal, survive_hangup
+from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import ClusterClient
@@ -129,6 +130,7 @@ def mirror(
         raise typer.BadParameter("give --to, the cluster to copy to")
     if not (once or audit or remove or show):
         survive_hangup()
+    survive_broken_pipe()
     origin = loop.run(_resolve(source, servers))
     if show:
         _list(origin, queue, as_json=as_json)

@@ -18,6 +18,7 @@ from raftq.embedded.node import Node  # Not from the package, which would load t
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.env import loop, tls
 from raftq.env.signals import stop_on_signal, survive_hangup
+from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument
 from raftq.observability import logs
 
@@ -167,6 +168,7 @@ def node(**options: Any) -> None:
         exit_with_parent()
     settings = load_settings(config, options)
     survive_hangup()
+    survive_broken_pipe()
     made = make_node(settings)
     logs.configure(level=settings.log_level, json=settings.log_json)
     # A parent process reads standard output to learn when the ports are open.
