@@ -11,7 +11,7 @@ simulator (`raftq.sim`). The modules here are the real implementations:
     network, streams, tls/        TCP, writes to a connection, and TLS over any network
     loop, offload                 the event loop, and CPU-bound work off it
     child_sockets                 Unix sockets to a node in a child process
-    process, signals              forks, exit and SIGHUP
+    process, signals, stdio       forks, exit, SIGHUP and the standard streams
 
 Rules
 
