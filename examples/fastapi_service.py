@@ -33,7 +33,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     ) as node:
         await node.ready(seconds=120)  # The first start needs all three services.
         async with node.client() as client:
-            await client.create_queue("orders")
+            await client.create_queue("orders", exist_ok=True)
             app.state.node, app.state.client = node, client
             yield
 

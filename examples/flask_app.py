@@ -11,7 +11,7 @@ from raftq.embedded import Node
 
 node = Node(data="data/flask", shared=True).open()  # Stops after the last worker has exited.
 client = node.client()
-client.create_queue("orders")
+client.create_queue("orders", exist_ok=True)
 
 app = Flask(__name__)
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar, Unpack, cast, get_args
 
+from raftq.client.administration.existing import check_exist_ok, differences, log_differences
 from raftq.client.administration.unread import check_read
 from raftq.client.compat.moved import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
@@ -140,6 +141,7 @@ class QueueAdministration:
         *,
         clusters: Sequence[str] | None = None,
         prefer: Preference = "order",
+        exist_ok: bool = False,
         **options: Unpack[QueueOptions],
     ) -> FederatedQueue:
         """Create a queue. An existing one with the same configuration is adopted.
@@ -148,15 +150,18 @@ class QueueAdministration:
             name: The name of the queue, on every cluster.
             clusters: The clusters to split it over evenly. None picks the least utilized one.
             prefer: When a key's cluster is lost, "order" waits for it and "availability" uses another.
+            exist_ok: Return an existing queue as it is, and log a warning with what differs.
             **options: As for `AsyncClient.create_queue`. Partitions and limits are per cluster.
 
         Raises:
             InvalidArgument: A cluster is unknown or draining.
             ConnectionFailed: A cluster is unreachable.
-            QueueExists: The queue exists with other clusters or options.
+            QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
+                if the queues to adopt differ from each other.
         """
         registry, known, requested = self._registry, None, clusters
         prefer = cast("Preference", parse_choice(prefer, get_args(Preference), "prefer"))
+        check_exist_ok(exist_ok)
         read_queue_options(options)
         if clusters is not None and (
             isinstance(clusters, str) or not clusters or len(set(clusters)) < len(clusters)
@@ -165,7 +170,7 @@ class QueueAdministration:
         with suppress(QueueNotFound):
             known = await registry.fetch(name)
         if known is not None:
-            return await self._confirm(known, clusters, prefer, options)
+            return await self._confirm(known, clusters, prefer, options, exist_ok)
         if clusters is None and (neighbor := options.get("colocate_with")):
             clusters = (await registry.fetch(neighbor)).layout.writable
         clusters = sorted(clusters or [await least_utilized(registry)])
@@ -175,7 +180,12 @@ class QueueAdministration:
         members = await self._reach(clusters)
         await extend_dead_letter_queue(registry, options, clusters)
         adopted = await self._on_available(clusters, lambda member: member.get_queue(name))
-        made = await together(each.create_queue(name, **options) for each in members)
+        agreed = options
+        if exist_ok:  # One part decides, so that concurrent calls leave all parts equal.
+            first = registry.member(min(adopted or clusters))
+            agreed = (await first.create_queue(name, exist_ok=True, **options)).options
+            await extend_dead_letter_queue(registry, agreed, clusters)
+        made = await together(each.create_queue(name, **agreed) for each in members)
         parts = {cluster: part.id for cluster, part in zip(clusters, made, strict=True)}
         layout = Layout(parts, tuple(clusters), prefer)
         with suppress(Busy):
@@ -187,7 +197,7 @@ class QueueAdministration:
             if member.name not in (*adopted, *known.layout.involved):
                 with suppress(QueueNotFound):
                     await member.delete_queue(name)
-        return await self._confirm(known, requested, prefer, options)
+        return await self._confirm(known, requested, prefer, options, exist_ok)
 
     async def _confirm(
         self,
@@ -195,17 +205,23 @@ class QueueAdministration:
         clusters: Sequence[str] | None,
         prefer: Preference,
         options: QueueOptions,
+        exist_ok: bool,
     ) -> FederatedQueue:
         """Services declare their queues at startup, so one available part is enough."""
         layout, present = queue.layout, sorted(set(queue.layout.slots))
         if prefer != layout.prefer or sorted(clusters or present) != present:
-            raise QueueExists(
-                f"queue {queue.name!r} exists on {', '.join(present)} with prefer={layout.prefer!r}"
-            )
+            where = f"{', '.join(present)} with prefer={layout.prefer!r}"
+            if not exist_ok:
+                raise QueueExists(f"queue {queue.name!r} exists on {where}")
+            log_differences(queue.name, [f"its clusters are {where}"])
 
         async def confirm(member: MemberClient) -> QueueSummary:
             part = await member.get_queue(queue.name)
-            return part if layout.move else await member.create_queue(queue.name, **options)
+            if not layout.move:
+                return await member.create_queue(queue.name, exist_ok=exist_ok, **options)
+            if exist_ok:
+                log_differences(queue.name, list(differences(part, read_queue_options(options))))
+            return part
 
         return _summary(*await self._on_any(queue.name, confirm))
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 from itertools import pairwise, product
 
 import pytest
@@ -52,6 +53,33 @@ async def test_the_loser_of_concurrent_creations_leaves_nothing_behind(world, cl
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert sum(isinstance(each, raftq.QueueExists) for each in results) == 1
     assert sum(each["queues"] for each in (await client.status())["clusters"]) == 1
+
+
+@pytest.mark.parametrize("shards", ["", "ab"])
+def test_exist_ok_accepts_any_queue_and_keeps_its_parts_equal(shards, caplog):
+    async def scenario(world, client):
+        for name in shards:
+            await client.add_shard(name)
+        declare = partial(client.create_queue, exist_ok=True)
+        made = await asyncio.gather(
+            *(declare("q", clusters=["a", "b"], partitions=count) for count in (1, 2, 3))
+        )
+        assert made[0] == made[1] == made[2]
+        a, b = map(client._registry.member, "ab")
+        assert (await a.get_queue("q")).config == (await b.get_queue("q")).config
+
+        await b.create_queue("adopted", ordering="key")
+        await declare("adopted", clusters=["a", "b"])
+        assert (await a.get_queue("adopted")).options == {"ordering": "key"}
+
+        await client.update_queue("q", visibility_timeout=60)
+        world.power_loss("c" if shards else "a")
+        found = await declare("q", clusters=["c"], visibility_timeout=5)
+        assert (found.clusters, found.options["visibility_timeout"]) == (("a", "b"), 60)
+
+    simulate(scenario)
+    assert "its clusters are a, b" in caplog.text
+    assert "visibility_timeout is 60.0, not 5" in caplog.text
 
 
 @simulated

@@ -51,7 +51,7 @@ def create(
     ```
     raftq queue create orders
     raftq queue create orders --partitions 4 --ordering key --visibility-timeout 60
-    raftq queue create mails --backoff 10 --delivery-limit 8 --message-ttl 86400
+    raftq queue create mails --backoff 10 --delivery-limit 8 --message-ttl 86400 --exist-ok
     raftq queue create reports --fair --max-in-flight-per-key 5 --delivery-rate 600/m
     raftq queue create readings --retain-seconds 604800 --label team=shop
     ```
@@ -61,9 +61,10 @@ def create(
     except QueueExists as error:
         problem = str(error).partition(";")[0]
         raise QueueExists(
-            f"{problem}; see `raftq queue describe {name}`, or change it with `raftq queue update {name}`"
+            f"{problem}; accept it with --exist-ok, see `raftq queue describe {name}`, "
+            f"or change it with `raftq queue update {name}`"
         ) from error
-    _show_summary(made, "created", as_json=as_json)
+    _show_summary(made, "declared" if options.get("exist_ok") else "created", as_json=as_json)
 
 
 @app.command()

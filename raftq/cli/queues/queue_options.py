@@ -40,9 +40,16 @@ def _flag(option: Option) -> Any:
 _LABEL: Final = optional(
     list[str], "Other", "A label for your own use. Repeatable.", "--label", metavar="NAME=VALUE"
 )
-CREATE_FLAGS: Final = {each.name: _flag(each) for each in BY_GROUP} | {"label": _LABEL}
+_EXIST_OK: Final = optional(
+    bool,
+    "",
+    "Accept an existing queue as it is, and warn of the given options that differ.",
+    "--exist-ok",
+)
+_FLAGS: Final = {each.name: _flag(each) for each in BY_GROUP} | {"label": _LABEL}
+CREATE_FLAGS: Final = {"exist_ok": _EXIST_OK} | _FLAGS
 UPDATE_FLAGS: Final = {
-    name: flag for name, flag in CREATE_FLAGS.items() if name == "label" or not OPTIONS[name].fixed
+    name: flag for name, flag in _FLAGS.items() if name == "label" or not OPTIONS[name].fixed
 }
 
 

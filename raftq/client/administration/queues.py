@@ -9,6 +9,7 @@ from typing import Any, Unpack
 from raftq import levels
 from raftq.batch import Batch
 from raftq.client.administration.cluster import ClusterAdmin
+from raftq.client.administration.existing import check_exist_ok, differences, log_differences
 from raftq.client.administration.stats import (
     QueueStats,
     queue_stats_of,
@@ -40,8 +41,10 @@ from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import REFRESH_SECONDS, Router
 from raftq.errors import (
     AccessDenied,
+    Busy,
     InvalidArgument,
     ProtocolError,
+    QueueExists,
     QueueFull,
     QueueNotFound,
     RaftqError,
@@ -70,25 +73,56 @@ class Administration:
         """Rebalance the cluster, and drain or remove nodes."""
         return ClusterAdmin(self._router, self._seconds, keep_alive=self)
 
-    async def create_queue(self, name: str, **options: Unpack[QueueOptions]) -> QueueSummary:
+    async def create_queue(
+        self, name: str, *, exist_ok: bool = False, **options: Unpack[QueueOptions]
+    ) -> QueueSummary:
         """Create a queue. This succeeds if it already exists with the same configuration.
 
         `paused` applies only to a new queue: an existing one stays paused or running.
 
         Args:
             name: The name of the queue.
+            exist_ok: Return an existing queue as it is, and log a warning with the given options
+                that differ. Only a missing queue then needs the manage permission.
             **options: See `QueueOptions`.
 
         Raises:
-            QueueExists: It exists with a different configuration.
+            QueueExists: It exists with a different configuration, and `exist_ok` is false.
             InvalidQueueName: The name is not valid.
             InvalidArgument: An argument is invalid.
             UnsupportedVersion: An option needs a higher feature level.
         """
         check_queue_name(name)
+        check_exist_ok(exist_ok)
         config = read_queue_options(options)
-        reply = await self._configure(ops.CREATE_QUEUE(name=name, config=config))
-        return _summary(reply["queue"])
+        deadline = self._router.deadline(self._seconds)
+        while True:
+            try:
+                reply = await self._configure(ops.CREATE_QUEUE(name=name, config=config))
+                return _summary(reply["queue"])
+            except (QueueExists, AccessDenied) as refusal:
+                if not exist_ok:
+                    raise
+                if queue := await self._existing(name, config, refusal):
+                    return queue
+            await deadline.after(Busy(f"queue {name!r} is being created or deleted"))
+
+    async def _existing(
+        self, name: str, config: Mapping[str, object], refusal: RaftqError
+    ) -> QueueSummary | None:
+        """The queue that could not be created; None while another client creates or deletes it."""
+        try:
+            queue = await self.get_queue(name)
+        except (QueueNotFound, AccessDenied):
+            if isinstance(refusal, AccessDenied):
+                raise refusal from None
+            return None
+        if queue.state in {"creating", "sealing", "deleting"}:
+            return None
+        # No option shows that the other queue was recreated elsewhere.
+        is_apart = "no longer colocated" in str(refusal)
+        log_differences(name, [str(refusal)] if is_apart else list(differences(queue, config)))
+        return queue
 
     async def update_queue(self, name: str, **options: Unpack[QueueOptions]) -> QueueSummary:
         """Change the given options of a queue and keep the others.

@@ -15,7 +15,7 @@ from raftq.client.blocking import Client
 from raftq.client.results import QueueSummary
 from raftq.contrib.django.messages import Call, encode, level_of
 from raftq.contrib.django.options import Options
-from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.blocking import FederatedClient
 
 log: Final = logging.getLogger("raftq.django")
@@ -82,9 +82,7 @@ class TaskQueues:
             return self.client.get_queue(name)
         if target := options.get("dead_letter_queue"):
             self._provide(target, {each: options[each] for each in _INHERITED if each in options})
-        with suppress(QueueExists):  # Another version of the settings was quicker.
-            return self.client.create_queue(name, **options)
-        return self.client.get_queue(name)
+        return self.client.create_queue(name, exist_ok=True, **options)
 
 
 _shared: dict[str, tuple[object, TaskQueues]] = {}

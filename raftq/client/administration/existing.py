@@ -1,0 +1,50 @@
+"""How an existing queue differs from the options given to `create_queue(exist_ok=True)`."""
+
+import logging
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from raftq.client.results import QueueSummary
+from raftq.errors import InvalidArgument
+from raftq.limits import SECOND
+from raftq.queue_options import OPTIONS, Values
+from raftq.rates import exact_rate, parse_rate
+
+_log = logging.getLogger("raftq.client")
+
+
+def check_exist_ok(value: object) -> None:
+    """Raises: InvalidArgument."""
+    if not isinstance(value, bool):
+        raise InvalidArgument(f"exist_ok must be True or False, not {value!r:.100}")
+
+
+def log_differences(name: str, differences: list[str]) -> None:
+    if differences:
+        _log.warning("queue %r exists and is used as it is: %s", name, "; ".join(differences))
+
+
+def differences(queue: QueueSummary, given: Mapping[str, Any]) -> Iterator[str]:
+    """`given` is a result of `read_queue_options`."""
+    options: Mapping[str, Any] = queue.options
+    for name, value in given.items():
+        if name == "labels":
+            present = options.get(name, {})
+            is_same = present == (value or {})
+        else:
+            option = OPTIONS[name]
+            present = options.get(name, option.default)
+            stored = queue.config.get(option.stored_name, option.values.default)
+            if name in {"min_partitions", "max_partitions"} and value and not stored:
+                present = stored = queue.partitions  # Equal bounds are not stored.
+            is_same = name == "paused" or stored == _stored(name, option.values, value)
+        if not is_same:
+            yield f"{name} is {present!r}, not {value!r}"
+
+
+def _stored(name: str, allowed: Values, value: Any) -> object:
+    if value is None:
+        return allowed.default if allowed.kind in {"choice", "queue"} else 0
+    if allowed.kind == "duration":
+        return round(value * SECOND, 0)
+    return exact_rate(parse_rate(value, name)) if allowed.kind == "rate" else value
