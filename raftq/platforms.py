@@ -23,3 +23,11 @@ def require_posix(what: str) -> None:
             f"{what} needs Linux or another POSIX system. On Windows, run it in WSL "
             "(`wsl --install`); only the client library works without that"
         )
+
+
+def exit_unless_posix(what: str) -> None:
+    """End the process on Windows, with one line of explanation."""
+    try:
+        require_posix(what)
+    except NotInstalled as error:
+        sys.exit(f"{type(error).__name__}: {error}")

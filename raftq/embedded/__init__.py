@@ -13,6 +13,10 @@ Embedding changes nothing global in the process: no logging setup, signal handle
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftq.platforms import require_posix
+
+require_posix("a raftq node")
+
 if TYPE_CHECKING:
     from raftq.embedded.cluster import BlockingCluster, Cluster
     from raftq.embedded.node import BlockingNode, Node

@@ -7,19 +7,33 @@ years would expire every message and session.
 import ctypes
 import sys
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 from raftq.ids import Micros
 
-_MONOTONIC: Final[int] = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
-"""The clock of `time.monotonic`, on macOS and elsewhere."""
+_HAS_POSIX_CLOCKS: Final = hasattr(time, "clock_gettime_ns") and hasattr(time, "CLOCK_MONOTONIC")
+
+
+def _unfrozen(name: str) -> int:
+    """Call a function of `time` as it was before freezegun replaced it."""
+    return int(getattr(sys.modules.get("freezegun.api"), f"real_{name}", getattr(time, name))())
+
+
+_monotonic_nanos: Final[Callable[[], int]] = (
+    partial(time.clock_gettime_ns, getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC))
+    if _HAS_POSIX_CLOCKS
+    else partial(_unfrozen, "monotonic_ns")
+)
+"""The clock of `time.monotonic`. On macOS that is `CLOCK_UPTIME_RAW`."""
 
 
 def monotonic_seconds() -> float:
     """`time.monotonic()`, even while a test has frozen it."""
-    return time.clock_gettime(_MONOTONIC)
+    return _monotonic_nanos() / 1e9
 
 
 def utc_now() -> datetime:
@@ -44,6 +58,11 @@ def _libc_clock() -> Any:
 
 
 def _wall_nanos() -> int:
+    if not _HAS_POSIX_CLOCKS:
+        if real := getattr(sys.modules.get("time_machine"), "escape_hatch", None):
+            with suppress(ValueError):  # No test is moving the clock.
+                return int(real.time.time_ns())
+        return _unfrozen("time_ns")
     if "time_machine" not in sys.modules:
         return time.clock_gettime_ns(time.CLOCK_REALTIME)
     # It replaces the C code of every function in `time` that reads the wall clock.
@@ -58,7 +77,7 @@ class RealClock:
     __slots__ = ()
 
     def monotonic(self) -> Micros:
-        return Micros(time.clock_gettime_ns(_MONOTONIC) // 1_000)
+        return Micros(_monotonic_nanos() // 1_000)
 
     def wall(self) -> Micros:
         return Micros(_wall_nanos() // 1_000)
@@ -66,6 +85,6 @@ class RealClock:
     def suspended(self) -> Micros:
         """How long the machine has been suspended since boot; 0 where the system does not say."""
         since_boot = getattr(time, "CLOCK_BOOTTIME", None)
-        if since_boot is None:
+        if since_boot is None or not _HAS_POSIX_CLOCKS:
             return Micros(0)
         return Micros(time.clock_gettime_ns(since_boot) // 1_000 - self.monotonic())

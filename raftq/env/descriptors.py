@@ -3,11 +3,13 @@
 import contextlib
 import errno
 import os
-import resource
 from collections.abc import Callable
 from typing import Final, TypeVar
 
 from raftq.env.threads import close_descriptor
+
+with contextlib.suppress(ImportError):  # Windows lacks it, and a client reads no limits.
+    import resource
 
 Result = TypeVar("Result")
 

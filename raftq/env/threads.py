@@ -18,6 +18,7 @@ from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 
 from raftq.errors import InvalidArgument
+from raftq.platforms import is_posix
 
 Result = TypeVar("Result")
 
@@ -69,6 +70,8 @@ RealRLock = _thread.RLock
 thread_id: Callable[[], int] = unpatched("_thread", "get_ident")
 _new_lock: Callable[[], _thread.LockType] = unpatched("_thread", "allocate_lock")
 _start_thread: Callable[..., int] = unpatched("_thread", "start_new_thread")
+_LONGEST_WAIT = None if is_posix() else 0.1
+"""On Windows, Ctrl-C does not interrupt the wait for a lock."""
 
 
 class Promise(Generic[Result]):
@@ -111,6 +114,10 @@ class Promise(Generic[Result]):
     def wait(self, seconds: float | None = None) -> bool:
         """Block this thread, or only this greenlet. Returns whether the result is set."""
         if self.is_done:
+            return True
+        if seconds is None and _LONGEST_WAIT:
+            while not self.wait(_LONGEST_WAIT):
+                pass
             return True
         hub = current_hub()
         # Signal handlers may run in the hub, which cannot yield.

@@ -15,8 +15,9 @@ from typing import Any, Final
 _DEFAULTS: Final[dict[int, Any]] = {
     signal.SIGTERM: signal.SIG_DFL,
     signal.SIGINT: signal.default_int_handler,
-    signal.SIGHUP: signal.SIG_DFL,
 }
+if hasattr(signal, "SIGHUP"):  # Programs on Windows import this package for `Schedule`.
+    _DEFAULTS[signal.SIGHUP] = signal.SIG_DFL
 
 _users: list[None] = []
 _forking = threading.local()

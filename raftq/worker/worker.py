@@ -22,6 +22,7 @@ from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration
+from raftq.platforms import require_posix
 from raftq.worker.dispatch import (
     DispatchOptions,
     JobDispatcher,
@@ -173,6 +174,7 @@ class Worker:
         handler then keeps this call from returning, the process is ended within 5 seconds after
         `shutdown_timeout`. Nor do non-daemon threads delay the program's exit beyond that.
         """
+        require_posix("a raftq worker")
         run_loop(self._run(None))
 
     def run_as_command(self, report: Callable[[], None]) -> None:
@@ -209,6 +211,7 @@ class Worker:
                 has failed, a schedule's queue is not fit for it, or this worker has already run.
             RaftqError: Another error that retrying cannot cure.
         """
+        require_posix("a raftq worker")
         if self._has_run:
             raise InvalidArgument("a worker runs once; create another one")
         if _is_refused.get():

@@ -59,6 +59,9 @@ class Inbox:
         return None
 
     def wait(self, seconds: float | None) -> None:
+        if not hasattr(select, "poll"):  # Windows, where `select` takes any descriptor number.
+            select.select([self._reader], [], [], seconds)
+            return
         poll = select.poll()
         poll.register(self._reader, select.POLLIN)
         poll.poll(None if seconds is None else seconds * 1000)

@@ -13,6 +13,7 @@ from kombu.exceptions import OperationalError
 from raftq.contrib.kombu import deadlines, worker
 from raftq.contrib.kombu.transport import Transport
 from raftq.parsing import parse_duration
+from raftq.platforms import exit_unless_posix, is_posix
 
 MIN_REQUEST_SECONDS: Final = 3.0
 """A shorter timeout for replies or results must still leave time for an election."""
@@ -95,6 +96,10 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     from celery.worker.consumer import Gossip, Mingle  # noqa: PLC0415
 
     if sender is None:
+        return
+    if not is_posix():
+        if isinstance(sender.app.connection_for_read().transport, Transport):
+            exit_unless_posix("a Celery worker on raftq")  # Celery would only log an exception.
         return
     conf = sender.app.conf
     worker.current = worker.CeleryWorker(sender)

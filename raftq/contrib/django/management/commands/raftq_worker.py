@@ -25,6 +25,7 @@ from raftq.contrib.django.running import DatabaseHook, TaskHandler, database_con
 from raftq.contrib.django.schedules import read_schedules
 from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.platforms import require_posix
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
@@ -78,6 +79,7 @@ class Command(BaseCommand):
 
     def handle(self, **flags: Any) -> None:
         try:
+            require_posix("a raftq worker")
             with _exiting_on_signals():
                 worker = _prepare(flags)
             db.connections.close_all()  # Tasks run on other threads, with connections of their own.
