@@ -2,16 +2,18 @@
 
 import asyncio
 import gc
-import json
 import logging
+import math
 import os
 import sys
+import textwrap
 import zlib
 from collections import Counter, defaultdict
 from functools import cache
-from pathlib import Path
 
 import pytest
+import tiers
+import timings
 import typer.main
 import typer.testing
 
@@ -19,42 +21,32 @@ from raftq.env.loop import loop_factory
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.session import session
 
-SAMPLE = 2
-"""Of a file marked `sampled`, --quick runs the first case of this many test functions."""
-NOT_QUICK = {
-    "spark": "start a JVM",
-    "cluster": "start node processes",
-    "simulation": "run whole simulations",
-    "slow": "are slow, such as the type check and the docs build",
-    "sampled": f"follow the first {SAMPLE} tests of a costly file",
-}
-"""The markers that --quick leaves out, unless a test is also marked `quick`."""
-LEFT_OUT = pytest.StashKey[dict[str, int]]()
-DURATIONS = Path(__file__).with_name("durations.json")
-"""Seconds per file or `together` group. They only balance the workers, so they may be out of date."""
-SHORT_SECONDS = 2
-"""The duration assumed for what is not listed there."""
+TIERS = {"quick": tiers.QUICK, "default": tiers.DEFAULT, "all": None}
+LEFT_OUT = pytest.StashKey[list[str]]()
+UNLISTED = timings.Time(cpu=0.01, wall=0.02)
 
 
 def pytest_addoption(parser):
     parser.addoption(
         "--half", type=int, choices=(0, 1), help="run this half of the tests, and all in tests/env"
     )
+    for name in TIERS:
+        parser.addoption(
+            f"--{name}", dest="tier", action="store_const", const=name, help="see tools/test --help"
+        )
     parser.addoption(
-        "--quick", action="store_true", help=f"leave out tests marked {', '.join(NOT_QUICK)}"
-    )
-    parser.addoption(
-        "--store-durations",
+        "--record-times",
         action="store_true",
-        help=f"rewrite tests/{DURATIONS.name} after the run",
+        help=f"merge the times of the tests that pass into tests/{timings.FILE.name}",
     )
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "together(name): tests with one name share a worker")
-    config.addinivalue_line("markers", "slow: takes half a second or more; --quick leaves it out")
-    config.addinivalue_line("markers", "sampled: a costly file; --quick runs its first few tests")
-    config.addinivalue_line("markers", "quick: --quick runs it, whatever its other markers")
+    for name in ("slow", "sampled"):
+        config.addinivalue_line("markers", f"{name}: has no effect")
+    if config.getoption("record_times"):
+        config.pluginmanager.register(timings.Recorder())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -76,26 +68,52 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         mark_spark(item)
         if "s3_endpoint" in item.fixturenames:  # The server takes 15 s to start.
-            item.add_marker(pytest.mark.slow)
             item.add_marker(pytest.mark.together("s3"))
-    assign_workers(items, getattr(config, "workerinput", {}).get("workercount", 1))
+    times = timings.load()
+    left_out = outside_tier(config, items, times) | outside_half(config, items)
+    workers = getattr(config, "workerinput", {}).get("workercount", 1)
+    assign_workers([item for item in items if item not in left_out], times, workers)
     # JVM tests are the longest. Started last, they would leave the other workers idle.
     items.sort(key=lambda item: not item.get_closest_marker("spark"))
+    soak = {item for item in items if item.get_closest_marker("soak")}
     yield  # pytest applies -m and -k here.
-    if config.getoption("quick"):
-        keep_quick(config, items)
-    if (half := config.getoption("half")) is not None:
-        keep_half(config, items, half)
-
-
-def keep_half(config, items, half):
-    """Split by name, so that adding a test moves no other."""
-    kept, dropped = [], []
-    for item in items:
-        is_kept = item.path.parent.name == "env" or zlib.crc32(item.name.encode()) % 2 == half
-        (kept if is_kept else dropped).append(item)
-    items[:] = kept
+    dropped = [item for item in items if item in left_out]
+    if config.getoption("tier"):
+        lines = config.stash[LEFT_OUT] = list(describe(items, dropped, soak.difference(items)))
+        getattr(config, "workeroutput", {})["left_out"] = lines
+    items[:] = [item for item in items if item not in left_out]
     config.hook.pytest_deselected(items=dropped)
+
+
+def file_of(item):
+    return item.nodeid.partition("::")[0]
+
+
+def keys_of(item):
+    return {timings.key_of_test(item), *timings.shared_fixtures(item)}
+
+
+def outside_tier(config, items, times):
+    if (tier := TIERS.get(config.getoption("tier"))) is None:
+        return set()
+    costly, changed = tiers.too_costly(times, tier), tiers.changed_files(config.rootpath)
+    return {
+        item
+        for item in items
+        if not (item.nodeid.startswith(tier.always) or file_of(item) in changed)
+        and (keys_of(item) & costly or any(map(item.get_closest_marker, tier.without)))
+    }
+
+
+def outside_half(config, items):
+    """Split by name, so that adding a test moves no other."""
+    if (half := config.getoption("half")) is None:
+        return set()
+    return {
+        item
+        for item in items
+        if item.path.parent.name != "env" and zlib.crc32(item.name.encode()) % 2 != half
+    }
 
 
 def mark_campaigns(items):
@@ -117,72 +135,48 @@ def mark_spark(item):
         item.add_marker(pytest.mark.timeout(300))  # A test's own timeout comes first.
 
 
-def assign_workers(items, workers):
+def assign_workers(items, times, workers):
     """With `--dist loadgroup`, give each file a fixed worker: longest first, to the least loaded.
 
     A test then follows the same tests in every run, so a failure caused by state left in the
     process repeats on every machine.
     """
-    seconds = json.loads(DURATIONS.read_text()) if DURATIONS.exists() else {}
     units = defaultdict(list)
     for item in items:
         mark = item.get_closest_marker("together")
-        units[mark.args[0] if mark else item.nodeid.partition("::")[0]].append(item)
+        units[mark.args[0] if mark else file_of(item)].append(item)
+    seconds = {
+        unit: math.fsum(times.get(key, UNLISTED).wall for key in set().union(*map(keys_of, tests)))
+        for unit, tests in units.items()
+    }
     loads = [0] * workers
-    for unit in sorted(units, key=lambda unit: (-seconds.get(unit, SHORT_SECONDS), unit)):
+    for unit in sorted(units, key=lambda unit: (-seconds[unit], unit)):
         worker = loads.index(min(loads))
-        loads[worker] += seconds.get(unit, SHORT_SECONDS)
+        loads[worker] += seconds[unit]
         for item in units[unit]:
-            item.user_properties.append(("unit", unit))
             item.add_marker(pytest.mark.xdist_group(f"worker{worker}"))
 
 
-def store_durations(reports):
-    seconds = Counter()
-    for report in reports:
-        if unit := dict(getattr(report, "user_properties", ())).get("unit"):
-            seconds[unit] += report.duration
-    long = {unit: round(total) for unit, total in seconds.items() if total > 2 * SHORT_SECONDS}
-    DURATIONS.write_text(json.dumps(long, indent=2, sort_keys=True) + "\n")
-
-
-def keep_quick(config, items):
-    kept, dropped, counts = [], [], dict.fromkeys(NOT_QUICK, 0)
-    samples = defaultdict(set)
-    for item in items:
-        marks = {mark.name for mark in item.iter_markers()}
-        reason = next((name for name in NOT_QUICK if name in marks), None)
-        sample = samples[item.path]
-        if reason == "sampled" and len(sample) < SAMPLE and item.originalname not in sample:
-            sample.add(item.originalname)
-            reason = None
-        if reason is None or "quick" in marks:
-            kept.append(item)
-        else:
-            dropped.append(item)
-            counts[reason] += 1
-    items[:] = kept
-    config.hook.pytest_deselected(items=dropped)
-    config.stash[LEFT_OUT] = counts
-    getattr(config, "workeroutput", {})["left_out"] = counts
+def describe(items, dropped, soak):
+    if dropped:
+        yield f"{len(dropped)} of {len(items)} tests, the costliest; tools/test --all runs them:"
+        folders = Counter(file_of(item).split("/")[1] for item in dropped)
+        counts = ", ".join(f"{folder}={count}" for folder, count in folders.most_common())
+        yield textwrap.indent(textwrap.fill(counts, 78), "  ")
+    yield f"{len(soak)} long campaigns; tools/soak --tests runs them"
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node):
     """With pytest-xdist the workers select the tests, and another process prints the summary."""
-    if counts := getattr(node, "workeroutput", {}).get("left_out"):
-        node.config.stash[LEFT_OUT] = counts
+    if lines := getattr(node, "workeroutput", {}).get("left_out"):
+        node.config.stash[LEFT_OUT] = lines
 
 
 def pytest_terminal_summary(terminalreporter, config):
-    if config.getoption("store_durations") and not hasattr(config, "workerinput"):
-        store_durations(report for reports in terminalreporter.stats.values() for report in reports)
-    if LEFT_OUT not in config.stash:
-        return
-    write = terminalreporter.write_line
-    terminalreporter.section("left out by --quick; tools/test runs them")
-    for name, count in config.stash[LEFT_OUT].items():
-        write(f"{count:5} tests that {NOT_QUICK[name]} (-m {name})")
+    if LEFT_OUT in config.stash:
+        terminalreporter.section("left out")
+        terminalreporter.write_line("\n".join(config.stash[LEFT_OUT]))
 
 
 @pytest.hookimpl(tryfirst=True)

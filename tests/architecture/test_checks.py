@@ -33,8 +33,8 @@ def check(*arguments):
     [
         "format",
         "lint",
-        pytest.param("types", marks=[pytest.mark.slow, pytest.mark.together("mypy")]),
-        pytest.param("docs", marks=pytest.mark.slow),
+        pytest.param("types", marks=pytest.mark.together("mypy")),
+        "docs",
     ],
 )
 def test_the_tree_passes(verb):

@@ -53,12 +53,10 @@ def imported():
     }
 
 
-@pytest.mark.slow
 def test_every_import_is_declared(imported):
     assert [module for module, providers in imported.items() if not providers & DECLARED] == []
 
 
-@pytest.mark.slow
 def test_every_dependency_is_imported(imported):
     assert DECLARED.difference(*imported.values()) == set()
 

@@ -157,7 +157,6 @@ def test_the_tree_keeps_every_contract():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("importer", "imported"), pairs(FORBIDDEN))
 def test_a_bad_import_is_found(violations, importer, imported):
     link = f"'importer': {importer!r}, 'imported': {imported!r}"

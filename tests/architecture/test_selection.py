@@ -1,5 +1,7 @@
 """The rules of tests/conftest.py that choose the tests of a run."""
 
+import json
+import os
 import re
 import shutil
 import subprocess
@@ -7,59 +9,121 @@ import sys
 from pathlib import Path
 
 import pytest
+import tiers
+from timings import Time
 
 ROOT = Path(__file__).resolve().parents[2]
 SAMPLE = """
 import pytest
 
-def test_plain(): pass
+@pytest.fixture(scope="module")
+def server(): pass
 
-@pytest.mark.slow
-def test_slow(): pass
+def test_cheap(): pass
+def test_costly(): pass
+def test_served(server): pass
 
 @pytest.mark.cluster
 def test_cluster(): pass
 
-def test_jvm(spark): pass
-
-@pytest.mark.quick
-@pytest.mark.simulation
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [1, 2])
-def test_seeds(seed): pass
-
-@pytest.mark.sampled
-class TestCostly:
-    @pytest.mark.parametrize("case", "ab")
-    def test_1(self, case): pass
-    @pytest.mark.slow
-    def test_2(self): pass
-    def test_3(self): pass
-    def test_4(self): pass
+def test_new(seed): pass
 """
+TIMES = {
+    "test_cheap": {"": [1, 1]},
+    "test_costly": {"": [90, 90]},
+    "fixture server": {"": [90, 90]},
+}
 
 
-def run_pytest(folder, files, *options):
+def write_project(folder, files, times):
     (folder / "tests").mkdir()
-    for name in ("pyproject.toml", "tests/conftest.py"):
+    for name in ("pyproject.toml", "tests/conftest.py", "tests/tiers.py", "tests/timings.py"):
         shutil.copy(ROOT / name, folder / name)
-    for name, text in files.items():
+    for name, text in {**files, "timings.json": json.dumps(times)}.items():
         (folder / "tests" / name).write_text(text)
+
+
+def run_pytest(folder, *options):
     return subprocess.check_output(
         [sys.executable, "-m", "pytest", *options], cwd=folder, text=True
     )
 
 
-@pytest.mark.slow
-def test_stored_durations_alone_decide_which_files_share_a_worker(tmp_path):
-    files = {f"test_{name}.py": "def test_it(): pass" for name in "abcd"}
-    files["durations.json"] = '{"tests/test_c.py": 100}'
-    output = run_pytest(tmp_path, files, "-n", "2", "--dist", "loadgroup", "-v")
+def test_a_tier_pays_for_its_list_and_then_prefers_new_functions_to_further_cases():
+    seconds = {"listed": 40, "a[1]": 4, "a[2]": 4, "b": 5, "c": 37}
+    times = {key: Time(cpu, cpu) for key, cpu in seconds.items()} | {"waits": Time(0, 30)}
+    assert tiers.too_costly(times, tiers.Tier(0.5, ("listed",))) == {"a[2]", "c", "waits"}
+
+
+@pytest.mark.parametrize("prefix", tiers.DEFAULT.always)
+def test_what_always_runs_exists(prefix):
+    file, _, name = prefix.partition("::")
+    assert f"def {name.partition('[')[0]}" in (ROOT / file).read_text("utf-8")
+
+
+@pytest.mark.parametrize(
+    ("options", "passed", "said"),
+    [
+        ("--quick", "cheap new[1]", "3 of 5 tests"),
+        ("--default -n 1", "cheap cluster new[1]", "2 of 5 tests"),
+        ("--all", "cheap costly served cluster new[1]", "1 long campaigns"),
+    ],
+    ids=["quick", "default", "all"],
+)
+def test_a_tier_says_what_it_leaves_out(tmp_path, options, passed, said):
+    write_project(tmp_path, {"test_a.py": SAMPLE}, {"tests/test_a.py": TIMES})
+    output = run_pytest(tmp_path, "-rp", *options.split())
+    assert re.findall(r"PASSED .*::test_(\S+)", output) == passed.split()
+    assert said in output
+    assert f"{len(passed.split())} passed" in output.splitlines()[-1]
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_a_changed_file_runs_whole(tmp_path, monkeypatch):
+    for name in ("GIT_DIR", "GIT_INDEX_FILE", "GIT_WORK_TREE"):  # Set in a commit hook.
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
+    files = {"test_a.py": SAMPLE, "test_b.py": SAMPLE}
+    write_project(tmp_path, files, {f"tests/{name}": TIMES for name in files})
+    for command in ("init", "add .", "-c user.name=a -c user.email=a@example.org commit -m a"):
+        subprocess.run(["git", *command.split()], cwd=tmp_path, check=True)
+    (tmp_path / "tests/test_b.py").write_text(SAMPLE + "\n")
+    assert re.findall(r"(\w).py::test_costly", run_pytest(tmp_path, "--default", "-v")) == ["b"]
+
+
+def test_recording_counts_children_and_fixtures_and_keeps_other_times(tmp_path):
+    sample = """
+import subprocess, sys, pytest
+
+def burn():
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.5: pass"])
+
+@pytest.fixture(scope="module")
+def server(): burn()
+
+def test_served(server): pass
+def test_cheap(): burn()
+def test_costly(): pytest.skip()
+"""
+    write_project(tmp_path, {"test_a.py": sample}, {"tests/test_a.py": TIMES, "gone.py": TIMES})
+    run_pytest(tmp_path, "--record-times", "-n", "1", "--dist", "loadgroup")
+    [stored] = json.loads((tmp_path / "tests/timings.json").read_text()).values()
+    cpu = {name: cases[""][0] for name, cases in stored.items()}
+    assert cpu.get("test_served", 0) < 0.4 < cpu["fixture server"] < 1
+    assert 0.4 < cpu["test_cheap"] < 1
+    assert cpu["test_costly"] == 90
+
+
+def test_recorded_times_alone_decide_which_files_share_a_worker(tmp_path):
+    files = {f"test_{name}.py": "def test_costly(): pass" for name in "abcd"}
+    write_project(tmp_path, files, {"tests/test_c.py": TIMES})
+    output = run_pytest(tmp_path, "-n", "2", "--dist", "loadgroup", "-v")
     workers = {name: worker for worker, name in re.findall(r"(gw\d).*PASSED.*test_(\w).py", output)}
     assert workers["a"] == workers["b"] == workers["d"] != workers["c"]
 
 
-@pytest.mark.slow
 def test_a_spark_logger_leaves_later_captured_logs_as_text(tmp_path):
     sample = """
 import logging
@@ -73,14 +137,5 @@ def test_later(caplog):
     assert caplog.text.endswith(" plain\\n")
 """
     pytest.importorskip("pyspark", reason="needs the spark extra")
-    assert "2 passed" in run_pytest(tmp_path, {"test_sample.py": sample})
-
-
-@pytest.mark.slow
-def test_quick_selects_by_markers_and_counts_what_it_leaves_out(tmp_path):
-    output = run_pytest(tmp_path, {"test_sample.py": SAMPLE}, "--quick", "-n", "1", "-rp")
-    lines = [line.split() for line in output.splitlines() if line]
-    passed = [words[1].rpartition("::")[2] for words in lines if words[0] == "PASSED"]
-    assert passed == ["test_plain", "test_seeds[1]", "test_1[a]", "test_3"]
-    left_out = {words[-1].rstrip(")"): int(words[0]) for words in lines if "(-m" in words}
-    assert left_out == {"spark": 1, "cluster": 1, "simulation": 0, "slow": 2, "sampled": 2}
+    write_project(tmp_path, {"test_sample.py": sample}, {})
+    assert "2 passed" in run_pytest(tmp_path)

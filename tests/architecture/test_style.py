@@ -88,7 +88,6 @@ def chosen(names: list[str]) -> dict[str, str]:
     return {name: PYTHON[name] for name in names}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "sources"),
     [
@@ -116,7 +115,6 @@ def test_folders_are_named_for_what_they_hold():
     assert sorted(parts & rules.BANNED_FOLDERS) == []
 
 
-@pytest.mark.slow
 def test_mentioned_pages_exist():
     """A page that is mentioned anywhere is in the project, under that name."""
     pages = {Path(name).name for name in TEXTS if name.endswith(".md")}

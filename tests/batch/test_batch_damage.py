@@ -186,7 +186,6 @@ def test_a_reader_of_unverified_bytes_verifies_them():
         Batch(forged(FULL, priority=4))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch", [PLAIN, KEYED], ids=["plain", "keyed"])
 def test_a_short_judgement_is_that_of_all_rules(batch):
     """Of most batches only a few rules are looked at: whatever is odd must not pass by that."""

@@ -93,7 +93,6 @@ def seen_in(batch):
     }
 
 
-@pytest.mark.slow
 @given(batches(), st.sampled_from([bytes, bytearray, memoryview]))
 @settings(deadline=None, max_examples=200, derandomize=True)
 def test_what_goes_in_comes_out(fields, buffer):

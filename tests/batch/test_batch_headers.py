@@ -15,7 +15,6 @@ VALUES = st.one_of(
 )
 
 
-@pytest.mark.slow
 @given(st.dictionaries(st.text(), VALUES, max_size=30))
 @settings(deadline=None, max_examples=200, derandomize=True)
 def test_headers_read_back_with_their_types(headers):

@@ -7,8 +7,6 @@ import json
 import subprocess
 import sys
 
-import pytest
-
 from bench.regressions import ROOT, about, compare, last_of, summarise, table
 
 
@@ -69,7 +67,6 @@ def test_only_results_of_such_a_machine_are_compared():
     assert "No results of such a machine" in about(kept[0], None)
 
 
-@pytest.mark.slow
 def test_every_step_runs():
     """The steps use fakes of internal classes, which a change to those classes can outdate."""
     options = ["-q", "-o", "addopts=", "-p", "no:cacheprovider", "--benchmark-disable"]

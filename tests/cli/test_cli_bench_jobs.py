@@ -46,7 +46,6 @@ class FaultyQueue(NamedTuple):
                 await asyncio.sleep(0.01)
 
 
-@pytest.mark.slow
 def test_lost_and_duplicated_jobs_are_counted(tmp_path):
     class Faulty(FakeBroker):
         entries = 0
@@ -86,12 +85,10 @@ async def result_of(task):
         return await started.result()
 
 
-@pytest.mark.slow
 def test_a_child_returns_more_than_a_pipe_holds():
     assert len(loop.run(result_of(large_result))) == 5_000_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("task", "said"), [(failing, "no luck"), (dying, "ended")])
 def test_the_failure_of_a_child_is_reported(task, said):
     with pytest.raises(ConnectionFailed, match=said):

@@ -105,7 +105,6 @@ def test_a_failed_send_does_not_end_the_creates():
     assert (row["queues"], row["creating_p99_ms"]) == (20, None)
 
 
-@pytest.mark.slow
 def test_the_table_has_a_column_for_each_count_and_a_refusal_is_no_error(run, monkeypatch):
     monkeypatch.setattr(compare, "Raftq", Counting)
     result = run("bench", "queues", "--counts", "1000,20", "--seconds", 0.2, "--no-users")

@@ -26,8 +26,6 @@ from raftq.bench.results import Measured
 from raftq.cli.bench import compare
 from raftq.errors import ConnectionFailed, ProtocolError
 
-pytestmark = pytest.mark.sampled
-
 
 class FakeOurs(FakeBroker):
     name = "raftq"
@@ -55,7 +53,6 @@ def compared(run, *options):
     return [json.loads(line) for line in result.stdout.splitlines()]
 
 
-@pytest.mark.slow
 def test_every_broker_does_everything_in_each_round(fakes, run):
     rows = compared(run, "--workloads", "publish-100,drain", "--rounds", 2)
     assert [(row["round"], row["broker"], row["case"]) for row in rows] == [
@@ -107,7 +104,6 @@ def test_the_table_has_ratio_durability_and_a_busy_client(fakes, fixed, run):
     assert other.rstrip().endswith("written on sand")
 
 
-@pytest.mark.slow
 def test_what_a_broker_cannot_do_is_said(fakes, fixed, run):
     fixed["raftq"] = CaseResult(Measured(1_000, 0, 1.0, 0.1))
     fixed["fake"] = NotMeasured("it has no sand left")
@@ -121,7 +117,6 @@ def test_what_a_broker_cannot_do_is_said(fakes, fixed, run):
     assert "more --seconds" in row["not_measured"]
 
 
-@pytest.mark.slow
 def test_pictures_are_drawn_of_what_there_is(fakes, fixed, run, tmp_path):
     fixed["raftq"] = fixed["fake"] = CaseResult(
         Measured(1_000, 0, 1.0, 0.1, [0.001] * 1_000), Costs(0.5, 10_000_000)

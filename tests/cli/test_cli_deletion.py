@@ -6,8 +6,6 @@ import raftq
 from raftq.cli.queues import deletion
 from raftq.embedded import Node
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("noun", ["queue", "federation"])
 def test_a_terminal_is_asked_and_a_script_is_refused(run, tmp_path, monkeypatch, noun):

@@ -8,8 +8,6 @@ import pytest
 
 from raftq import KeyBacklog
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.mark.parametrize("command", ["create", "update"])
 def test_every_option_has_a_flag(client, objects, command):

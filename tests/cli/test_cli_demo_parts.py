@@ -34,7 +34,6 @@ def test_files_are_found_and_named(tree):
         inputs.find_files(tree / "empty")
 
 
-@pytest.mark.slow
 def test_the_standard_library_is_large_and_has_no_packages_of_others():
     files = inputs.find_files(None)
     assert len(files) > 500

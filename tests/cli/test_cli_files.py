@@ -99,7 +99,6 @@ def test_an_unusual_space_is_part_of_the_text_and_gets_a_warning(tmp_path, form,
     assert "an invisible character" in " ".join(capsys.readouterr().err.split())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "content",
     [FORMS["PowerShell"](WORDS), b"horse \n", bytes(range(256))],

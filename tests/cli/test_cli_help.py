@@ -45,7 +45,6 @@ def test_the_commands_that_scripts_rely_on_are_there():
     assert sorted(COMMANDS) == sorted(names)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS, ids=" ".join)
 def test_help_has_examples(run, path):
     result = run(*path, "--help", env={"COLUMNS": "200"})

@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 
-import pytest
 import typer
 
 import raftq
@@ -50,7 +49,6 @@ def test_the_help_loads_no_command():
     assert not loaded(modules_of([*COMMAND, "--help"]), OPTIONAL, SERVER, CLIENT)
 
 
-@pytest.mark.slow
 def test_a_send_loads_only_the_client(tmp_path):
     with Node(data=tmp_path) as node, node.client() as client:
         node.ready()
@@ -61,7 +59,6 @@ def test_a_send_loads_only_the_client(tmp_path):
     assert not loaded(modules, OPTIONAL, SERVER, RICH)
 
 
-@pytest.mark.slow
 def test_a_node_loads_no_client_and_none_of_its_own_modules_while_it_serves(tmp_path):
     arguments = ["node", "--name", "n1", "--data", tmp_path, "--json", "--groups", "1"]
     arguments += ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"]
@@ -81,13 +78,11 @@ def test_a_node_loads_no_client_and_none_of_its_own_modules_while_it_serves(tmp_
     assert [name for name in at_exit if name.startswith("raftq") and name not in at_start] == []
 
 
-@pytest.mark.slow
 def test_an_embedded_node_has_its_client_before_it_shares_the_callers_loop():
     modules = modules_of([sys.executable, "-c", f"{REPORTING}from raftq.embedded import Node"])
     assert {"raftq.client.client", "raftq.client.blocking"} <= set(modules)
 
 
-@pytest.mark.slow
 def test_modules_that_releases_loaded_eagerly_are_still_attributes():
     code = "import raftq.embedded; raftq.errors.Timeout; raftq.embedded.cluster.Cluster"
     subprocess.run([sys.executable, "-c", code], timeout=60, check=True)
@@ -107,7 +102,6 @@ def outcome(process_value, context, value):
     return repr(list(result) if isinstance(result, tuple) else result)  # Typer takes either.
 
 
-@pytest.mark.slow
 def test_shortcuts_convert_as_typer_does():
     root = typer.main.get_command(app)
     context = typer.Context(root)

@@ -4,8 +4,6 @@ import asyncio
 import subprocess
 import sys
 
-import pytest
-
 from raftq.embedded import Node
 from raftq.embedded.recovery import QuorumRecovery
 from raftq.past.files import Files
@@ -21,7 +19,6 @@ def test_offline_readers_expand_the_home_directory(tmp_path, monkeypatch):
         assert recovery.data == tmp_path / "data"
 
 
-@pytest.mark.slow
 def test_dev_secure_without_its_extra_writes_no_password(tmp_path):
     code = "import sys; sys.modules['cryptography'] = None; import raftq.cli; raftq.cli.main()"
     command = [sys.executable, "-c", code, "dev", "--secure", "--port", "0", "--data", tmp_path]

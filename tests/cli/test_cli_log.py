@@ -44,7 +44,6 @@ def damage(directory):
     path.write_bytes(content)
 
 
-@pytest.mark.slow
 def test_inspect_summarises_replicas(data, objects, run):
     found = objects("log", "inspect", data)
     assert len(found) == 6
@@ -68,7 +67,6 @@ def test_sound_logs_verify(data, objects, run):
     assert run("log", "verify", data).stdout.splitlines()[-1].startswith("sound")
 
 
-@pytest.mark.slow
 def test_a_turned_byte_is_found(data, run):
     damage(data / "n2" / "group-1")
     result = run("log", "verify", data, "--json")

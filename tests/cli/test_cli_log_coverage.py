@@ -50,7 +50,6 @@ def remove(data, pattern):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "finding"),
     [
@@ -73,7 +72,6 @@ def test_removed_files_make_the_verdict_incomplete(data, verify, pattern, findin
     assert verify(data, "--allow-partial") == ("passed", findings)
 
 
-@pytest.mark.slow
 def test_without_any_replica_nothing_passes(data, verify):
     remove(data, "*/group-*")
     verdict, findings = verify(data, "--allow-partial")
@@ -81,7 +79,6 @@ def test_without_any_replica_nothing_passes(data, verify):
     assert "group 1: no replica from n1, n2, n3" in findings
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", ["", "/group-1"])
 def test_a_copy_is_not_a_second_replica(data, verify, part):
     remove(data, f"n2{part}")
@@ -91,7 +88,6 @@ def test_a_copy_is_not_a_second_replica(data, verify, part):
     assert "group 1: no replica from n2" in findings
 
 
-@pytest.mark.slow
 def test_directory_names_do_not_matter(data, verify):
     (data / "n2").rename(data / "backup")
     assert verify(data, data / "n1") == ("passed", "")

@@ -8,8 +8,6 @@ import pytest
 from raftq.client.administration import cluster
 from raftq.errors import ProtocolError
 
-pytestmark = pytest.mark.sampled
-
 MOVE = ("queue", "move", "orders", "--partition", 3, "--to-group", 2)
 PART = {"name": "orders", "queue": 1, "partition": 3, "source": 1, "target": 2}
 STARTED = {"move": 7, "parts": [PART], "phase": "copying", "finished": False, "note": ""}

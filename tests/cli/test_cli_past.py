@@ -18,8 +18,6 @@ from raftq.errors import InvalidArgument
 from raftq.parsing import parse_timestamp
 from raftq.past import record
 
-pytestmark = pytest.mark.sampled
-
 
 async def live(client):
     """What happens to the messages of "orders"; when both the second and the third were dead."""
@@ -82,7 +80,6 @@ def cluster(tmp_path_factory):
         thread.join()
 
 
-@pytest.mark.slow
 def test_a_life_is_told_in_order(cluster, objects, run):
     of_cluster, of_files, _ = cluster
     events = objects("queue", "history", "orders", "--offset", 1, *of_cluster)

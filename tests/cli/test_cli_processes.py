@@ -305,7 +305,6 @@ def test_dev_goes_on_with_a_majority_when_a_directory_is_gone(tmp_path):
     assert "raftq cluster replace n1" in said
 
 
-@pytest.mark.quick
 def test_a_node_stops_in_order_on_sigterm(tmp_path):
     config = tmp_path / "n1.toml"
     config.write_text(f'name = "n1"\ndata = "{tmp_path}/n1"\nlisten = "127.0.0.1:0"\n')

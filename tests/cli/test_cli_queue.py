@@ -12,8 +12,6 @@ from raftq.cli.framework import connect
 from raftq.errors import Timeout
 from raftq.wire.control import REASONS
 
-pytestmark = pytest.mark.sampled
-
 
 def test_create_passes_only_what_was_given(client, objects):
     (made,) = objects("queue", "create", "orders", "-p", 2, "--label", "a=b", "--label", "c=")

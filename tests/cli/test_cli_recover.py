@@ -14,8 +14,6 @@ from raftq.cli.cluster import recover as command
 from raftq.embedded import Cluster, Node
 from raftq.embedded.recovery import QuorumRecovery
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory):

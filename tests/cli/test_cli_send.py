@@ -11,8 +11,6 @@ import pytest
 
 from raftq.embedded import Node
 
-pytestmark = pytest.mark.sampled
-
 NUMBERS = count()
 LINES, BAD = 60, 41
 DOCS = Path(__file__).parents[2] / "docs" / "reference" / "input.md"

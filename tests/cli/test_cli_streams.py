@@ -8,8 +8,6 @@ import pytest
 
 from raftq.embedded import Node
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def node(tmp_path):

@@ -37,7 +37,6 @@ def resolve_to(addresses, delay=0.0):
     loop.getaddrinfo = getaddrinfo
 
 
-@pytest.mark.slow
 def test_a_client_skips_another_cluster_at_the_address_of_its_leader(tmp_path):
     async def main():
         async with Cluster(3, data=tmp_path / "a", groups=1) as ours, ours.client() as client:
@@ -179,7 +178,6 @@ def test_an_unusable_advertised_address_is_refused(tmp_path, options, words):
         Node("n1", data=tmp_path, listen="a:2", members={"n1": "a:1", "n2": "b:1"}, **options)
 
 
-@pytest.mark.slow
 def test_peers_link_when_dns_is_slower_than_a_dial_and_failures_are_logged(tmp_path, caplog):
     async def main():
         ports = dict(zip(("n1", "n2"), await free_ports(2), strict=True))

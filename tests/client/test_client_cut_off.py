@@ -28,7 +28,6 @@ def counts(cluster, partition):
 # --- One group of two without a leader -----------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_a_consumer_goes_on_with_the_groups_that_have_a_leader():
     async def scenario(cluster):
         loop = asyncio.get_running_loop()

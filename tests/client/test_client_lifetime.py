@@ -59,7 +59,6 @@ def program(source):
     return scenario
 
 
-@pytest.mark.slow
 def test_a_blocking_client_works_on_both_sides_of_a_fork(run):
     source = """
         client = make(raftq.Client)
@@ -90,7 +89,6 @@ def test_a_blocking_client_works_on_both_sides_of_a_fork(run):
     assert run(program(source)) == sorted([b"buffered", *[b"unopened", b"opened", b"parent"] * 2])
 
 
-@pytest.mark.slow
 def test_an_async_client_works_on_both_sides_of_a_fork(run):
     source = """
         client = make(raftq.AsyncClient)
@@ -111,7 +109,6 @@ def test_an_async_client_works_on_both_sides_of_a_fork(run):
     assert run(program(source)) == [b"child"] * 5 + [b"parent"] * 2
 
 
-@pytest.mark.slow
 def test_nonces_differ_after_a_fork(run):
     source = """
         from raftq.client.encryption import Keyring
@@ -126,7 +123,6 @@ def test_nonces_differ_after_a_fork(run):
     assert run(program(source)) == []
 
 
-@pytest.mark.slow
 def test_submitted_messages_are_sent_at_exit(run):
     source = """
         kept = []
@@ -213,7 +209,6 @@ def test_a_failed_with_statement_closes_a_connection_that_came_too_late(tmp_path
     assert [router.is_closed for router in routers] == [True]
 
 
-@pytest.mark.slow
 def test_an_event_after_the_interpreter_has_ended_does_not_crash_it():
     """The C library's exit handler keeps the process alive while the loop's timers fall due."""
     source = """

@@ -9,8 +9,6 @@ from fake_server import run
 
 from raftq.client.message import Source
 
-pytestmark = pytest.mark.slow
-
 
 def sources():
     """Deliveries that are alive: each keeps its batch, its settler, and all that this one knows."""

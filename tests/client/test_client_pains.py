@@ -381,7 +381,6 @@ def test_what_is_fetched_ahead_is_kept_alive_while_it_waits():
     run(scenario)
 
 
-@pytest.mark.slow
 def test_idle_consumers_say_next_to_nothing():
     """With some brokers many idle consumers keep the processors busy.
 

@@ -377,7 +377,6 @@ def test_a_blocking_client_that_cannot_connect():
     assert "raftq-client" not in [each.name for each in set(threading.enumerate()) - before]
 
 
-@pytest.mark.slow
 def test_the_public_names_load_when_they_are_asked_for():
     """Whoever only wants the command line can be interrupted at once, and waits for nothing."""
     code = (

@@ -9,7 +9,6 @@ import pytest
 HERE = Path(__file__).resolve().parent
 
 
-@pytest.mark.slow
 @pytest.mark.together("mypy")  # Two runs at once would lock each other out of the cache.
 @pytest.mark.timeout(300)
 def test_a_users_program_is_fully_typed():

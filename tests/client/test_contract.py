@@ -417,7 +417,6 @@ def run_program(source, kind, node, queue):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.slow
 def test_an_unclosed_client_sends_its_messages_and_acks_at_exit(kind, node, queue, observer):
     source = """
         kept = []
@@ -444,7 +443,6 @@ def test_an_unclosed_client_sends_its_messages_and_acks_at_exit(kind, node, queu
     assert observer.describe_queue(queue).depth == 4
 
 
-@pytest.mark.slow
 def test_a_client_works_on_both_sides_of_a_fork(kind, node, queue):
     source = """
         client = kind(url)

@@ -19,8 +19,6 @@ import raftq
 from raftq.embedded import Node
 from raftq.limits import MAX_HEADERS_BYTES
 
-pytestmark = pytest.mark.sampled
-
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]
 OWN = {"traceparent": f"00-{'0' * 31}1-{'0' * 15}2-01"}
 SUBSCRIPTION = "messaging.destination.subscription.name"
@@ -279,7 +277,6 @@ def test_without_an_sdk_messages_get_no_headers(plain, queue, spans, monkeypatch
     assert message.headers == {}
 
 
-@pytest.mark.slow
 def test_opentelemetry_is_not_imported_unless_tracing_is_enabled(node, queue):
     program = (
         f"import raftq, sys; client = raftq.Client({node.url!r}); client.send({queue!r}, b'x');"

@@ -15,8 +15,6 @@ from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 from raftq.version import VERSION
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def create_namespace(tmp_path_factory):

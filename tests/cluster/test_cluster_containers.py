@@ -31,8 +31,6 @@ UNUSUAL = (
     "gateway.publicUrl=https://queues.example.com,gateway.extraArgs[0]=--region=eu-west-1"
 )
 
-pytestmark = pytest.mark.slow
-
 
 def need(*programs):
     if missing := [each for each in programs if not shutil.which(each)]:

@@ -14,8 +14,6 @@ import pytest
 
 from raftq.embedded import Node
 
-pytestmark = pytest.mark.slow
-
 DOCKERFILE = Path(__file__).parents[2] / "deploy/docker/Dockerfile"
 ENTRYPOINT = json.loads(re.findall(r"^ENTRYPOINT (.+)", DOCKERFILE.read_text(), re.MULTILINE)[0])
 ISOLATE = ["env", "--default-signal", "unshare", "--map-root-user", "--pid", "--kill-child"]

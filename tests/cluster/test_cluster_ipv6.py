@@ -19,8 +19,6 @@ from raftq.embedded import Node
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
 
-pytestmark = pytest.mark.slow
-
 ISOLATE = ["unshare", "--map-root-user", "--net", "--mount"]
 HOSTS = {
     "ipv6": ("ip address del 127.0.0.1/8 dev lo", ["[::1]"]),

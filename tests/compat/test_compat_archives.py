@@ -60,7 +60,6 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
             assert machine.digest().hex() == digest
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "level"),
     [
@@ -85,14 +84,12 @@ def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path
                 check_mirror(site, f"interrupted-{phase}", None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("commit", [FOURTH])
 def test_queued_django_tasks_run(notes, tmp_path):
     with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
         run_django(CURRENT, "work", east.url, *(f"django-{phase}-" for phase in PHASES))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("notes")
 @pytest.mark.parametrize("commit", [FOURTH])
 def test_a_sharded_registry_hands_its_records_over(tmp_path):
@@ -107,7 +104,6 @@ def test_a_sharded_registry_hands_its_records_over(tmp_path):
         assert [levels(node) for node in nodes.values()] == [{3, 4}] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("notes")
 @pytest.mark.parametrize("commit", [FOURTH])
 def test_a_lost_shard_is_rebuilt_from_the_released_notes(tmp_path):
@@ -121,7 +117,6 @@ def test_a_lost_shard_is_rebuilt_from_the_released_notes(tmp_path):
         compat_registry.check_queues(client)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("notes")
 @pytest.mark.parametrize("commit", [FOURTH])
 def test_messages_are_read_from_repaired_and_packed_patches(tmp_path):
@@ -136,7 +131,6 @@ def test_messages_are_read_from_repaired_and_packed_patches(tmp_path):
         assert not any(group["holes"] for group in client.status()["groups"])
 
 
-@pytest.mark.slow
 def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, tmp_path):
     assert time.time_ns() - notes["stopped_at_ns"] > 30 * 24 * 60 * A_MINUTE_NS
     with clusters(tmp_path) as (east, west), Site(east.url, west.url, tmp_path) as site:
@@ -144,7 +138,6 @@ def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, t
         check_mirror(site, "interrupted-log" if commit == SECOND else "mirror-log", None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("commit", [THIRD, FOURTH])
 def test_backups_restore_every_feature_into_new_clusters(notes, tmp_path):
     passphrase = ("--passphrase-file", tmp_path / "passphrase")
@@ -158,7 +151,6 @@ def test_backups_restore_every_feature_into_new_clusters(notes, tmp_path):
             check_paused(site, f"paused-{phase}", None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("commit", [THIRD])
 def test_a_new_backup_reuses_the_released_files(notes, tmp_path):
     directory = tmp_path / "backup-east"

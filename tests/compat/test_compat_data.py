@@ -33,7 +33,6 @@ def test_released_entries_replay_to_the_released_digests(data):
         assert machine.digest().hex() == digest
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [1, 2])
 def test_every_feature_survives_in_snapshots_and_logs(data, level):
     assert list(data.glob("group-0/*snap*"))

@@ -59,7 +59,6 @@ def classes(value):
             yield from classes(each)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_released_pickles_load_with_all_their_fields(tree, tmp_path):
     run_script(tree, "compat_pickles.py", tmp_path / "pickles")

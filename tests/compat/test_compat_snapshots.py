@@ -13,8 +13,6 @@ from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 
-pytestmark = pytest.mark.slow
-
 BATCH = 500
 BATCHES = 8
 HOUR = 3_600_000_000

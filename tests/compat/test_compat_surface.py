@@ -38,7 +38,6 @@ def test_the_public_surface_only_grows(spark):
         assert breaks(part(SURFACES[commit], kind), now) == [], commit
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_json_keys_and_metrics_only_grow(tmp_path):
     now = observe(tmp_path)

@@ -12,7 +12,7 @@ from contrib_processes import kill, wait_for
 
 import raftq
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 soak = pytest.mark.soak
 LIMITED = {"x-queue-type": "quorum", "x-dead-letter-exchange": ""}
 

@@ -40,7 +40,6 @@ def assert_running(site, until, count):
     assert (len(site.events(f"start-{until}")), ready) == (count, TASKS - count)
 
 
-@pytest.mark.slow
 @on_pools(default=["gevent"])
 def test_the_pool_is_filled(site, pool):
     site.worker("-c", 3)

@@ -33,7 +33,6 @@ def bodies(client, queue, count):
     return sorted(found + [each.body for each in client.receive(queue, wait=0.05)])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("moment", [PAST, FUTURE])
 def test_the_real_clock_goes_on(freeze, moment):
     clock = RealClock()

@@ -11,8 +11,6 @@ from celery_brokers import NEEDS_RABBITMQ, Broker, new_prefix
 from contrib_processes import wait_for
 from kombu import Exchange, Queue
 
-pytestmark = pytest.mark.slow
-
 
 class Session:
     """A connection whose names all begin with the test's prefix."""

@@ -18,8 +18,6 @@ from raftq.contrib.kombu.slots import Slots
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.embedded import Node
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):

@@ -19,8 +19,6 @@ from raftq.embedded import Node
 from raftq.env.tls import certificates
 from raftq.wire.control import check_queue_name
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):

@@ -12,7 +12,6 @@ import pytest
 import raftq
 
 
-@pytest.mark.slow
 def test_advance_moves_delays_timeouts_and_ttls(raftq_cluster, raftq_client):
     raftq_client.create_queue("q")
     raftq_client.send("q", b"later", delay=3600, ttl=7200)
@@ -30,7 +29,6 @@ def test_advance_moves_delays_timeouts_and_ttls(raftq_cluster, raftq_client):
         raftq_cluster.advance(-1)
 
 
-@pytest.mark.slow
 def test_an_ordinary_client_works_across_months_and_failovers(raftq_cluster):
     async def main():
         async with raftq.AsyncClient() as client:
@@ -51,7 +49,6 @@ def test_an_ordinary_client_works_across_months_and_failovers(raftq_cluster):
         raftq_cluster.kill_leader("missing")
 
 
-@pytest.mark.slow
 def test_loading_the_entry_point_imports_neither_broker_nor_client():
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     code = f"import sys, {project['entry-points']['pytest11']['raftq']}; print(*sys.modules)"
@@ -69,7 +66,6 @@ def test_a_missing_extra_names_its_install_command(library, module, extra):
     assert f'pip install ".[{extra}]"' in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.slow
 def test_an_admin_password_in_the_environment_does_not_lock_the_client_out(monkeypatch, request):
     monkeypatch.setenv("RAFTQ_ADMIN_PASSWORD", "for another cluster")
     assert request.getfixturevalue("raftq_client").create_queue("q").name == "q"

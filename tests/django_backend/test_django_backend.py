@@ -36,8 +36,6 @@ from raftq.embedded import Node
 from raftq.embedded.testing import ControlledCluster
 from raftq.launcher.processes import Processes
 
-pytestmark = pytest.mark.sampled
-
 settings.configure(
     INSTALLED_APPS=["raftq.contrib.django"],
     TASKS={"default": {"BACKEND": BACKEND}},

@@ -1,11 +1,8 @@
 """The published tables say what the rows in bench/results say."""
 
-import pytest
-
 from bench.publish import PAGES, ROOT, SavedRun, figure, read_run, rewritten
 
 
-@pytest.mark.slow
 def test_the_pages_agree_with_the_rows():
     runs = read_run("compare"), read_run("compare-redis")
     pages = [(ROOT / page).read_text("utf-8") for page in PAGES]

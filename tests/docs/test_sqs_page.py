@@ -89,7 +89,6 @@ def check(command, folder):
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_python(tmp_path):
     save_example("Python", tmp_path / "orders.py")
     check([sys.executable, "orders.py"], tmp_path)

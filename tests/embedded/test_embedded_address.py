@@ -66,7 +66,6 @@ print(*(each.port for each in asyncio.run(address.free_addresses(RealNetwork(), 
 """
 
 
-@pytest.mark.slow
 def test_another_process_does_not_pick_ports_that_are_not_bound_yet():
     lowest = SimpleNamespace(below=lambda count: 0)
     ours = {each.port for each in asyncio.run(free_addresses(RealNetwork(), lowest, 3))}
@@ -88,7 +87,6 @@ def test_a_repeatable_address_avoids_a_reserved_port_until_it_is_released(tmp_pa
         assert pick(reservations) == first
 
 
-@pytest.mark.slow
 def test_a_node_does_not_pick_its_own_client_port_for_its_peers(tmp_path, monkeypatch):
     with ExitStack() as reservations:
         [own] = asyncio.run(
@@ -100,7 +98,6 @@ def test_a_node_does_not_pick_its_own_client_port_for_its_peers(tmp_path, monkey
         assert node.client_address == str(own) != member["peer"]
 
 
-@pytest.mark.slow
 def test_a_cluster_reserves_the_ports_of_a_stopped_node_until_it_ends(tmp_path):
     with Cluster(1, data=tmp_path) as cluster:
         port = parse_address(cluster.nodes["n1"].client_address).port

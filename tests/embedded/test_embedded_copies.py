@@ -16,8 +16,6 @@ from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 from raftq.errors import ClusterMismatch, RaftqError
 
-pytestmark = pytest.mark.slow
-
 NAMES = ("n1", "n2", "n3")
 
 

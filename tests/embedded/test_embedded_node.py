@@ -16,8 +16,6 @@ from raftq.embedded.address import format_address, free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-pytestmark = pytest.mark.sampled
-
 
 def addresses(count):
     found = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), count))
@@ -52,7 +50,6 @@ def test_a_single_node_starts_although_its_stored_peer_port_is_taken(tmp_path):
         assert node.server.peer_address != peer
 
 
-@pytest.mark.slow
 def test_ready_names_the_missing_members(tmp_path):
     members = dict(zip(["api", "billing", "mail"], addresses(3), strict=True))
     api, billing, mail = (Node(name, data=tmp_path / name, members=members) for name in members)

@@ -20,8 +20,6 @@ from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
 from raftq.limits import IOV_MAX, MIB
 
-pytestmark = pytest.mark.sampled
-
 
 def aio_works(directory):
     try:

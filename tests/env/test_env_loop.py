@@ -33,7 +33,6 @@ def test_a_loop_that_cannot_be_used_is_an_error(monkeypatch):
         run(running_loop())
 
 
-@pytest.mark.slow
 def test_tests_and_their_child_processes_run_on_the_chosen_loop():
     chosen = os.environ.get("RAFTQ_EVENT_LOOP")
     assert asyncio.run(running_loop()) == (chosen or "asyncio")

@@ -205,7 +205,6 @@ def test_a_write_to_a_wrong_address_is_no_missing_file(mock):
         open_store("s3://b/x").write("f/a", b"1")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "call", [("read", "f/a"), ("write", "f/a", bytes(40_000))], ids=itemgetter(0)
 )
@@ -219,7 +218,6 @@ def test_transfers_that_share_a_slow_link_outlast_the_timeout(mock, monkeypatch,
         assert list(pool.map(lambda _: transfer(*call[1:]), range(6))) == [body] * 6
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "call", [("read", "f/a"), ("write", "f/a", bytes(2_000))], ids=itemgetter(0)
 )

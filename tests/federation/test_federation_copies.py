@@ -22,8 +22,6 @@ from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 31))]
 
 
@@ -31,7 +29,6 @@ class Crash(Exception):
     pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_interrupted_move_keeps_every_message_once_and_in_order(seed, monkeypatch):
     choose, call = random.Random(seed), ClusterClient._call
@@ -146,7 +143,6 @@ async def log_of(client, partition):
     return [(each.body, each.key, each.timestamp) async for each in reader]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_mirror_copies_once_and_in_order_across_restarts(seed):
     async def scenario(world, client):
@@ -206,7 +202,6 @@ async def test_a_mirror_reports_lag_holds_messages_and_follows_growth(world, ope
             await Mirror(a, a, "q").run(once=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"retain": "log"}, {"ordering": "key"}])
 def test_a_mirror_delivers_reused_dedup_ids_and_no_repeats(options):
     async def scenario(world, client):
@@ -230,7 +225,6 @@ def test_a_mirror_delivers_reused_dedup_ids_and_no_repeats(options):
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_a_move_keeps_a_message_that_reuses_a_copied_dedup_id(monkeypatch):
     call, late = ClusterClient.call, [b"reused"]
 

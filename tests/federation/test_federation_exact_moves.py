@@ -28,7 +28,6 @@ from raftq.federation.moves.republishing import RepublishingMove
 from raftq.partition_copy import PartitionCopy
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 61))]
 
 
@@ -317,7 +316,6 @@ async def test_changes_during_the_copy_arrive(world, client):
     assert [each.cluster for each in await client.receive("dead", wait=5)] == ["b"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sequel", ["repeat", "cancel"])
 @pytest.mark.parametrize(
     "steps",
@@ -348,7 +346,6 @@ def test_a_mover_can_be_killed_after_any_request(sequel, steps):
     simulate(scenario, members="ab")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_movers_cancellers_and_power_losses_race_under_load(seed):
     async def scenario(world, client):

@@ -9,8 +9,6 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.federation.moves.republishing import RepublishingMove
 
-pytestmark = pytest.mark.sampled
-
 RETAIN = pytest.mark.parametrize("retain", ["until_settled", "log"])
 
 

@@ -15,8 +15,6 @@ from raftq.federation.mirrors.holds import hold_name, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, producer_name
 from raftq.limits import DELAY_MICROS_MAX
 
-pytestmark = pytest.mark.sampled
-
 
 def run(scenario, **config):
     """Run `scenario(world, a, b)` with clients of two clusters."""
@@ -56,7 +54,6 @@ async def test_a_stopped_mirror_takes_no_room_and_does_not_block_deletion(world,
     await a.delete_queue("q")
 
 
-@pytest.mark.slow
 def test_a_hold_keeps_settled_messages_on_disk_until_they_are_copied():
     async def scenario(world, a, b):
         async def first_offset_after_traffic():

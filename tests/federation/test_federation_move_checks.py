@@ -8,7 +8,7 @@ from federation_world import bodies, numbered, simulate, simulated, take_all
 import raftq
 from raftq.federation.mirrors.mirror import Mirror
 
-pytestmark = [pytest.mark.sampled, pytest.mark.usefixtures("without_admin")]
+pytestmark = pytest.mark.usefixtures("without_admin")
 
 
 async def assert_refused(world, client, reason, *, to="c", **how):

@@ -6,8 +6,6 @@ from federation_world import bodies, numbered, simulate, take_all
 import raftq
 from raftq.federation.mirrors.mirror import Mirror
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.mark.parametrize("is_exact", [True, False])
 def test_a_paused_queue_is_declared_and_moved_and_stays_paused(request, is_exact):

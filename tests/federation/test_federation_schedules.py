@@ -12,8 +12,6 @@ from raftq import AccessDenied, InvalidArgument, QueueNotFound, Schedule
 from raftq.limits import SECOND
 from raftq.worker.recurring import ScheduleSender
 
-pytestmark = pytest.mark.slow
-
 HOUR = 3_600 * SECOND
 
 

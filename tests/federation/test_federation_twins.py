@@ -27,8 +27,6 @@ import raftq
 from raftq.federation.mirrors.following import _NOT_MIRRORED
 from raftq.federation.mirrors.mirror import Mirror
 
-pytestmark = pytest.mark.slow
-
 SEEDS = [*range(1, 5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 201))]
 STEP = 4
 """Seconds between rounds. Every duration ends halfway between two, so no twin is on its edge."""

@@ -191,7 +191,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("fault")
 @pytest.mark.parametrize("fault", ["silent", "refused", "no quorum", "lost midway"])
 def test_every_call_of_a_client_ends_in_time(fault):
@@ -205,7 +204,6 @@ def test_every_call_of_a_client_ends_in_time(fault):
     simulate(scenario, homes=3, members="")
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("fault")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_every_call_of_a_federated_client_ends_in_time(fault):

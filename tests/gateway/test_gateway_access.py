@@ -16,8 +16,6 @@ import raftq
 from raftq.gateway.sqs import authentication
 from raftq.gateway.sqs import endpoint as sqs_endpoint
 
-pytestmark = pytest.mark.sampled
-
 LOGIN = {"user": "admin", "password": "a long test password"}
 
 
@@ -52,7 +50,6 @@ def code_of(call):
     return None
 
 
-@pytest.mark.slow
 def test_users_have_only_their_own_permissions(site):
     name, _, owner = new_user(site, "send", "receive")
     own, _, sender = new_user(site, "send")
@@ -74,7 +71,6 @@ def test_users_have_only_their_own_permissions(site):
     assert site.admin.describe_queue(name).counts == raftq.SubscriptionCounts(in_flight=1)
 
 
-@pytest.mark.slow
 def test_a_sender_finds_its_retry_after_a_change_of_scope(site):
     user, _, sender = new_user(site, "send")
     manager, _, sqs = new_user(site, "manage")

@@ -22,8 +22,6 @@ from raftq.gateway.ui.routes import Dashboard
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.server.admin import message_states
 
-pytestmark = pytest.mark.sampled
-
 KEYS = {"*": [bytes(32)]}
 
 
@@ -232,7 +230,6 @@ def test_messages_are_listed_by_state_and_left_alone(site, name, monkeypatch):
     assert site.admin.describe_queue(name).subscriptions == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "value"), [("MAX_MESSAGES", 7), ("MAX_BYTES", 1), ("MAX_SECONDS", 0)]
 )
@@ -249,7 +246,6 @@ def test_a_search_stops_at_its_limit_and_continues(site, name, monkeypatch, limi
     assert "to the end of the queue" in last
 
 
-@pytest.mark.slow
 def test_a_dead_letter_queue_is_counted_searched_and_redriven(site, name):
     dead = f"{name}-dlq"
     arn = attributes_of(site.client, create(site.client, dead))["QueueArn"]
@@ -281,7 +277,6 @@ def test_a_dead_letter_queue_is_counted_searched_and_redriven(site, name):
     assert sorted(bodies(receive(site.client, url))) == ["a", "b"]
 
 
-@pytest.mark.slow
 def test_users_created_on_an_open_cluster_leave_it_open(tmp_path):
     with closing(Site(tmp_path)) as site:
         visitor = Visitor(site.gateway())
@@ -302,7 +297,6 @@ def test_addresses_follow_the_public_url(site, name):
     assert f'value="arn:aws:sqs:us-east-1:111111111111:{name}"' in page
 
 
-@pytest.mark.slow
 def test_every_action_needs_its_token_and_a_permission(site, name):
     url = create(site.client, name)
     send(site.client, url, "kept")
@@ -337,7 +331,6 @@ def test_every_action_needs_its_token_and_a_permission(site, name):
         assert visitor.get(f"/ui/{path}").status == 403
 
 
-@pytest.mark.slow
 def test_users_are_managed(site, name):
     admin, path = site.visitor, f"/ui/users/{name}"
     assert admin.post("/ui/users", user=name, password="first password", repeated="").status == 400
@@ -369,7 +362,6 @@ def test_users_are_managed(site, name):
     assert admin.get(path).status == 404
 
 
-@pytest.mark.slow
 def test_charts_are_recorded_unseen_and_show_only_permitted_queues(site, name):
     for queue, count in ((name, 3), (f"{name}-hidden", 1000)):
         site.admin.create_queue(queue)
@@ -392,7 +384,6 @@ def consumers(site, queue):
     return site.admin.queue_stats(queue)[0].subscriptions["default"].consumers
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("connections", [None, 1])
 def test_a_finished_move_task_is_no_consumer_and_fits_a_quota(site, name, connections):
     dead = filled_dead_letter_queue(site, name, 500)
@@ -412,7 +403,6 @@ def test_a_finished_move_task_is_no_consumer_and_fits_a_quota(site, name, connec
         until(lambda: consumers(site, dead) == 0)
 
 
-@pytest.mark.slow
 def test_a_redrive_goes_on_after_logging_out(site, name):
     path = f"/ui/queues/{filled_dead_letter_queue(site, name, 4)}/move"
     visitor = Visitor(site.endpoint).log_in(**LOGIN)
@@ -422,7 +412,6 @@ def test_a_redrive_goes_on_after_logging_out(site, name):
     assert "you need the manage and receive" in member(site, ["receive"], f"{name}*").read(path)
 
 
-@pytest.mark.slow
 def test_a_redrive_ends_with_the_token_that_was_entered(site, name):
     path = f"/ui/queues/{filled_dead_letter_queue(site, name, 500)}/move"
     token = site.admin.create_token("admin")
@@ -468,7 +457,6 @@ def test_find_shows_a_long_body_and_keeps_a_mistyped_id(site, name):
     assert 'name="id" value="typo"' in response.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("removed", ["", "/api/sqs"])
 def test_links_redirects_and_cookies_stay_under_the_public_path(site, name, removed):
     class Proxied(Visitor):

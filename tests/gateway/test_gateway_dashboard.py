@@ -20,8 +20,6 @@ from raftq.gateway.ui.forms import return_path
 from raftq.gateway.ui.rendering import preview
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 TABS = ("", "/messages", "/dead", "/history?offset=0")
 
 
@@ -53,7 +51,6 @@ def user_of(site, queue, *permissions):
     return Visitor(site.endpoint).log_in(password=site.admin.create_token(queue).secret)
 
 
-@pytest.mark.slow
 def test_an_open_cluster_needs_no_login_but_checks_forms(tmp_path):
     with closing(Site(tmp_path)) as site, raftq.Client(site.url) as client:
         visitor = Visitor(site.gateway())
@@ -65,7 +62,6 @@ def test_an_open_cluster_needs_no_login_but_checks_forms(tmp_path):
         assert visitor.post(f"{path}/redrive", all=1).headers["location"].endswith("redriven=2")
 
 
-@pytest.mark.slow
 def test_pages_need_a_login(site):
     visitor = Visitor(site.endpoint)
     for cookie in ("", "supplied.", f"rqt_{'0' * 16}.{'0' * 64}"):
@@ -135,7 +131,6 @@ def test_a_session_works_and_ends_on_every_gateway(site):
     assert first.get("/ui").status == 303
 
 
-@pytest.mark.slow
 def test_failed_logins_are_limited_and_spare_open_sessions(site):
     endpoint = site.gateway(client_options=LOGIN)
     member, stranger = Visitor(endpoint).log_in(**LOGIN), Visitor(endpoint)
@@ -146,7 +141,6 @@ def test_failed_logins_are_limited_and_spare_open_sessions(site):
     assert Visitor(endpoint).log_in(**LOGIN).get("/ui").status == 200
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("permission", "statuses", "redrive"),
     [
@@ -382,7 +376,6 @@ def test_the_life_of_a_queue_in_chromium(site, page):
     assert problems == []
 
 
-@pytest.mark.slow
 def test_many_queues_are_listed_a_page_at_a_time(tmp_path, monkeypatch):
     def names(path):
         return [re.findall("<b>(q.)</b>", page) for page in visitor.pages(path)]

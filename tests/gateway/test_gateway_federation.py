@@ -2,13 +2,11 @@
 
 from contextlib import closing
 
-import pytest
 from gateway_support import Site, attributes_of, create, delete, failures, receive, send
 
 import raftq
 
 
-@pytest.mark.slow
 def test_sqs_clients_use_all_parts_of_a_federated_queue(tmp_path):
     with (
         closing(Site(tmp_path / "b")) as b,
@@ -37,7 +35,6 @@ def test_sqs_clients_use_all_parts_of_a_federated_queue(tmp_path):
         assert [each["Body"] for each in receive(sqs, urls[0])] == ["1"]
 
 
-@pytest.mark.slow
 def test_a_gateway_starts_from_a_shard_while_the_home_cluster_is_down(tmp_path):
     with closing(Site(tmp_path / "b")) as b, closing(Site(tmp_path / "a")) as a:
         with closing(Site(tmp_path / "home")) as home, raftq.FederatedClient(home.url) as client:

@@ -17,8 +17,6 @@ from raftq.gateway import protocol, usage
 from raftq.gateway.settings import read_key_file
 from raftq.gateway.sqs import endpoint as sqs_endpoint
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):

@@ -12,8 +12,6 @@ from kombu import Connection
 import raftq
 from raftq.contrib.kombu.transport import Transport
 
-pytestmark = pytest.mark.slow
-
 WAIT_SECONDS = 60
 """Only a failing test waits this long."""
 

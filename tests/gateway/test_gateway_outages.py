@@ -11,7 +11,6 @@ from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
 def test_the_front_page_shows_dead_nodes_and_no_false_zero(tmp_path):
     async def scenario():

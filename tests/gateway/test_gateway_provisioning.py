@@ -20,8 +20,6 @@ from gateway_support import (
 import raftq
 from raftq.client.encryption import MARK
 
-pytestmark = pytest.mark.sampled
-
 KEY = b"k" * 32
 ARN = "arn:aws:sqs:eu-west-2:000000000000:"
 SSE = "SqsManagedSseEnabled"

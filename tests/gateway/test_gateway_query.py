@@ -28,8 +28,6 @@ import raftq
 from raftq.gateway.sqs import content, forms
 from raftq.gateway.sqs.requests import OPERATIONS
 
-pytestmark = pytest.mark.sampled
-
 ARN = "arn:aws:sqs:us-east-1:000000000000:"
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 AWKWARD = ' <a b="c">&amp; &#13; ]]> \r\n\r\t+%20=\'é😀\x85\u2028 '

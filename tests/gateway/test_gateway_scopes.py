@@ -16,8 +16,6 @@ import raftq
 from raftq.gateway.sqs import call, scopes
 from raftq.server.admin.keys import KeyReader
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):

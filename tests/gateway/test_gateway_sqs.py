@@ -25,8 +25,6 @@ import raftq
 from raftq.gateway.sqs import moves
 from raftq.gateway.sqs.endpoint import OPERATIONS
 
-pytestmark = pytest.mark.sampled
-
 ARN = "arn:aws:sqs:us-east-1:000000000000:"
 MIB = 1 << 20
 

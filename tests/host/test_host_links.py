@@ -183,7 +183,6 @@ def test_a_broken_link_tells_every_asker_once_and_late_answers_go_nowhere(world)
     assert len(heard) == 3
 
 
-@pytest.mark.slow
 def test_heartbeats_of_many_groups_leave_as_one_frame(monkeypatch):
     frames = []
     decode = raft_messages.decode_heartbeats

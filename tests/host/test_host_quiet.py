@@ -16,8 +16,6 @@ from raftq.raft.timing import Timing
 from raftq.sim.environment.network import Latency
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 GROUPS = 3
 
 

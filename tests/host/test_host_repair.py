@@ -15,8 +15,6 @@ from raftq.machine import Applied
 from raftq.raft import Role, Write
 from raftq.storage.group_log import Condition, GroupLog
 
-pytestmark = pytest.mark.sampled
-
 BODY = bytes(range(256)) * 40
 COMMANDS = 330
 """About 3.4 MB: two sealed segments and the one that is written."""

@@ -331,7 +331,6 @@ def test_any_bytes_are_answered(data):
         assert isinstance(reply, RaftqError | tuple)
 
 
-@pytest.mark.slow
 def test_damaged_commands_are_answered(machine):
     """Method: flip, cut and splice the bytes of good commands; a fixed seed, some 20,000 of them."""
     draw = random.Random(1)

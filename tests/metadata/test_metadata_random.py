@@ -4,7 +4,6 @@ Method: hypothesis draws commands over few names and numbers, so that they meet;
 invariants are checked, and now and then the machine is replaced by one restored from its snapshot.
 """
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from metadata_driver import (
@@ -179,7 +178,6 @@ class Watcher:
             self.do(step)
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=120, derandomize=True)
 @given(st.booleans(), st.lists(STEP, max_size=40))
 def test_any_sequence_of_commands_keeps_the_invariants(prepared, steps):

@@ -194,7 +194,6 @@ def small_pages(monkeypatch):
     monkeypatch.setattr("raftq.placement.shards.PAGE_PARTS", 6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_random_crashes_repeats_and_changes(seed):
     seen = run_seed(seed)
@@ -207,7 +206,6 @@ def test_more_seeds(seed):
     assert run_seed(seed)["ActivateRecords"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shards", "change"),
     [

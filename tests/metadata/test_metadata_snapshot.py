@@ -181,7 +181,6 @@ def test_a_damaged_snapshot_is_refused_and_changes_nothing():
     assert machine.digest() == source.digest()
 
 
-@pytest.mark.slow
 def test_the_digest_does_not_depend_on_the_hash_seed():
     """Replicas are processes of their own, each with its own seed."""
     script = (

@@ -33,7 +33,6 @@ def imbalance(nodes, placement):
     return max(loads) - min(loads)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "racks"), [(1, 1), (3, 1), (5, 1), (3, 3)])
 @pytest.mark.parametrize("groups", [3, 17, 64])
 def test_growth_to_50_nodes_keeps_the_movement_bound(factor, racks, groups):

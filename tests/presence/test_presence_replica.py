@@ -17,8 +17,6 @@ from raftq.presence.replica import STALL_TICKS_MAX, TICK_MICROS
 from raftq.presence.table import KEPT_MICROS
 from raftq.wire import cbor, presence_messages
 
-pytestmark = pytest.mark.sampled
-
 BEGIN_SECONDS = 6
 MEND_SECONDS = 45
 """A board that nothing moves on is given up after 30 s."""

@@ -72,7 +72,6 @@ def test_a_receive_on_its_way_may_take_more_bytes_than_it_asked_for():
     assert isinstance(world.admit(body, index=world.index + 2), Later)
 
 
-@pytest.mark.slow
 def test_one_dead_letter_does_not_keep_the_lifetimes_of_all_behind_it():
     world = Unchecked(message_ttl=86_400)
     client = Client(world)

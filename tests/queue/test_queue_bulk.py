@@ -21,7 +21,6 @@ ae86a325c6935fdf
 """What release 0.1.0 computes for seeds 0, 1, ... Never update these from newer code."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "expected"), list(enumerate(RELEASED.split())))
 def test_replies_snapshots_and_digests_match_the_release(seed, expected):
     assert fingerprint(seed) == expected

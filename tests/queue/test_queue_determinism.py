@@ -6,13 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from queue_random import random_log
 
 HERE = Path(__file__).parent
 
 
-@pytest.mark.slow
 def test_a_log_means_the_same_under_every_hash_seed(tmp_path):
     path = tmp_path / "log.pickle"
     path.write_bytes(pickle.dumps(random_log(11, 600).log))

@@ -263,7 +263,6 @@ class TestSweeps:
         assert (world.stats().dead, world.stats().ready) == (0, 20)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize(
     "seed",
@@ -343,7 +342,6 @@ def deep_size(root):
     return size
 
 
-@pytest.mark.slow
 def test_a_retry_with_its_own_delay_and_error_takes_at_most_64_bytes():
     world, draw = Unchecked(), Random(1)
     client, sizes = Client(world), []
@@ -360,7 +358,6 @@ def test_a_retry_with_its_own_delay_and_error_takes_at_most_64_bytes():
     assert (min(sizes[-3:]) - min(sizes[:3])) / 3_500 <= 64
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nack", [{"reject": True}, {"delay_us": 60 * SECOND}], ids=str)
 def test_no_step_or_query_reads_all_rows(nack, monkeypatch):
     monkeypatch.setattr(sweeps, "STEP_SPANS", 100)

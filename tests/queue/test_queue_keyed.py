@@ -51,7 +51,6 @@ def test_an_offset_index_finds_the_lowest_offset_of_a_value(monkeypatch):
         assert index.size == len(model)
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [4, 1, 2, 14, 0, 3, 5, 6, 8, 9])
 def test_storing_messages_changes_no_decision_digest_or_released_snapshot(seed, monkeypatch):
@@ -126,7 +125,6 @@ def returning(world):
         yield
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "nack"), [({}, {"delay_us": HOUR}), ({"semantics": "sqs"}, {"reject": True})]
 )
@@ -155,7 +153,6 @@ def test_memory_and_the_work_of_a_step_do_not_grow_with_failures(options, nack, 
         assert after < 1.6 * before
 
 
-@pytest.mark.slow
 def test_a_nack_of_many_ranges_takes_linear_work():
     def work(messages):
         world = Unchecked(ordering="key")
@@ -167,7 +164,6 @@ def test_a_nack_of_many_ranges_takes_linear_work():
     assert work(800) < 5 * work(200)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["retry", "redrive", "timeout", "disconnect"])
 def test_a_batch_that_failed_as_a_whole_returns_in_steps(how):
     world = Unchecked(configure=False)

@@ -47,7 +47,6 @@ def upgraded_log(seed):
     return random_run.world.log
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [4, 0, 1, 2, 3, 5, 6, *range(len(KINDS), 28)])
 def test_replicas_agree_whatever_their_chunks_and_restarts(seed, monkeypatch):
@@ -77,7 +76,6 @@ def test_replicas_agree_whatever_their_chunks_and_restarts(seed, monkeypatch):
     assert machine.digest() == steady.digest()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [2, 3])
 def test_a_damaged_snapshot_is_refused_and_leaves_the_state_alone(level, monkeypatch):
     source, draw = QueueMachine(), Random(level)
@@ -167,7 +165,6 @@ def work_per_step(messages, level):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [2, 3])
 def test_the_work_of_a_step_does_not_grow_with_the_state(level, monkeypatch):
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 4_096)
@@ -179,7 +176,6 @@ def test_the_work_of_a_step_does_not_grow_with_the_state(level, monkeypatch):
         assert work < 1.6 * small[name], name
 
 
-@pytest.mark.slow
 def test_changing_a_partition_or_the_level_during_a_snapshot_copies_only_references():
     machine = large_machine(60_000, 2)
     expected, snapshot = all_bytes(machine), machine.snapshot()

@@ -89,7 +89,6 @@ def test_a_key_is_blocked_until_all_its_leases_end():
     assert offsets(take(world)) == [0, 1, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"ordering": "key"}, {"priorities": 3}, {"message_ttl": 8, "backoff": 1}]
 )

@@ -6,7 +6,6 @@ Method: the same number of messages or deliveries twice, and the difference of w
 import gc
 import tracemalloc
 
-import pytest
 from queue_world import NOON, QUEUE
 
 from raftq.batch import encode, encode_stamp
@@ -101,7 +100,6 @@ def test_a_level_without_messages_is_not_searched_for_any():
     ]
 
 
-@pytest.mark.slow
 def test_a_delivery_of_one_range_costs_at_most_200_bytes():
     bare = Bare()
     bare.publish(40)

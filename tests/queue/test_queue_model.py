@@ -62,13 +62,12 @@ def chooser(data):
     return lambda values: data.draw(st.sampled_from(values))
 
 
-TestSearch = pytest.mark.slow(Search.TestCase)
+TestSearch = Search.TestCase
 TestSearch.settings = settings(
     deadline=None, max_examples=30, stateful_step_count=40, derandomize=True
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_long_random_walk_agrees(seed):
     random = Random(seed)

@@ -186,7 +186,6 @@ def work_per_command(messages):
     return work | {step.__name__: calls_of(step) for step in steps}
 
 
-@pytest.mark.slow
 def test_the_work_of_a_command_does_not_grow_with_the_state(monkeypatch):
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1_024)
     monkeypatch.setattr(chunks, "BATCH_ROWS", 32)

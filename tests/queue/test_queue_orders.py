@@ -64,7 +64,6 @@ def step(random, judge):
         judge.settle("nack", *some, count=True, delay_us=0, reject=True)
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("kind", KINDS)
@@ -76,7 +75,6 @@ def test_a_long_walk_is_lawful(kind, seed):
         judge.check()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_restored_machine_goes_on_as_if_nothing_had_been(kind):
     random = Random(kind)

@@ -15,7 +15,6 @@ def _row(key: int, generator: random.Random) -> Row:
     return numbers, generator.choice((b"", b"timeout", b"job %d" % key, b"%d" % key * 9_000))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("chunk_rows", [3, 40])
 def test_matches_a_sorted_list(chunk_rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packed_rows, "CHUNK_ROWS", chunk_rows)

@@ -179,7 +179,6 @@ class Pipeline:
         )
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("first")
 @pytest.mark.parametrize("first", range(0, 200, 50))
 def test_what_was_admitted_is_applied(first):

@@ -179,7 +179,6 @@ class RandomEntries:
                     client.ack(delivery)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))]
 )

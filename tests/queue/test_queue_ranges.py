@@ -21,7 +21,6 @@ def members(ranges):
     return {member for start, stop in ranges for member in range(start, stop)}
 
 
-@pytest.mark.slow
 @SMALL
 @given(st.lists(st.tuples(st.booleans(), RANGE), max_size=40), RANGE)
 def test_a_range_set_is_a_set(changes, asked):
@@ -62,7 +61,6 @@ def test_dead_letters_are_found_within_a_range(ranges, asked):
     assert members(letters.missing(*asked)) == wanted - dead
 
 
-@pytest.mark.slow
 @SMALL
 @given(
     st.lists(st.lists(st.integers(0, 9), min_size=1, max_size=6), min_size=1, max_size=8), st.data()
@@ -113,7 +111,6 @@ def test_a_batch_of_equal_messages_is_exact_with_one_mark():
     assert sizes.fitting(2, 10, 350) == 5
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("restore_every")
 @pytest.mark.parametrize("restore_every", [64, 1])
 @pytest.mark.parametrize("forgotten", [0, 700, 5_000])

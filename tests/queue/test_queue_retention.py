@@ -369,7 +369,6 @@ def batches(machine, count, *, random, lengths=lambda random: [random.randrange(
     return sizes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"max_bytes": 2**40}])
 def test_memory_of_a_long_log_is_bounded_and_its_bytes_add_up(limits):
     """With a limit of bytes, what counts keeps its exact marks; what is settled does not need them."""

@@ -63,7 +63,6 @@ def run(level, seed):
     return seen, world
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_level_3_delivers_and_settles_the_same_messages_as_level_2(seed):
     seen, world = run(3, seed)

@@ -21,7 +21,6 @@ from raftq.queue.state import incremental_snapshot
 GOLDEN = Path(__file__).parent.parent / "golden" / "queue" / "snapshot.bin"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_prefix_restored_goes_on_alike(seed):
     """Goal: state that is not in the snapshot shows. Method: restore at each point, then replay on.
@@ -47,7 +46,6 @@ def test_every_prefix_restored_goes_on_alike(seed):
             assert original.digest() == copy.digest()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_what_is_drawn_is_the_state_as_it_was_whatever_comes_after(seed, monkeypatch):
     """One transaction over two partitions must be whole in a snapshot, or not in it at all."""
@@ -180,7 +178,6 @@ def test_the_bytes_of_a_snapshot_never_change():
     assert machine.digest() == golden_world().machine.digest()
 
 
-@pytest.mark.slow
 def test_a_snapshot_cut_or_changed_is_refused_and_the_machine_stays_as_it_was():
     whole = all_bytes(golden_world().machine)
     machine = World().machine

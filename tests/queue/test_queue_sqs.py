@@ -253,7 +253,6 @@ def test_the_receive_beyond_the_limit_dead_letters_and_goes_on(ordering, is_nati
     assert [(each.offset, each.delivery_count) for each in world.dead()] == [(0, 2)]
 
 
-@pytest.mark.slow
 def test_one_receive_dead_letters_a_bounded_number():
     world = Sqs(delivery_limit=1)
     world.publish(DEAD_SPANS_MAX + 2)
@@ -395,7 +394,6 @@ def random_step(world, choose, client, handles, names):
         world.subscribe(f"s{next(names)}")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordering", ["arrival", "key"])
 @pytest.mark.parametrize(
     "seeds",

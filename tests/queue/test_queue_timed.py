@@ -99,7 +99,6 @@ def results(log):
             yield repr(applied.reply), applied.effects, standings, machine.next_deadline()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_storing_deliveries_changes_no_result(seed, monkeypatch):
     run = LeasingRun(seed, is_sqs=seed == 0)
@@ -110,7 +109,6 @@ def test_storing_deliveries_changes_no_result(seed, monkeypatch):
     assert list(results(run.world.log)) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("seed", range(2))
 def test_a_replica_restored_between_steps_does_the_same(seed):
@@ -302,7 +300,6 @@ def calls(act):
     return next(counter)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["leased", "sqs", "in_flight", "delayed", "expiring", "timestamp"])
 def test_a_message_takes_under_64_bytes_and_no_step_visits_them_all(kind, monkeypatch):
     monkeypatch.setattr(deliveries, "LOOSE_ROWS", 64)

@@ -46,7 +46,6 @@ class Publishers:
         return encode(bodies, queue=QUEUE, sequence=sequence, **where, **wishes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", QUEUES, ids=str)
 def test_an_entry_is_applied_like_its_commands(options, monkeypatch):
     monkeypatch.setattr("raftq.queue.structures.message_bytes.THINNED_MARKS", 16)

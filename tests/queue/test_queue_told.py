@@ -68,7 +68,6 @@ def led_to(events, subscription):
     return LEADS_TO[last.what]
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(7))
 def test_nothing_is_missed(seed):

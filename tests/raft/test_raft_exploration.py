@@ -10,7 +10,6 @@ from raft_harness import Violated
 from raftq.sim.faults.mutations import planted
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("block")
 @pytest.mark.parametrize("block", range(4))
 def test_three_replicas_survive_random_worlds(block):
@@ -25,7 +24,6 @@ def test_five_replicas_survive_random_worlds(block):
         Explorer(5, seed).run()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 4])
 def test_other_sizes_survive_random_worlds(size):
     for seed in range(30):
@@ -69,7 +67,6 @@ CRASHES = {"crash_some": 6, "restart_some": 12, "sync_some": 3, "deliver_some": 
 CUTS = {"cut_leader": 2, "heal_some": 8, "propose_some": 10}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("switch", "weights"),
     [("vote_unsynced", {}), ("ack_before_fsync", {}), ("completion_by_index", SLOW_DISKS)],
@@ -79,7 +76,6 @@ def test_broken_promises_are_seen_as_they_are_made(switch, weights):
     assert "promises what is not durable" in found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("switch", "weights", "complaint"),
     [
@@ -97,7 +93,6 @@ def test_damage_of_a_bug_is_found_in_the_end(switch, weights, complaint):
     assert complaint in found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("weights", [SLOW_DISKS, CRASHES, CUTS], ids=["disks", "crashes", "cuts"])
 def test_such_worlds_are_survived_without_the_bug(weights):
     for seed in range(30):

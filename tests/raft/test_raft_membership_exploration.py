@@ -18,7 +18,6 @@ SPLITS = {
 """Calm but for splits: a leader changes the group while it hears only some of it."""
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("seeds")
 @pytest.mark.parametrize("seeds", [range(10), range(10, 30)], ids=["first", "more"])
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
@@ -27,14 +26,12 @@ def test_changing_groups_survive_random_worlds(size, seeds):
         ChangingExplorer(size, seed).run()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, 4])
 def test_changing_groups_survive_splits(size):
     for seed in range(12):
         ChangingExplorer(size, seed, **SPLITS).run()
 
 
-@pytest.mark.slow
 def test_worlds_change_in_every_way():
     runs = [ChangingExplorer(3, seed).run() for seed in range(500, 530)]
     changes = sum((run.changes for run in runs), Counter())
@@ -71,7 +68,6 @@ def test_wrong_majorities_are_seen_as_they_are_counted(switch):
     assert found_by(switch, size=3, seeds=60) != "nothing was found"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("switch", "size", "weights"),
     [

@@ -28,7 +28,6 @@ EVENTFUL = {
 """What is meant to happen somewhere: without it, finding nothing would say nothing."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("config", SMALL, ids=lambda config: config.name)
 def test_every_state_is_sound(config):
     world = World(config)
@@ -39,7 +38,6 @@ def test_every_state_is_sound(config):
     assert EVENTFUL[config.name](world)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "fault", "promises", "complaint", "events"),
     [
@@ -64,13 +62,11 @@ def test_the_way_to_two_leaders_is_told():
     assert told[-1].startswith("1: VoteReply from 2 arrives (term 1, granted True")
 
 
-@pytest.mark.slow
 def test_same_bounds_same_states():
     first, second = (World(SMALL[-1]).explore()._replace(seconds=0) for _ in range(2))
     assert first == second
 
 
-@pytest.mark.slow
 def test_forgetting_answers_leaves_out_nothing(monkeypatch):
     """The reduction that counts most, against exploration without it: the same is reached."""
 

@@ -28,14 +28,12 @@ def dumb_quorum(voters, granted):
     return any(all(granted.get(v) for v in group) for group in majorities(voters))
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(voters=VOTERS, values=VALUES)
 def test_value_that_a_majority_has_reached(voters, values):
     assert quorum_value(voters, values) == dumb_value(voters, values)
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(voters=VOTERS, outgoing=IDS, values=VALUES)
 def test_joint_configuration_needs_both(voters, outgoing, values):

@@ -26,8 +26,6 @@ from raftq.gateway.clients import Clients
 from raftq.gateway.settings import Settings
 from raftq.spark.pipeline.connection import Connection as SparkConnection
 
-pytestmark = pytest.mark.sampled
-
 PASSWORD = "planted-Zq9-password"
 UNKNOWN = f"rqt_{'1' * 16}.{'2' * 64}"
 _names = (f"user{number}" for number in itertools.count())

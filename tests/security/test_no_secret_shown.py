@@ -41,8 +41,6 @@ from raftq.gateway.settings import Settings
 from raftq.redaction import redact
 from raftq.spark.pipeline.connection import Connection as SparkConnection
 
-pytestmark = pytest.mark.sampled
-
 PASSWORD = "Zq9planted7Xy"
 WRONG_TOKEN = f"rqt_{'1' * 16}.{'5ec2e7' * 10}5ec2"
 MALFORMED = [

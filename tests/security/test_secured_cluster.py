@@ -29,7 +29,6 @@ def run(line, url, env=ADMIN, status=0, **options):
     return result.output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("by_restart", [False, True])
 def test_the_runbook_interrupts_no_application(tmp_path, monkeypatch, by_restart):
     monkeypatch.chdir(tmp_path)
@@ -72,7 +71,6 @@ def test_the_runbook_interrupts_no_application(tmp_path, monkeypatch, by_restart
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_commands(tmp_path):
     with Cluster(1, data=tmp_path, admin_password=PASSWORD) as cluster:
         url = cluster.url

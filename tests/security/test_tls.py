@@ -19,8 +19,6 @@ from raftq.ids import ClusterId
 from raftq.wire import handshake
 from raftq.wire.frames import FrameKind, encode_frame
 
-pytestmark = pytest.mark.sampled
-
 HOST = "127.0.0.1"
 
 
@@ -57,7 +55,6 @@ async def exchange(address, request, context):
     return b""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("run", [asyncio.run, loop.run], ids=["asyncio", "uvloop"])
 def test_messages_of_all_sizes_survive_a_failover(certs, tmp_path, run):
     bodies = [os.urandom(size) for size in (0, 1, 16_384, 16_385, 262_144, 1_000_000, 1_000_000)]

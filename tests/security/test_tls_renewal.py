@@ -82,7 +82,6 @@ UNUSABLE = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("for_peers", [True, False])
 @pytest.mark.parametrize("reason", UNUSABLE)
 def test_an_unusable_renewal_is_refused_until_it_is_corrected(tmp_path, reason, for_peers):
@@ -157,7 +156,6 @@ def test_expiry_is_that_of_the_first_certificate_on_the_path(tmp_path, short):
     assert log.warning.call_args.args == ("TLS certificate expires soon",)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("separate", [True, False])
 def test_a_server_only_certificate_serves_clients_and_keeps_the_quorum(tmp_path, separate):
     files = install(tmp_path, [ROOT], leaf(ROOT, usages=[SERVER] if separate else [SERVER, CLIENT]))
@@ -206,7 +204,6 @@ def test_unusable_peer_options_are_refused_at_start(tmp_path):
         Node(data=tmp_path, **files)
 
 
-@pytest.mark.slow
 def test_consumers_wait_through_a_lapse(tmp_path, caplog):
     files = install(tmp_path, [ROOT], leaf(ROOT))
 

@@ -10,8 +10,6 @@ from raftq.metadata import work
 from raftq.server.controller import reconcile
 from raftq.server.replicas import manifest
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def world():

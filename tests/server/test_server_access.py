@@ -15,8 +15,6 @@ from raftq.metadata import MetadataMachine
 from raftq.wire import handshake, reading
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def world():

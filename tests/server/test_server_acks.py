@@ -15,8 +15,6 @@ from raftq.wire.requests import (
     NO_OFFSET,
 )
 
-pytestmark = pytest.mark.sampled
-
 WEAKER = pytest.mark.parametrize("acks", [ACKS_NONE, ACKS_LEADER])
 
 

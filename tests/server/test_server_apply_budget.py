@@ -13,8 +13,6 @@ from raftq.queue.commands.reader import decode
 from raftq.queue.replies import Delivered
 from raftq.raft.entry import COMMANDS, commands
 
-pytestmark = pytest.mark.slow
-
 WORKERS = 6
 JOBS = 2_400
 

@@ -21,8 +21,6 @@ from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-pytestmark = pytest.mark.slow
-
 PAGE = (Path(__file__).parents[2] / "docs/operating/kubernetes.md").read_text()
 PAGE = PAGE.partition("## Scale workers")[2]
 DEPLOYMENT, SCALED = yaml.safe_load_all(re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)[0])

@@ -17,8 +17,6 @@ from raftq.server.backup import catalog
 from raftq.standby.mirror import StandbyMirror
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 
 async def churn(client, caller, **options):
     """Each queue lives for less time than two slow requests take."""

@@ -32,8 +32,6 @@ from raftq.spark.run import audit, audit_with
 from raftq.spark.source import register
 from raftq.spark.tables import arrow_schema, columns_of, schema_of
 
-pytestmark = pytest.mark.sampled
-
 ORDERS = [b"order %d" % number for number in range(30)]
 EVENTS = [b"event %d " % number * 50 for number in range(8)]
 SAVED = len(ORDERS) + len(EVENTS) + 2

@@ -14,8 +14,6 @@ from raftq.host.tuning import Tuning
 from raftq.limits import DISK_RESERVE_BYTES, MIB
 from raftq.server.controller.leader_balance import RECOVERY_CALMS
 
-pytestmark = pytest.mark.slow
-
 CALM = 2.0
 """Seconds; a fifth of what production waits for."""
 

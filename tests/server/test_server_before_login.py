@@ -29,7 +29,6 @@ async def log_in(world, user="admin", **options):
         return (await client.whoami()).name
 
 
-@pytest.mark.slow
 def test_failures_under_other_names_do_not_delay_a_user(world):
     for number in range(120):
         with pytest.raises(AuthenticationFailed):
@@ -38,7 +37,6 @@ def test_failures_under_other_names_do_not_delay_a_user(world):
     assert world.nodes["n1"].access.services.authenticator.failures["denied"] == 120
 
 
-@pytest.mark.slow
 def test_guessing_is_slowed_and_the_user_still_gets_in(world):
     token = world.call(lambda client: client.create_token()).secret
 

@@ -12,8 +12,6 @@ from server_world import SECOND, World
 from raftq.errors import OffsetOutOfRange, StaleReceipt
 from raftq.host.tuning import Tuning
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def world():
@@ -78,7 +76,6 @@ def test_what_waits_survives_its_leader_and_can_be_cancelled(run, world):
     world.start(*killed)
 
 
-@pytest.mark.slow
 def test_a_delay_may_be_longer_than_the_visibility_timeout(run):
     """Some brokers redeliver a scheduled task repeatedly before it is due."""
 
@@ -94,7 +91,6 @@ def test_a_delay_may_be_longer_than_the_visibility_timeout(run):
     run(scenario)
 
 
-@pytest.mark.slow
 def test_what_waits_holds_up_nobody_and_comes_once_whoever_leads(run, world):
     """With some brokers delayed messages come late, come twice, or hold up the others."""
 

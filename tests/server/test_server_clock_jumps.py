@@ -7,8 +7,6 @@ from server_world import SECOND, World
 
 from raftq.host.tuning import Tuning
 
-pytestmark = pytest.mark.sampled
-
 DAY = 86_400
 CONFIRM = 8
 TUNING = Tuning(clock_confirm_micros=CONFIRM * SECOND, expire_micros=SECOND)

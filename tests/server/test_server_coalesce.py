@@ -184,7 +184,6 @@ def test_who_cannot_be_written_to_keeps_no_answer_from_the_others(world, compani
     assert max(companies) == 3
 
 
-@pytest.mark.slow
 def test_a_publish_that_must_wait_is_not_kept_waiting_by_company(world):
     """To a full ring whose message is held nothing can be said until nothing is in flight; and what came later waits."""
     leader = world.leader(1)

@@ -211,7 +211,6 @@ def test_a_reader_unpacks_one_batch_after_the_other(run, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.slow
 def test_limits_count_what_messages_are_not_what_they_take(run):
     async def scenario(client):
         await client.create_queue(

@@ -12,8 +12,6 @@ from raftq.sim.environment.disk import SimulatedCrash
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.operators.site import Site
 
-pytestmark = pytest.mark.sampled
-
 NAMES = ("n1", "n2", "n3")
 
 

@@ -6,8 +6,6 @@ from server_world import World, bodies_of
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind, encode_frame
 
-pytestmark = pytest.mark.sampled
-
 LONG = 20_000_000
 
 

@@ -17,8 +17,6 @@ from raftq.host.transport.tunnels import Tunnels
 from raftq.limits import MIB
 from raftq.wire.tunnels import WINDOW_BYTES, Step, TunnelMessage, decode_tunnel, encode_tunnel
 
-pytestmark = pytest.mark.slow
-
 FIVE = (*NAMES, "n4", "n5")
 
 

@@ -21,8 +21,6 @@ from raftq.server.replicas.store import amnesia_path
 from raftq.sim.faults.mutations import planted
 from raftq.storage import small_file
 
-pytestmark = pytest.mark.sampled
-
 FIVE = ("n1", "n2", "n3", "n4", "n5")
 
 
@@ -101,7 +99,6 @@ def three():
         yield world.prepare()
 
 
-@pytest.mark.slow
 def test_every_surviving_node_is_ready_and_reports_the_dead_group(five):
     five.kill_group()
     assert five.unready() == {}
@@ -119,7 +116,6 @@ def test_every_surviving_node_is_ready_and_reports_the_dead_group(five):
     assert five.call(five.client.status())["dead_groups"] == []
 
 
-@pytest.mark.slow
 def test_new_partitions_avoid_the_dead_group_from_the_moment_it_dies(five):
     client = five.client
     five.kill_group(seconds=0.01)  # The connections reset; no election has timed out.
@@ -168,7 +164,6 @@ async def send_in_every_way(client, named, tag):
     return bodies, {each.partition for each in receipts}
 
 
-@pytest.mark.slow
 def test_keyless_sends_skip_the_dead_group_and_return_to_it(five):
     named = five.call(five.client.producer("jobs", name="billing").open())
     sent, used = five.call(send_in_every_way(five.client, named, b"before"))
@@ -186,7 +181,6 @@ def test_keyless_sends_skip_the_dead_group_and_return_to_it(five):
     assert sorted(each.body for each in five.drain("jobs")) == sorted(sent + bodies + later)
 
 
-@pytest.mark.slow
 def test_a_refused_send_moves_and_one_of_unknown_outcome_does_not(five):
     async def send(body):
         try:
@@ -231,7 +225,6 @@ def test_a_transaction_leaves_a_group_that_the_client_took_for_alive(five):
     assert five.partition not in five.call(commit_many())
 
 
-@pytest.mark.slow
 def test_receivers_do_not_wait_for_the_dead_group(five):
     client = five.client
     five.call(client.send("jobs", b"stranded", key=five.key))
@@ -263,7 +256,6 @@ def test_receivers_do_not_wait_for_the_dead_group(five):
     assert [each.body for each in waiting.result()] == [b"stranded"]
 
 
-@pytest.mark.slow
 def test_dead_letters_without_a_key_are_forwarded_around_the_dead_group(five):
     client = five.client
     five.kill_group()

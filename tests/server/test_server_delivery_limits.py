@@ -8,8 +8,6 @@ from server_world import World
 import raftq
 from raftq.server.admin import keys, queues
 
-pytestmark = pytest.mark.sampled
-
 STILL_SECONDS = 7
 """The rates that `why` reads are 0 again after this long."""
 

@@ -69,7 +69,6 @@ async def publisher_and_reader(client):
     await asyncio.gather(busy_publisher(client), reader(client))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("work", [busy_publisher, publisher_and_consumer, publisher_and_reader])
 def test_clients_follow_a_leadership_that_is_handed_over(world, passed_on, work):
     world.connect("n1").create("q")
@@ -96,7 +95,6 @@ def test_clients_follow_a_leadership_that_is_handed_over(world, passed_on, work)
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_in_a_larger_cluster_clients_learn_every_leader_from_any_node(passed_on):
     names = tuple(f"n{number}" for number in range(1, 6))
     with World(*names, groups=5) as world:
@@ -116,7 +114,6 @@ def test_in_a_larger_cluster_clients_learn_every_leader_from_any_node(passed_on)
         world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_who_cannot_reach_the_leader_is_not_held_up_by_trying(world, passed_on):
     world.connect("n1").create("q")
     group = next(number for number in world.nodes["n1"].host.groups if number != METADATA_GROUP)

@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter
 
-import pytest
 from server_world import World
 from test_server_metrics import Scraper
 
@@ -64,7 +63,6 @@ def counted(world):
     return found
 
 
-@pytest.mark.slow
 def test_drops_are_counted_by_reason_and_survive_failovers_and_snapshots():
     with World(groups=2) as world:
         world.carry_out(drop_in_every_way)

@@ -28,7 +28,6 @@ def drain(wire, queue):
         wire.settle(session, queue, found)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "how"), [(NAMES[:1], "drain"), (NAMES[:1], "purge"), (NAMES, "delete")]
 )
@@ -59,7 +58,6 @@ def test_space_returns_when_the_backlog_is_gone(names, how):
         assert world.group("n1", 1).log.condition is Condition.OK
 
 
-@pytest.mark.slow
 def test_a_full_follower_compacts_an_idle_log_with_a_bounded_number_of_ticks():
     with World(groups=1, tuning=SMALL) as world:
         leader = world.leader(1)

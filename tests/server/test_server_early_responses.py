@@ -11,8 +11,6 @@ from raftq.server.listener import ClientConnection
 from raftq.sim.faults.mutations import planted
 from raftq.wire import requests
 
-pytestmark = pytest.mark.sampled
-
 LONG = 20_000_000
 JOBS = 20
 

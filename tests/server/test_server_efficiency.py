@@ -10,8 +10,6 @@ from raftq.host.group import Group
 from raftq.host.tuning import Tuning
 from raftq.storage.group_log import GroupLog
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def world():

@@ -13,8 +13,6 @@ from raftq.errors import InvalidArgument
 from raftq.host.tuning import Tuning
 from raftq.server.stats.elastic import MESSAGE_BYTES
 
-pytestmark = pytest.mark.slow
-
 PARTITIONS = 8
 PER_PARTITION = 10
 """Messages a second, in these tests."""

@@ -9,7 +9,6 @@ from raftq.errors import InvalidArgument, MessageTooLarge, NoQuorum, QueueFull, 
 from raftq.server import metadata_view
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 1])
 def test_without_a_majority_questions_end_as_sends_do(pause):
     """Names, and why it stands still, are known to every node; what a queue holds is its leader's to say."""

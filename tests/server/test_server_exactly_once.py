@@ -8,8 +8,6 @@ from server_world import CLIENT_PORT, NAMES, World
 from raftq.client.client import AsyncClient
 from raftq.errors import TransactionAborted
 
-pytestmark = pytest.mark.slow
-
 COMMIT_MICROS = 1_300
 """A commit takes less on this quiet cluster."""
 

@@ -16,8 +16,6 @@ from raftq.wire import handshake
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.shutdown import ShutdownDeadline
 
-pytestmark = pytest.mark.sampled
-
 
 class Entries:
     """The kinds of command in each entry that the queue groups' leaders apply, as a group hook."""

@@ -23,8 +23,6 @@ from raftq.wire import reading, requests
 from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def queue(client, request):

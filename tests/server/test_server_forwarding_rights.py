@@ -45,7 +45,6 @@ def blocked(world, queue):
     return " ".join(each.text for each in reasons if each.code == "not_forwarded")
 
 
-@pytest.mark.slow
 def test_letters_wait_from_a_revocation_to_the_next_grant(world):
     name, inbox = forwarding_user(world)
     send(world, name, 2)
@@ -60,7 +59,6 @@ def test_letters_wait_from_a_revocation_to_the_next_grant(world):
     assert (ready(world, inbox), blocked(world, name)) == (5, "")
 
 
-@pytest.mark.slow
 def test_a_redirection_ends_with_the_right_to_read_the_source(world):
     name, inbox = forwarding_user(world)
     world.call(lambda bob: bob.update_queue(name, dead_letter_queue=inbox), name)
@@ -70,7 +68,6 @@ def test_a_redirection_ends_with_the_right_to_read_the_source(world):
     assert "lacks the receive permission" in blocked(world, name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_deleting", [False, True])
 def test_another_user_takes_over_from_a_deleted_one(world, is_deleting):
     name, inbox = forwarding_user(world)
@@ -90,7 +87,6 @@ def test_another_user_takes_over_from_a_deleted_one(world, is_deleting):
             ready(world, name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("subject", ["user", "queue"])
 def test_forwarding_counts_against_quotas_and_usage(world, subject):
     name, inbox = forwarding_user(world)
@@ -120,7 +116,6 @@ class UpgradedWorld(SecuredWorld):
         assert self.call(lambda admin: admin.status())["feature_level"] == 3
 
 
-@pytest.mark.slow
 def test_forwarding_that_was_set_up_below_level_3_is_exempt():
     with UpgradedWorld(groups=1) as world:
         name, inbox = forwarding_user(world)

@@ -16,7 +16,7 @@ from raftq.embedded.metrics import metrics_page
 from raftq.embedded.security_metrics import SecurityCollector
 from raftq.observability.admin_port import AdminPort
 
-pytestmark = [pytest.mark.slow, NEEDS_PROMETHEUS]
+pytestmark = NEEDS_PROMETHEUS
 
 DASHBOARD = json.loads((Path(__file__).parents[2] / "deploy/grafana/raftq.json").read_text())
 PANELS = {panel["title"]: panel["targets"] for panel in DASHBOARD["panels"]}

@@ -8,8 +8,6 @@ from server_world import World
 
 from raftq import AsyncClient, InvalidArgument, RaftqError
 
-pytestmark = pytest.mark.sampled
-
 KEYS = [b"%d" % number for number in range(60)]
 
 
@@ -42,7 +40,6 @@ def test_an_idle_consumer_and_a_running_producer_use_the_new_groups(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_clients_that_only_send_poll_or_read_notice_too(world):
     async def scenario(client):
         await client.create_queue("poll", dedicated=True)

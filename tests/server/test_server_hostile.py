@@ -15,8 +15,6 @@ from raftq.observability.repeats import Repeats
 from raftq.wire import cbor, handshake, reading, requests
 from raftq.wire.frames import FrameKind, encode_frame
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def world():

@@ -12,8 +12,6 @@ from raftq.client.transport.routing import Router
 from raftq.limits import REBALANCE_DELAY_MICROS, SECOND
 from raftq.wire import handshake
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def polls(monkeypatch):

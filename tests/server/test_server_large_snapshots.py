@@ -14,8 +14,6 @@ from raftq.queue.structures import chunks, packed_rows, ranges
 from raftq.sim.run import Plan, run_plan
 from raftq.storage import snapshots
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def tiny_chunks(monkeypatch):

@@ -14,8 +14,6 @@ from raftq.limits import LAZY_ACK_MICROS, SESSION_REPLIES
 from raftq.wire import requests
 from raftq.wire.frames import HEADER, FrameKind, encode_frame
 
-pytestmark = pytest.mark.sampled
-
 HOLD = LAZY_ACK_MICROS / 1_000_000
 SOON = HOLD / 3
 LONG = 20_000_000
@@ -209,7 +207,6 @@ def now():
     return asyncio.get_running_loop().time()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "prefetch", "tasks", "seconds"),
     [(5, None, 1, 0), (5, 1, 1, 0), (5, 1, 1, 0.004), (1, 20, 10, 0.03)],
@@ -401,7 +398,6 @@ def test_held_acks_do_not_use_up_a_session(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_a_held_ack_outlives_its_leader(world):
     site = Site(world)
 

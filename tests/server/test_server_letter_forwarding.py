@@ -13,8 +13,6 @@ from raftq.server.dead_letters import forwarder
 from raftq.wire import cbor, errors, requests
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 
 def sentence(client, queue, bodies, *, partition=0, **options):
     """Messages that become dead letters at once, with all that are ready."""

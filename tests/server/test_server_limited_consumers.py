@@ -12,8 +12,6 @@ from raftq.placement.partitioner import partition_for
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.shutdown import ShutdownDeadline
 
-pytestmark = pytest.mark.sampled
-
 KINDS = ["consumer", "prefetch", "worker"]
 
 

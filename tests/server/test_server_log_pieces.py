@@ -23,8 +23,6 @@ from raftq.queue.machine import QueueMachine
 from raftq.wire import cbor, requests
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 HOUR = 3_600 * SECOND
 
 
@@ -122,7 +120,6 @@ def test_a_life_goes_on_under_another_leader(world):
         assert (then.index, then.log_time) == (event.index, event.log_time)
 
 
-@pytest.mark.slow
 def test_what_was_let_go_of_is_said_to_be_gone(world):
     wire = world.connect()
     queue = wire.create("jobs", audit_retention=0)
@@ -142,7 +139,6 @@ def test_what_was_let_go_of_is_said_to_be_gone(world):
         ask(world, history, "jobs", 5)
 
 
-@pytest.mark.slow
 def test_the_past_reaches_back_about_as_far_as_settled_messages_are_kept(world):
     wire = world.connect()
     queue = wire.create("jobs", audit_retention=20)
@@ -158,7 +154,6 @@ def test_the_past_reaches_back_about_as_far_as_settled_messages_are_kept(world):
     assert whats(events) == ["published", "delivered", "acknowledged"]
 
 
-@pytest.mark.slow
 def test_a_message_that_is_still_needed_tells_what_the_machine_remembers(world):
     wire = world.connect()
     queue = wire.create("jobs", audit_retention=0)
@@ -211,7 +206,6 @@ def led_by_a_replacement(world, group):
     return late.log
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("retention", [3_600, 0])
 def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tmp_path, caplog):
     with World(tuning=SMALL) as world:
@@ -249,7 +243,6 @@ def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tm
                 ask(world, queue_at, "jobs", index=live[0].index - 1)
 
 
-@pytest.mark.slow
 def test_damage_is_told_also_while_history_is_fetched(caplog):
     with World(tuning=SMALL) as world:
         wire = world.connect()

@@ -12,8 +12,6 @@ from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.server.admin.group_description import GroupDescription
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 MARKERS = ("raftq-mirror-1-2", "raftq-origin-1-2", "raftq-slot-0-of-1-order-0")
 KEYS = [b"%d" % number for number in range(20)]
 

@@ -65,7 +65,6 @@ def costs(world, bob, admin):
     return {name: min(each[name] for each in rounds) for name in works}
 
 
-@pytest.mark.slow
 def test_no_work_grows_with_idle_queues():
     with SecuredWorld("n1") as world:
         world.add_user("bob", manage="bob-*", send="bob-*", receive="bob-*")
@@ -169,7 +168,6 @@ def test_a_catalog_is_the_same_in_slices(monkeypatch):
         world.carry_out(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_held_up", [False, True])
 def test_many_partitions_expire_and_are_released_a_few_at_a_time(monkeypatch, is_held_up):
     async def scenario(client):

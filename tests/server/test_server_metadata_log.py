@@ -26,8 +26,6 @@ from raftq.storage.group_log import Condition
 from raftq.wire import cbor
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 TINY = replace(SMALL, snapshot_entries=20)
 
 
@@ -107,7 +105,6 @@ def alone():
         yield made
 
 
-@pytest.mark.slow
 def test_disk_use_and_replay_stay_bounded_under_churn(alone):
     sizes = []
     for _ in range(4):
@@ -120,7 +117,6 @@ def test_disk_use_and_replay_stay_bounded_under_churn(alone):
     assert max(sizes) <= min(sizes) + 2 * TINY.sizes.segment_bytes_first
 
 
-@pytest.mark.slow
 def test_snapshots_are_rarer_with_many_queues_and_still_truncate_the_log(alone, monkeypatch):
     monkeypatch.setattr("raftq.metadata.machine._SPACING_QUEUES", 2)
     for name in "abcd":
@@ -132,7 +128,6 @@ def test_snapshots_are_rarer_with_many_queues_and_still_truncate_the_log(alone, 
     assert alone.base("n1") == newest - interval
 
 
-@pytest.mark.slow
 def test_a_deleted_queue_is_known_exactly_while_a_queue_log_refers_to_it(world, tmp_path):
     world.pin()
     first = world.pass_by("jobs", delivery_limit=7)
@@ -173,7 +168,6 @@ def test_an_earlier_time_shows_the_partitions_of_that_time(alone, tmp_path):
     assert found == [1, 3]
 
 
-@pytest.mark.slow
 def test_a_follower_far_behind_catches_up_and_its_files_keep_their_names(world, tmp_path):
     away = next(name for name in world.names if name != world.leader(0))
     world.pass_by("early")
@@ -194,7 +188,6 @@ def test_a_follower_far_behind_catches_up_and_its_files_keep_their_names(world, 
     assert len(world.metadata_files(away)) <= len(leader) + 2
 
 
-@pytest.mark.slow
 def test_a_snapshot_without_entries_after_it_reaches_the_routing_tables(world):
     away = next(name for name in world.names if name != world.leader(0))
     world.kill(away)
@@ -214,7 +207,6 @@ def test_a_snapshot_without_entries_after_it_reaches_the_routing_tables(world):
         world.kill(away)
 
 
-@pytest.mark.slow
 def test_nodes_join_and_are_replaced_after_truncation(world):
     world.pin()
     world.churn(20)
@@ -231,7 +223,6 @@ def test_nodes_join_and_are_replaced_after_truncation(world):
         assert world.queue_names(name) == ["pinned"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["snapshots", "entries"])
 def test_a_truncated_replica_is_repaired(world, lost):
     world.pin()
@@ -254,7 +245,6 @@ def test_a_truncated_replica_is_repaired(world, lost):
     assert world.nodes[victim].metadata.group_of(1, 0) == 1
 
 
-@pytest.mark.slow
 def test_a_cluster_is_recovered_from_a_truncated_log(world, tmp_path):
     queue = world.pin()
     world.pass_by("jobs")
@@ -276,7 +266,6 @@ def test_a_cluster_is_recovered_from_a_truncated_log(world, tmp_path):
     assert catalog(written(world, tmp_path) / "n3").names[2] == "jobs"
 
 
-@pytest.mark.slow
 def test_queues_deleted_before_an_upgrade_are_kept_and_then_forgotten(tmp_path):
     with Churning(level=2) as world:
         world.pin()
@@ -311,7 +300,6 @@ def test_few_entries_with_many_commands_are_not_replayed(alone):
     assert 0 < group.log.snapshot.index <= group.applied_index < TINY.snapshot_entries
 
 
-@pytest.mark.slow
 def test_the_log_is_truncated_although_only_the_newest_snapshots_are_kept(alone, monkeypatch):
     monkeypatch.setattr(old_snapshots, "OLD_SNAPSHOTS_BYTES", 0)
     for turn in range(25):

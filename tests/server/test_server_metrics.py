@@ -137,7 +137,6 @@ def test_queues_and_subscriptions_beyond_the_limits_share_a_label():
         world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_a_scrape_of_ten_thousand_queues_yields_to_the_event_loop(monkeypatch):
     sample_queue, slices = queue_metrics.sample_queue, [0]
 

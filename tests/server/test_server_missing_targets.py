@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from server_prometheus import NEEDS_PROMETHEUS, check_queries
 
-pytestmark = [pytest.mark.slow, NEEDS_PROMETHEUS]
+pytestmark = NEEDS_PROMETHEUS
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 [PANEL] = (

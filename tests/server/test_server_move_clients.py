@@ -11,8 +11,6 @@ from raftq.errors import CrossGroupTransaction, TransactionAborted
 from raftq.placement.partitioner import partition_for
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 KEYS = [next(b"%d" % n for n in range(99) if partition_for(b"%d" % n, 2) == p) for p in range(2)]
 """A key for each of two partitions."""
 
@@ -250,7 +248,6 @@ def test_leases_are_purged_in_the_new_group(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_clients_that_missed_a_move_do_not_wait_for_the_old_group_once_it_is_dead():
     async def prepare(client):
         await client.create_queue("left")

@@ -58,8 +58,6 @@ from raftq.wire import operations as ops
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 COMPACTING = replace(SHORT_LOGS, snapshot_entries=20, sizes=Sizes(8192, 8192))
 
 

@@ -12,8 +12,6 @@ from raftq.ids import GENERATION_OFFSETS
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 FIRST = [b"0", b"1"]
 """The bodies in partition 0. Partition 1, in the target, has b"2"."""
 
@@ -126,7 +124,6 @@ def test_offsets_restart_above_those_of_an_imported_queue(single):
     assert single.metadata.group(single.target).highest_generation == 1
 
 
-@pytest.mark.slow
 def test_an_export_finishes_after_a_recovery_that_lost_its_fence():
     with Moving(3) as world:
         world.call(world.client.create_queue("old"))
@@ -191,7 +188,6 @@ def recover_from_stale_replicas(stale, last, *, without_source=False):
         return offset == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stale", "last", "survives"),
     [
@@ -205,7 +201,6 @@ def test_one_group_serves_after_a_recovery_that_lost_steps(stale, last, survives
     assert recover_from_stale_replicas(stale, last) == survives
 
 
-@pytest.mark.slow
 def test_a_partition_is_found_after_the_loss_of_its_move_and_of_its_former_group():
     assert recover_from_stale_replicas({"metadata": "before"}, None, without_source=True)
 

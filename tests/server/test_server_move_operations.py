@@ -16,8 +16,6 @@ from raftq.placement.partitioner import partition_for
 from raftq.server.dead_letters import forwarder
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 KEYS = [next(b"%d" % n for n in range(99) if partition_for(b"%d" % n, 2) == p) for p in range(2)]
 """A key for each of two partitions."""
 
@@ -102,7 +100,6 @@ OPERATIONS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "cancelled"), [(0.3, True), (4, False)])
 def test_operations_wait_for_a_fenced_partition(seconds, cancelled):
     """Each has a queue of its own, and all move together."""
@@ -221,7 +218,6 @@ def test_no_report_misses_a_moving_partition_or_counts_it_twice(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_a_node_with_outdated_metadata_gives_no_wrong_answer():
     """The node is cut off from the metadata leader only, so it still reaches a group's leader."""
 
@@ -261,7 +257,6 @@ def test_a_node_with_outdated_metadata_gives_no_wrong_answer():
         world.carry_out(ask)
 
 
-@pytest.mark.slow
 def test_a_fenced_partition_counts_against_the_storage_quota():
     async def scenario(admin):
         await admin.set_quota("bob", stored_bytes=10_000)

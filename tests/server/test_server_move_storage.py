@@ -459,7 +459,6 @@ def test_compressed_and_very_many_tiny_batches_move(site_with):
     assert wire.read(site.queue).batches == before
 
 
-@pytest.mark.slow
 def test_a_batch_of_the_maximum_size_moves(site_with):
     site = site_with(IDLE, max_message_bytes=MAX_MESSAGE_BYTES)
     site.send(1)

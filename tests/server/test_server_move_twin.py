@@ -22,7 +22,6 @@ async def keep_moving(client, random, phases):
         phases.append((await finished(client, number))["phase"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.soak) for each in range(3, 20))]
 )

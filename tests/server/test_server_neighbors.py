@@ -37,7 +37,6 @@ def test_a_managers_queue_does_and_is_named_only_to_those_who_see_it(world):
         assert ("hidden" in str(refusal.value)) == (user == "admin")
 
 
-@pytest.mark.slow
 def test_a_sender_cannot_share_dedicated_groups(world):
     create(world, "alice", "alice-alone", dedicated=True)
     with pytest.raises(AccessDenied, match="dedicated groups"):
@@ -45,7 +44,6 @@ def test_a_sender_cannot_share_dedicated_groups(world):
     create(world, "alice", "alice-second", colocate_with="alice-alone")
 
 
-@pytest.mark.slow
 def test_a_queue_further_along_the_dead_letter_chain_is_not_named(world):
     world.add_user("carol", send="end", manage="secret")
     create(world, "admin", "end")

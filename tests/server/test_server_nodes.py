@@ -22,8 +22,6 @@ from raftq.wire import requests
 from raftq.wire.errors import NotLeader, decode_error
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def world():

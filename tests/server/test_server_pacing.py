@@ -47,7 +47,6 @@ def assert_in_order(receipts):
         last[receipt.partition] = receipt.offset
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("neighbour", ["idle", "its own consumer", "sends", "receives"])
 def test_a_flood_of_six_partitions_is_paced_only_beside_another_queue(peaks, neighbour):
     async def use(client):
@@ -77,7 +76,6 @@ def test_a_flood_of_six_partitions_is_paced_only_beside_another_queue(peaks, nei
     assert (max(peaks) == 1) == (neighbour in {"sends", "receives"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["deposed", "killed"])
 def test_paced_publishes_are_stored_once_and_in_order_across_a_leader_change(peaks, fault):
     async def scenario(client):
@@ -100,7 +98,6 @@ def test_paced_publishes_are_stored_once_and_in_order_across_a_leader_change(pea
         world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_several_clients_share_one_window_and_all_finish(peaks):
     async def flood(world):
         url = f"raftq://n1:{CLIENT_PORT}"
@@ -123,7 +120,6 @@ def test_several_clients_share_one_window_and_all_finish(peaks):
     assert max(peaks) == 1
 
 
-@pytest.mark.slow
 def test_a_quota_spaces_batches_beside_a_quiet_queue_but_not_beside_the_usage_records(peaks):
     async def scenario(client):
         clock = asyncio.get_running_loop().time

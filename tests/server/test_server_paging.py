@@ -13,8 +13,6 @@ from raftq.server.admin import paging
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def world(monkeypatch):

@@ -11,8 +11,6 @@ from raftq.wire import connection, reading, requests, transactions
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 FOR_EVERY_USER = {
     "attach",
     "close_session",

@@ -12,8 +12,6 @@ from raftq.presence.library import Engine
 from raftq.wire import presence_messages
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.slow
-
 BEGIN_SECONDS = 6
 
 

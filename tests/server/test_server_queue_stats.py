@@ -84,7 +84,6 @@ def test_a_user_sees_only_its_queues(tmp_path):
                 shop.queue_stats("salaries")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["PAGE_PARTITIONS", "GROUP_COST_MAX"])
 def test_pages_hold_every_queue_once(world, monkeypatch, limit):
     async def scenario(client):

@@ -12,8 +12,6 @@ from raftq.wire import operations as ops
 from raftq.wire.errors import NotLeader
 from raftq.wire.reading import LATEST
 
-pytestmark = pytest.mark.sampled
-
 KEYS = [b"%d" % number for number in range(40)]
 
 

@@ -10,8 +10,6 @@ from raftq.host.tuning import Tuning
 from raftq.wire import cbor, reading
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 DIFFERENCE = SECOND // 2
 """Clocks of machines differ by less."""
 
@@ -49,7 +47,6 @@ def offsets_at(client, queue, time):
     return client.control(do="offsets_at", name=queue["name"], time=time)["offsets"]
 
 
-@pytest.mark.slow
 def test_offsets_by_the_time_of_the_log(world, client):
     queue = client.create("by-time", partitions=2)
     moments = publish_slowly(world, client, queue, 5, partition=1)

@@ -22,8 +22,6 @@ from raftq.errors import (
 from raftq.limits import MIB
 from raftq.partition_copy import PartitionCopy
 
-pytestmark = pytest.mark.sampled
-
 
 class Grown(Growing):
     """One node and one group, until `add_groups`."""
@@ -80,7 +78,6 @@ def metrics(node):
     return {(each.name, *each.labels.values()): each.value for each in samples}
 
 
-@pytest.mark.slow
 def test_a_grown_cluster_spreads_its_queue_on_request_and_only_once(grown):
     grown.call(grown.client.create_queue("wide", partitions=12))
     for name in ("n2", "n3", "n4", "n5"):
@@ -314,7 +311,6 @@ def test_moves_need_feature_level_3():
         assert world.call(admin.rebalance()) == {"steps": []}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "step",
     ["fenced", *(pytest.param(each, marks=pytest.mark.soak) for each in ("copying", "switched"))],

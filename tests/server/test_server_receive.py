@@ -9,8 +9,6 @@ from raftq.wire.connection import GOODBYE
 from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind, encode_frame
 
-pytestmark = pytest.mark.sampled
-
 LONG = 20_000_000
 
 

@@ -19,8 +19,6 @@ from raftq.storage.group_log import GroupLog
 from raftq.storage.reader import entries_in, read_replica
 from raftq.storage.walk import Condition, Walk
 
-pytestmark = pytest.mark.sampled
-
 GROUPS = [0, 1, 2, 3]
 
 
@@ -98,7 +96,6 @@ def count_messages(world, name, queue):
     return sum(len(read_bodies(client.read(queue, partition=number))) for number in range(3))
 
 
-@pytest.mark.slow
 def test_what_the_survivor_held_is_served_again_and_the_cluster_grows_back(world):
     queue = begun(world)
     for partition in range(3):
@@ -142,7 +139,6 @@ def test_what_the_survivor_held_is_served_again_and_the_cluster_grows_back(world
     assert count_messages(world, "n2", queue) == before + 6
 
 
-@pytest.mark.slow
 def test_an_old_directory_is_refused_and_never_votes(world):
     queue = begun(world)
     kept = lose_all_but(world, "n1")
@@ -205,7 +201,6 @@ def test_a_node_does_not_start_before_it_is_finished(world):
     assert recover.PATH not in offline.disk.names("")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_power_lost", [False, True])
 @pytest.mark.parametrize("is_amnesiac", [False, True])
 def test_a_crash_anywhere_leaves_old_or_new(is_power_lost, is_amnesiac, monkeypatch):
@@ -304,7 +299,6 @@ def make_amnesiac(offline, group, monkeypatch):
     offline.run(work)
 
 
-@pytest.mark.slow
 def test_an_amnesiac_majority_goes_on_from_the_copy_that_is_chosen(world, monkeypatch):
     queue = begun(world)
     for partition in range(3):

@@ -48,7 +48,6 @@ ASKED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ASKED)
 def test_who_can_ask_no_other_node_is_told_why_and_what_to_do(world, name):
     async def alone():

@@ -13,8 +13,6 @@ from raftq.wire.errors import Moved
 from raftq.wire.frames import FrameKind
 from raftq.wire.handshake import PLACEMENT
 
-pytestmark = pytest.mark.sampled
-
 SECOND = 1_000_000
 WATCH = {"notify_only": True, "wait_us": 20 * SECOND}
 

@@ -86,7 +86,6 @@ async def disturb(world, client, choose, fault):
         await asyncio.sleep(0.2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("follows_moves", "fault", "seed"), CASES)
 def test_every_message_arrives_once_in_the_order_of_its_key(
     monkeypatch, follows_moves, fault, seed

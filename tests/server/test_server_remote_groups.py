@@ -1,6 +1,5 @@
 """Diagnostics through a node that has no replica of the group in question."""
 
-import pytest
 from test_server_scaling import Growing
 
 from raftq import AsyncClient
@@ -11,7 +10,6 @@ from raftq.past.lives import history
 from raftq.past.states import queue_at
 
 
-@pytest.mark.slow
 def test_diagnostics_cover_groups_on_other_nodes():
     with Growing() as world:
         world.fill().grow("n4", "n5")

@@ -14,8 +14,6 @@ from raftq.server.replicas.store import ReplicaStore
 from raftq.sim.environment.disk import UNLIMITED_BYTES, SimulatedCrash
 from raftq.wire.errors import NotLeader
 
-pytestmark = pytest.mark.sampled
-
 GROUPS = (0, 1, 2, 3)
 
 

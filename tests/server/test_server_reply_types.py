@@ -32,8 +32,6 @@ from raftq.wire import cbor, transactions
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 DECLARED = ops.OPERATIONS | ops.NODE_OPERATIONS
 
 

@@ -16,8 +16,6 @@ from raftq.sim.environment.disk import SimulatedCrash
 from raftq.sim.operators import recovering
 from raftq.storage import small_file
 
-pytestmark = pytest.mark.sampled
-
 
 def held_by(world, name):
     """The bodies in a running node's logs."""
@@ -51,7 +49,6 @@ def lose_random_disks(seed, size):
         world.check_works(without=set(world.sent) - kept)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "size"), [(1, 2), (2, 3), (3, 4), (4, 5)])
 def test_the_runbook_keeps_every_message_that_a_survivor_had(seed, size):
     lose_random_disks(seed, size)
@@ -81,7 +78,6 @@ def one_group_stops(world):
     return lost, {group: min(names) for group, names in left.items() if len(names) == 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("order", "level"),
     [
@@ -111,7 +107,6 @@ def test_one_group_is_recovered_whenever_the_lost_nodes_are_dealt_with(order, le
         world.check_works()
 
 
-@pytest.mark.slow
 def test_one_group_is_recovered_after_its_lost_nodes_were_removed():
     with Disaster(5) as world:
         lost, survivors = one_group_stops(world)
@@ -124,7 +119,6 @@ def test_one_group_is_recovered_after_its_lost_nodes_were_removed():
         world.check_works()
 
 
-@pytest.mark.slow
 def test_recovering_a_stale_replica_recovers_the_newer_one_instead():
     with Disaster(3) as world:
         world.send()
@@ -156,7 +150,6 @@ def test_recovering_a_group_that_works_loses_nothing():
         assert len(manifest.moved_aside(world.machines["n1"].disk)) == 1
 
 
-@pytest.mark.slow
 def test_a_survivor_that_missed_the_creation_of_a_queue_gets_its_partition():
     with Disaster(3) as world:
         world.send()

@@ -16,8 +16,6 @@ from raftq.server import Address, Node, NodeConfig
 from raftq.server.routing.leaders import LeaderDirectory, voter_nodes
 from raftq.sim.environment.hardware import Hardware
 
-pytestmark = pytest.mark.sampled
-
 BODIES = [b"%d" % number for number in range(12)]
 
 
@@ -107,7 +105,6 @@ def three():
         yield world.fill()
 
 
-@pytest.mark.slow
 def test_one_three_six_three_under_load_without_error_or_gap():
     with Growing("n1") as world:
         world.fill()
@@ -150,7 +147,6 @@ def test_an_idle_client_outlives_the_only_node_it_was_given():
         world.check_messages()
 
 
-@pytest.mark.slow
 def test_a_new_client_removes_the_node_that_it_is_connected_to(three):
     three.grow("n4")
     three.run(6)
@@ -176,7 +172,6 @@ def test_refused_joins_change_nothing(three):
     three.check_messages()
 
 
-@pytest.mark.slow
 def test_a_node_removed_while_down_is_refused_and_its_name_can_be_reused(three):
     three.grow("n4")
     three.kill("n4")

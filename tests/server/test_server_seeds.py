@@ -12,8 +12,6 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import SimNetwork
 from raftq.sim.operators.site import Site
 
-pytestmark = pytest.mark.sampled
-
 THREE = ("n1", "n2", "n3")
 FIVE = (*THREE, "n4", "n5")
 MESSAGES = 20

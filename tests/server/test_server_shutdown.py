@@ -10,8 +10,6 @@ from raftq.server.shutdown import REDIRECT_SECONDS
 from raftq.wire.errors import NotLeader, decode_error
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def world():

@@ -123,7 +123,6 @@ def test_a_download_outlasts_the_visibility_timeout_and_the_clients(world, consu
     world.carry_out(scenario, timeout=5)
 
 
-@pytest.mark.slow
 def test_responses_that_would_overflow_the_connection_are_asked_for_again(world):
     async def scenario(client):
         queues = ["a", "b", "c", "d"]

@@ -10,8 +10,6 @@ from raftq.storage.group_log import Condition, Sizes
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.slow
-
 KIB = 1024
 SMALL = Tuning(
     snapshot_entries=50,

@@ -9,7 +9,8 @@ import pytest
 from server_world import World
 
 SEEDS = [
-    *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1)),
+    0,
+    1,
     *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30)),
 ]
 

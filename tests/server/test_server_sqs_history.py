@@ -9,8 +9,6 @@ from raftq.embedded import Cluster
 from raftq.past.files import Files
 from raftq.past.lives import history
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory):

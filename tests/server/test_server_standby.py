@@ -31,8 +31,6 @@ from raftq.queue.commands import layout
 from raftq.standby.run import MirrorRun
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def sites():

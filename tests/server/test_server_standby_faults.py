@@ -19,8 +19,6 @@ from raftq.sim.environment.hardware import WALL_ERROR_MICROS_MAX
 from raftq.standby.partition import FollowedPartition
 from raftq.storage.sizes import Sizes
 
-pytestmark = pytest.mark.slow
-
 QUICK_RETENTION = Tuning(
     sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
     snapshot_entries=50,

@@ -14,8 +14,6 @@ from raftq.backup.restore import restore
 from raftq.errors import QueueExists, QueueNotFound, RaftqError
 from raftq.wire.operations import RESTORE_LABEL
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def sites():

@@ -37,7 +37,6 @@ def test_who_consumes_hears_that_the_subscription_has_ended(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_many_tasks_that_receive_do_not_make_it_again(world):
     async def scenario(client):
         await client.create_queue("shared", partitions=3)
@@ -62,7 +61,6 @@ def test_many_tasks_that_receive_do_not_make_it_again(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_a_consumer_keeps_its_subscription_through_a_long_wait(world):
     async def scenario(client):
         await client.create_queue("quiet", partitions=4)
@@ -80,7 +78,6 @@ def test_a_consumer_keeps_its_subscription_through_a_long_wait(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 def test_a_queue_that_is_being_created_can_be_received_from(world):
     async def scenario(client):
         loop = asyncio.get_running_loop()
@@ -100,7 +97,6 @@ def test_a_queue_that_is_being_created_can_be_received_from(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keeper", NAMES)
 def test_who_has_received_finds_the_queue_that_was_made_anew_in_other_groups(world, keeper):
     """Whoever leads the metadata."""

@@ -10,8 +10,6 @@ from raftq import AsyncClient
 from raftq.queue.machine import QueueMachine
 from raftq.sim.environment.hardware import Hardware
 
-pytestmark = pytest.mark.sampled
-
 URL = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in NAMES)
 JOBS = [b"%d" % number for number in range(40)]
 POISON = b"17"
@@ -65,7 +63,6 @@ def assert_snapshots_round_trip(world):
         assert copy.digest() == machine.digest()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "tasks", "prefetch", "options"),
     [
@@ -121,7 +118,6 @@ def test_a_consumer_that_acknowledges_in_batches_gets_its_suspects(world):
     assert_drained(world, dead=[])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reconnect", [True, False])
 def test_reconnect_waits_through_an_outage(world, reconnect, caplog):
     fill(world, partitions=2)

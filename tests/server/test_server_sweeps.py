@@ -18,8 +18,6 @@ from raftq.server.admin import queues, reasons, sweep
 from raftq.server.routing.calls import Calls
 from raftq.wire.errors import NotLeader
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def world(monkeypatch):

@@ -11,8 +11,6 @@ from server_world import NAMES
 from raftq import AccessDenied, InvalidArgument, QueueFull, Quota, Throttled, UnsupportedVersion
 from raftq.embedded.metrics import NodeCollector
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def world():

@@ -1,13 +1,10 @@
 """A node that has closed leaves nothing behind that would wake up later."""
 
-import pytest
 from server_world import World
 
 from raftq.server.controller.reconcile import Reconciler
 from raftq.wire import cbor, reading
 from raftq.wire.frames import FrameKind
-
-pytestmark = pytest.mark.sampled
 
 
 def timers_left(world):

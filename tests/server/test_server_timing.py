@@ -8,8 +8,6 @@ from server_world import QUIET, SHORT_LOGS, World
 from raftq import InvalidArgument
 from raftq.host.tuning import DEFAULT_TUNING, read_tuning
 
-pytestmark = pytest.mark.sampled
-
 
 def slow_world(one_way_ms, election_timeout):
     timing = read_tuning(election_timeout, None, None).timing

@@ -16,8 +16,6 @@ from raftq.wire import transactions
 from raftq.wire.frames import FrameKind
 from raftq.wire.requests import Item
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def queues(client, request):

@@ -13,8 +13,6 @@ from raftq.wire import cbor
 from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind
 
-pytestmark = pytest.mark.sampled
-
 MEMBER = {"name": "east", "id": "ab" * 16, "url": "raftq://east:7400", "draining": False}
 
 

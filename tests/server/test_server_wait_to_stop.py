@@ -10,8 +10,6 @@ from raftq import AsyncClient
 from raftq.cli.cluster.stopping import POLL_SECONDS, SHUTDOWN_SECONDS, until_spared
 from raftq.errors import RaftqError
 
-pytestmark = pytest.mark.slow
-
 
 def wait(world, name, deleted=()):
     """The task that waits to stop a node. The `deleted` hosts have no DNS name."""

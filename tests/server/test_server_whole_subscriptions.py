@@ -14,7 +14,6 @@ from raftq.server.subscriptions import copies
 from raftq.server.subscriptions.pending import marker
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
 KEYS = [b"%d" % number for number in range(60)]
 
 

@@ -18,8 +18,6 @@ from raftq.server.admin import limit_reasons
 from raftq.server.admin.reasons import _SLOW
 from raftq.wire import requests
 
-pytestmark = pytest.mark.sampled
-
 BOARD_SECONDS = 6
 STILL_SECONDS = 7
 """After so long without anything handed out or settled, a queue stands still."""
@@ -296,7 +294,6 @@ async def consumers_and_reason(client, name):
     return stats.subscriptions["default"].consumers, (await client.why(name))[0]
 
 
-@pytest.mark.slow
 def test_lease_clients_count_while_they_wait_work_or_poll(world):
     async def scenario(client):
         await client.create_queue("jobs", visibility_timeout=3600)
@@ -325,7 +322,6 @@ def test_lease_clients_count_while_they_wait_work_or_poll(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backlog", "bursts", "is_growing"),
     [

@@ -28,7 +28,6 @@ def in_another_process(seed, hash_seed, *, script=TOY):
     return result.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [1, 2])
 def test_two_processes_give_one_trace(seed):
@@ -57,7 +56,6 @@ def test_another_seed_is_another_run():
     assert first.digest() != other.digest()
 
 
-@pytest.mark.slow
 def test_many_seeds_pass_under_faults():
     """The toy survives everything the nemesis does, and the simulator keeps its own asserts."""
     begun = time.perf_counter()

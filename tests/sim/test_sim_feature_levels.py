@@ -21,8 +21,6 @@ from raftq.sim.run import simulate
 from raftq.sim.workloads import workload
 from raftq.storage import small_file
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture
 def cluster():
@@ -177,7 +175,6 @@ def test_a_member_that_is_old_or_down_holds_the_level(cluster):
     assert all(levels(cluster, node) == {FEATURE_LEVEL} for node in cluster.nodes)
 
 
-@pytest.mark.slow
 def test_a_node_that_cannot_store_the_level_gets_none_of_its_entries(cluster, monkeypatch):
     cluster.held_back.add("n3")
     cluster.start()
@@ -235,7 +232,6 @@ async def bodies(connect):
         return [message.body for message in await client.receive("q", max_messages=100)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("timestamp", [None, 1e9, 4e9])
 def test_short_lived_clients_and_an_evicted_one_all_publish(crowded, timestamp):
     async def work(connect):

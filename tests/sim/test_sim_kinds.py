@@ -32,7 +32,6 @@ def test_a_node_outlasts_a_full_disk(seed):
     assert [text for text in texts if text.startswith("stops: ")] == []
 
 
-@pytest.mark.quick
 def test_a_run_with_few_operations_drains_in_time():
     assert simulate(1, seconds=5, operations=20, kinds=["lose_disk"]).violations == ()
 

@@ -155,7 +155,6 @@ def test_a_seed_is_a_plan():
     assert run(7)[2].acts != run(8)[2].acts
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(KINDS))
 def test_each_kind_does_something_and_undoes_it(kind):
     for seed in range(5):

@@ -65,7 +65,6 @@ def cluster(tmp_path_factory):
 # --- Machines --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_machines_of_all_replicas_come_to_the_same_state(cluster):
     answer = machine(plan([cluster]), entries_max=1_000, every=10)
     assert (answer.findings, answer.checked, answer.compared) == ([], 3 * 33, 4)
@@ -85,7 +84,6 @@ def test_a_replayed_digest_is_that_of_the_machine(cluster):
     assert found[0][1] == QueueMachine().digest().hex()
 
 
-@pytest.mark.slow
 def test_machine_finds_a_replica_whose_log_leads_elsewhere(tmp_path):
     """Seeded by another log on one node: the machines cannot agree, and say from where on."""
     author, other = build_author(), build_author()
@@ -115,7 +113,6 @@ def test_machine_finds_a_state_that_depends_on_the_hash_seed(cluster, monkeypatc
     assert "the state machines differ at entry 33" in finding.detail
 
 
-@pytest.mark.slow
 def test_machine_says_when_a_log_cannot_be_replayed(tmp_path):
     author = build_author()
     write_cluster(tmp_path, author, unit=1)

@@ -151,7 +151,6 @@ def test_replicas_say_where_their_history_begins(cluster, leader):
 # --- Machines --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_machines_begin_with_a_snapshot_behind_what_is_gone(cluster):
     answer = machine(plan([cluster]), entries_max=1_000, every=5)
     assert all(finding.is_note for finding in answer.findings)
@@ -164,7 +163,6 @@ def test_machines_begin_with_a_snapshot_behind_what_is_gone(cluster):
     assert (answer.checked, answer.compared) == (3 * 4, 2)
 
 
-@pytest.mark.slow
 def test_a_snapshot_that_is_not_what_the_log_leads_to_is_found(leader, tmp_path, monkeypatch):
     """Seeded by one of another state; what led to it is gone, but another replica has it."""
     Replica(tmp_path / "n1", leader).end()
@@ -185,7 +183,6 @@ def test_an_entry_without_its_bodies_is_never_replayed(cluster):
         )
 
 
-@pytest.mark.slow
 def test_without_a_snapshot_it_is_said_that_nothing_can_be_replayed(copy):
     for path in snapshots(copy, "n2"):
         path.unlink()

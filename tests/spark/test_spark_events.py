@@ -35,8 +35,6 @@ from raftq.spark.report import AUDITS, AuditReport
 from raftq.spark.run import audit_with
 from raftq.spark.tasks import IN_PROCESS
 
-pytestmark = pytest.mark.sampled
-
 
 async def work(cluster):
     async with raftq.AsyncClient(cluster.url, ledger=cluster.data / "ledger") as client:

@@ -22,8 +22,6 @@ from raftq.spark.pipeline import blocks, connection, live
 from raftq.spark.source import RaftqDataSource
 from raftq.wire.reading import StoredBatch
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

@@ -18,8 +18,6 @@ from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.writing.sink import QueueWriter
 from raftq.wire import operations as ops
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

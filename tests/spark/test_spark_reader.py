@@ -136,7 +136,6 @@ def test_portions_of_any_size_give_the_same_messages(cluster, rows_at_once):
     assert read(cluster, "messages", batchRows=str(rows_at_once)).equals(expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", [name for name in TABLES if name != "events"])
 def test_every_subset_of_columns_is_the_projection_of_all(cluster, table):
     """Singles and neighbours: what one needs may not depend on another's being asked for."""

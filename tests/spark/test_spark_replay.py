@@ -28,8 +28,6 @@ from raftq.spark.pipeline.replay import replay
 from raftq.spark.pipeline.replaying import player
 from raftq.wire.reading import StoredBatch
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
@@ -100,7 +98,6 @@ def test_the_target_holds_what_the_source_held(source, target, tmp_path, kind):
     assert priorities.count({"priority": 2}) == 2
 
 
-@pytest.mark.slow
 def test_three_replicas_that_stopped_abruptly_give_each_message_once(target, tmp_path):
     with live_cluster(tmp_path, nodes=3) as three:
         name = three.queue(50, partitions=2)

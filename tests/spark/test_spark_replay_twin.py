@@ -31,8 +31,6 @@ from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker,
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 from raftq.wire.reading import StoredBatch
 
-pytestmark = pytest.mark.sampled
-
 WINDOW = 0.3
 """Of deduplication and reordering. The source's decisions count, so a slow machine changes nothing."""
 
@@ -150,7 +148,6 @@ class Twin:
         return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.soak, id="many")]
 )

@@ -20,8 +20,6 @@ from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.writing import sink
 from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter, Written
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

@@ -27,7 +27,6 @@ def begin_of_newest(index, segments, newest_bytes):
     return 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_the_newest_batches_are_found_whatever_was_dropped_before(seed):
     chance, index, writer = random.Random(seed), BatchIndex(), Writer()

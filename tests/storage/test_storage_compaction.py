@@ -241,7 +241,6 @@ STEPS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", "power"])
 @pytest.mark.parametrize("step", STEPS)
 def test_a_crash_at_any_operation_costs_nothing(step, kind):

@@ -123,7 +123,6 @@ def judge(world: World) -> None:
     assert world.open().condition is condition
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", KINDS, ids=lambda damage: damage.__name__)
 def test_a_damaged_synced_unit_is_never_cut_and_never_served(damage):
     assert len({path for path, _ in TARGETS}) >= 3
@@ -179,7 +178,6 @@ def test_what_a_lost_truncation_voided_is_never_served_however_often_it_is_opene
         world.kill() if life % 2 else world.power_loss()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", KINDS, ids=lambda damage: damage.__name__)
 def test_under_an_index_damage_is_found_when_it_is_read_and_never_served(damage):
     for path, unit in TARGETS:
@@ -220,7 +218,6 @@ def test_a_damaged_segment_header_is_damage_and_its_units_are_still_read():
         judge(world)
 
 
-@pytest.mark.slow
 def test_a_damaged_index_is_not_believed_and_made_anew():
     sound = make(keep_indexes=True)
     for path in indexes(sound):

@@ -260,7 +260,6 @@ def test_names():
     assert is_spare("spare-00000012.log")
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=200, derandomize=True)
 @given(st.data())
 def test_a_scan_finds_the_units_that_are_whole_whatever_lies_between(data):

@@ -13,8 +13,6 @@ from raftq.raft.ready import SnapshotMeta
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage.group_log import GroupLog, Sizes
 
-pytestmark = pytest.mark.slow
-
 SMALL = Sizes(segment_bytes_first=2_048, segment_bytes_max=8_192, reserve_bytes=0)
 SEEDS = range(1, 6)
 

@@ -142,7 +142,6 @@ class Explorer:
         assert all(item.proved for item in found)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_a_random_life_agrees_with_the_model(seed):
     explorer = Explorer(seed)

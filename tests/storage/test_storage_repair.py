@@ -154,7 +154,6 @@ def test_a_patched_tail_may_be_truncated():
     assert first < last
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("power", [False, True])
 def test_a_repair_cut_at_every_operation_leaves_the_hole_or_fills_it(power):
     cuts = 0

@@ -271,14 +271,12 @@ def seeds_that_lose_data(story) -> int:
     return found
 
 
-@pytest.mark.slow
 def test_the_simulated_disk_finds_a_completion_taken_for_another_file():
     assert seeds_that_lose_data(rolling) == 0
     with planted("completion_for_other_file"):
         assert seeds_that_lose_data(rolling) > 0
 
 
-@pytest.mark.slow
 def test_the_simulated_disk_finds_a_recovered_tail_that_was_not_synced():
     assert seeds_that_lose_data(recovering_a_tail) == 0
     with planted("recovered_tail_unsynced"):

@@ -36,7 +36,6 @@ def test_there_and_back(value):
     assert value == cbor.decode(cbor.encode(value))
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=200, derandomize=True)
 @given(maps, st.data())
 def test_mutations(value, data):
@@ -96,7 +95,6 @@ BOMBS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", BOMBS)
 def test_bombs(name):
     tracemalloc.start()

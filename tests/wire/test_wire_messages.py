@@ -236,7 +236,6 @@ def test_bytes_behind_the_end(name):
         decoder(memoryview(encoded + b"\x00"))
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=400, derandomize=True)
 @given(data=st.data())
 def test_mutations_raise_typed_errors_only(data):

@@ -19,8 +19,6 @@ import raftq
 from raftq.cli.main import app
 from raftq.client.blocking.bridge import Bridge
 
-pytestmark = pytest.mark.sampled
-
 
 def until(condition):
     deadline = time.monotonic() + 40
@@ -88,7 +86,6 @@ def test_the_back_off_doubles(cluster, client):
     assert times[3] - times[2] > 0.3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ordering", [{}, {"ordering": "key"}])
 def test_order_per_key_under_concurrency(cluster, client, ordering):
     client.create_queue("jobs", partitions=2, **ordering)
@@ -110,7 +107,6 @@ def test_order_per_key_under_concurrency(cluster, client, ordering):
     assert done == {key: [n for n in range(240) if keys[n] == key] for key in set(keys)}
 
 
-@pytest.mark.slow
 def test_a_handler_that_blocks_its_loop_keeps_its_message(cluster, client):
     client.create_queue("jobs", visibility_timeout=2)
     client.send("jobs", b"x")
@@ -132,7 +128,6 @@ def test_a_hung_async_handler_is_cancelled(cluster, client):
     assert drain(cluster, client, handle, max_handling_time=0.2, backoff=0).failed == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("prefetch", [None, 3])
 def test_a_stuck_function_fails_and_leaves_the_rest_to_others(cluster, client, caplog, prefetch):
     client.create_queue("jobs")
@@ -219,7 +214,6 @@ def test_queues_take_turns(cluster, client):
         assert order.count("jobs") < 1_000
 
 
-@pytest.mark.slow
 def test_a_busy_worker_leaves_its_other_queues_to_others(cluster, client):
     client.create_queue("jobs")
     client.create_queue("mail", delivery_limit=1)

@@ -9,8 +9,6 @@ import pytest
 import raftq
 from raftq.embedded import Node
 
-pytestmark = pytest.mark.slow
-
 HANDLERS = """
 import os
 

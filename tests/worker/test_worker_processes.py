@@ -16,7 +16,7 @@ import pytest
 import raftq
 from raftq.worker import watchdog
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 soak = pytest.mark.soak
 
 
