@@ -202,12 +202,16 @@ def test_a_snapshot_passes_through_a_tunnel():
         queue = world.connect(leader).create("q", audit_retention=0)
         last = world.group(far, 1).log.last_index
         world.kill(far)
-        world.fabric.partition([leader], [far])
         wire = world.connect(leader)
         for _ in range(60):
             wire.publish(queue, [bytes(2000)])
         wire.control(do="delete_queue", force=True, name="q")
         world.until(lambda: world.group(leader, 1).log.first_index > last + 10, 60)
+        for name in list(world.nodes):  # They still have the entries in memory.
+            world.kill(name)
+            world.start(name)
+        leader = world.leader(1)
+        world.fabric.partition([leader], [far])
         world.start(far)
         world.until(lambda: world.group(far, 1).applied_index > last + 60)
         assert link(world, leader, far).via
