@@ -500,9 +500,11 @@ class Group:
         linked = current.round_trips
         round_trips = {each: linked[node] for each, node in nodes.items() if node in linked}
         quorum = max(sorted(round_trips.values())[: len(nodes) // 2], default=0)
-        self.raft.delays = Delays(
+        delays = Delays(
             silences, quorum, current.sync, round_trips, current.own_pause, current.own_silence
         )
+        if self.raft.set_delays(delays, self._clock.monotonic()):
+            self.wake()
 
     def peer_delayed(self, node: str, micros: int) -> None:
         """For the last `micros`, the messages of `node` were stuck behind data that was arriving."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from raftq.errors import Corrupted
-from raftq.ids import NOBODY, Index, Micros, ReplicaId, WriteSeq
+from raftq.ids import NEVER, NOBODY, Index, Micros, ReplicaId, WriteSeq
 from raftq.limits import MAX_APPEND_BYTES
 from raftq.raft import changes, commit, election, follower, quiet, replication, snapshots, transfer
 from raftq.raft.clock import PRECISION_MICROS
@@ -29,7 +29,7 @@ from raftq.raft.messages import (
 from raftq.raft.ready import UNLIMITED, Allowance, HardState, LogReader, Ready, SnapshotMeta
 from raftq.raft.replica import Replica, Role
 from raftq.raft.status import Status, describe
-from raftq.raft.timing import DEFAULT_TIMING, Timing
+from raftq.raft.timing import DEFAULT_TIMING, Delays, Timing
 
 __all__ = ["NotLeader", "Raft", "Role", "Status"]
 
@@ -194,6 +194,17 @@ class Raft(Replica):
             replication.link_up(self, replica)
         else:
             election.leader_link_up(self, replica)
+
+    def set_delays(self, delays: Delays, now: Micros) -> bool:
+        """Leave at most one new timeout on the election timer. True if that has shortened it.
+
+        When it fires, a leader that still pauses gets the rest of its time.
+        """
+        self.delays = delays
+        latest = Micros(now + self.election_micros())
+        if is_shortened := latest < self.election_deadline < NEVER:
+            self.election_deadline = latest
+        return is_shortened
 
     def peer_delayed(self, replica: ReplicaId, micros: int) -> None:
         """For the last `micros`, data from the node of `replica` was arriving ahead of its heartbeats.

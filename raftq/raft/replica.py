@@ -230,7 +230,11 @@ class Replica:
         return self.now - progress.last_contact <= self.silence_limit(progress.replica)
 
     def await_election(self) -> None:
-        """Restart the election timer, with enough time for a vote that is in progress to finish.
+        """Restart the election timer."""
+        self.election_deadline = Micros(self.now + self.election_micros())
+
+    def election_micros(self) -> int:
+        """The election timeout, with enough time for a vote that is in progress to finish.
 
         Each term since the last entry's has produced no leader. Two are no cause for alarm, because
         votes can split. After that the measurements must be too low, so the timeout doubles.
@@ -238,7 +242,7 @@ class Replica:
         shortest = self.timing.election_min
         doublings = min(max(self.term - self.log.last_term - 2, 0), _DOUBLINGS_MAX)
         limit = max(shortest + self.delays.exchange, shortest << doublings)
-        self.election_deadline = Micros(self.now + self.election_timeout * limit // shortest)
+        return self.election_timeout * limit // shortest
 
     def draw_election_timeout(self) -> None:
         self.election_timeout = self.timing.election_min + self.draw(

@@ -132,3 +132,20 @@ def test_only_a_login_that_stays_slow_earns_its_node_patience(steps, allowed):
     patience.alerted(11.0)
     silences = patience.silences("n1", reports_progress=True)
     assert patience.silence_allowed(12.0, "n1:7400", silences) == allowed
+
+
+@pytest.mark.parametrize(("slow", "uploads"), [("n1", 1), ("n3", 2)])
+def test_a_forwarded_batch_waits_longer_only_if_its_own_node_was_slow(monkeypatch, slow, uploads):
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        async with cluster.client() as client:
+            await client.send("orders", b"x")
+            router = client._router
+            connections = {f"n{group}": await router.to_leader(group, 1) for group in (1, 3)}
+            connections[slow].watchdog.responses.add(cluster.loop.time(), 20.0)
+            monkeypatch.setattr(router, "open_to", lambda _: None)  # As if n1 did not lead.
+            cluster.n1.delay[K.PUBLISH] = 8
+            await client.send("orders", b"y")
+        assert sum(node.heard.count(K.PUBLISH) for node in cluster.nodes.values()) == 1 + uploads
+
+    run(scenario, nodes=3, groups=3)

@@ -167,3 +167,42 @@ def test_one_slow_voter_costs_an_election_time_but_no_further_term():
         world.machines[slow].disk.stall(2 * SECOND, times=10_000)
         world.kill(leader)
         assert world.group(world.led()).raft.term == term + 1
+
+
+@pytest.mark.parametrize("loses_power", [False, True])
+def test_a_silence_is_a_pause_only_if_the_same_process_returns(loses_power):
+    with World() as world:
+        world.start()
+        leader = world.led()
+        world.run(1)
+        peer = next(name for name in NAMES if name != leader)
+        host, machine = world.nodes[leader].host, world.machines[peer]
+        for _ in range(3):
+            (machine.power_loss if loses_power else machine.pause)()
+            world.run(3)
+            world.start(peer) if loses_power else machine.resume()
+            world.until(lambda: host.links.link(peer).is_responsive)
+            world.run(0.2)
+        longest = max((each.micros for each in host.delays.link(peer).pauses._recent), default=0)
+        assert (longest > 2 * SECOND) != loses_power
+
+
+def test_an_election_deadline_shrinks_with_the_timeout():
+    with World() as world:
+        world.start()
+        leader = world.led()
+        world.run(1)
+        monitors = [world.nodes[name].host.delays for name in NAMES if name != leader]
+        for delays in monitors:
+            delays.record(delays.syncs, 5 * SECOND)
+        world.machines[leader].pause()
+        world.run(1)
+        assert {*world.leaders()} <= {leader}
+        for delays in monitors:
+            delays.record(delays.syncs, 1_000)
+            delays.update()
+        for name in {*NAMES} - {leader}:
+            group = world.group(name)
+            left = group.raft.election_deadline - group.delays.clock.monotonic()
+            assert left <= group.raft.timing.election_max
+        world.until(lambda: {*world.leaders()} - {leader}, seconds=1)

@@ -539,7 +539,9 @@ class Outbox:
             return False
         now = asyncio.get_running_loop().time()
         waited = (self._clock.monotonic() - max(first.sent_us, self._acknowledged_at)) / SECOND_US
-        if min(waited, now - connection.watchdog.excused_at) < self._router.allow(ATTEMPT_SECONDS):
+        shortest = self._router.allow_network(ATTEMPT_SECONDS)
+        allowed = connection.patience.for_response(now, shortest, connection.watchdog.responses)
+        if min(waited, now - connection.watchdog.excused_at) < allowed:
             return False
         connection.watchdog.waited(now - waited, now)
         return True

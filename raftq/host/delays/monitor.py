@@ -5,7 +5,7 @@ measurement takes effect at once, and is forgotten after `SLOW_MEMORY_MICROS`.
 """
 
 from asyncio import AbstractEventLoop, TimerHandle
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftq.env import Clock
@@ -28,6 +28,9 @@ _COMMITS_PER_REQUEST: Final = 4
 
 _BACKLOG_MICROS_MAX: Final = 600 * SECOND
 """A timer waits for a backlog no longer than this, in case a link is never idle."""
+
+Needed = Callable[[], Iterable[str]]
+"""Returns the nodes that a wait depends on at present. Without one, it depends on all."""
 
 
 class LinkDelays:
@@ -76,14 +79,15 @@ class DelayMonitor:
         self.links: dict[str, LinkDelays] = {}
         self.lateness = 0
         """How late timers have fired on average during the last seconds, in microseconds."""
-        self.backlogged = 0
-        """For how long in all some link has had a backlog, in microseconds."""
+        self.backlogged: dict[str, int] = {}
+        """For how long in all each link has had a backlog, in microseconds."""
         self.current = NodeDelays({}, {})
         self.on_change: Callable[[], None] = lambda: None
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        self._arm(self.clock.monotonic())
+        now = self.clock.monotonic()
+        self._timer = self.loop.call_later(REVIEW_MICROS / SECOND, self._review, now)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -115,60 +119,58 @@ class DelayMonitor:
             self.current = found
             self.on_change()
 
-    def _arm(self, now: int) -> None:
-        self._timer = self.loop.call_later(REVIEW_MICROS / SECOND, self._review, now)
-
     def _review(self, armed_at: int) -> None:
         now = self.clock.monotonic()
         # Capped, so that one long freeze does not look like starvation.
         late = min(max(now - armed_at - REVIEW_MICROS, 0), REVIEW_MICROS)
         self.lateness += (late - self.lateness) // 16
-        if any(link.unanswered > DELAY_MEASURED_MICROS_MAX // 5 for link in self.links.values()):
-            self.backlogged += now - armed_at
+        for node, link in self.links.items():
+            if link.unanswered > DELAY_MEASURED_MICROS_MAX // 5:
+                self.backlogged[node] = self.backlogged.get(node, 0) + now - armed_at
         self.update()
-        self._arm(now)
+        self.start()
 
     def silence_limit(self, node: str) -> int:
         """The minimum election timeout, as it applies to a silence of `node`."""
         current = self.current
         return max(self.timing.election_min, current.silences.get(node, 0), current.own_silence)
 
-    def commit_micros(self, *round_trips: int) -> int:
-        """How long a commit takes over links with these round trips, or over any; 0 if fast."""
-        current = self.current
-        hop = max(round_trips or current.round_trips.values(), default=0) + current.own_pause
+    def commit_micros(self, nodes: Iterable[str] | None = None) -> int:
+        """How long a commit takes that needs these nodes, or all; 0 if fast."""
+        current, nodes = self.current, self.links if nodes is None else nodes
+        hop = max([0, *(current.round_trips.get(node, 0) for node in nodes)]) + current.own_pause
         return max(2 * (hop + current.sync), self.commits.expected(self.clock.monotonic()))
 
-    def stretch(self, micros: int) -> int:
+    def stretch(self, micros: int, nodes: Iterable[str] | None = None) -> int:
         """A time limit that suits a fast cluster with default settings, adjusted to this one."""
-        return int(micros * self.slowdown) + _COMMITS_PER_REQUEST * self.commit_micros()
+        return int(micros * self.slowdown) + _COMMITS_PER_REQUEST * self.commit_micros(nodes)
 
-    def call_after(self, seconds: float, callback: Callable[[], object]) -> "Timeout":
+    def call_after(
+        self, seconds: float, callback: Callable[[], object], needed: Needed | None = None
+    ) -> "Timeout":
         """Call back when `seconds`, stretched, have passed. For giving up on other nodes."""
-        return Timeout(self, int(seconds * SECOND), callback)
+        return Timeout(self, int(seconds * SECOND), callback, needed or self.links.keys)
 
 
 class Timeout:
-    """A timer that follows the delays as they change, and stands still while a link has a backlog."""
+    """A timer that follows the delays as they change, and stands still during a needed link's backlog."""
 
-    __slots__ = ("_backlogged", "_began", "_callback", "_handle", "_micros", "_monitor")
-
-    def __init__(self, monitor: DelayMonitor, micros: int, callback: Callable[[], object]) -> None:
-        self._monitor = monitor
-        self._micros = micros
-        self._callback = callback
-        self._began = monitor.clock.monotonic()
-        self._backlogged = monitor.backlogged
+    def __init__(
+        self, monitor: DelayMonitor, micros: int, callback: Callable[[], object], needed: Needed
+    ) -> None:
+        self._monitor, self._micros = monitor, micros
+        self._callback, self._needed = callback, needed
+        self._began, self._backlogged = monitor.clock.monotonic(), monitor.backlogged.copy()
         self._handle = monitor.loop.call_later(micros / SECOND, self._check)
 
     def cancel(self) -> None:
         self._handle.cancel()
 
     def _check(self) -> None:
-        monitor = self._monitor
-        excused = min(monitor.backlogged - self._backlogged, _BACKLOG_MICROS_MAX)
-        left = self._began + excused + monitor.stretch(self._micros) - monitor.clock.monotonic()
-        if left < SLOW_MICROS // 10:
+        monitor, nodes = self._monitor, list(self._needed())
+        stood = (monitor.backlogged.get(node, 0) - self._backlogged.get(node, 0) for node in nodes)
+        limit = monitor.stretch(self._micros, nodes) + min(max([0, *stood]), _BACKLOG_MICROS_MAX)
+        if (left := self._began + limit - monitor.clock.monotonic()) < SLOW_MICROS // 10:
             self._callback()
         else:
             self._handle = monitor.loop.call_later(min(left / SECOND, 1.0), self._check)

@@ -156,10 +156,10 @@ class RepairFetcher:
 
     def _may_be_in_flight(self, peer: ReplicaId, now: Micros) -> bool:
         """Whether the response may still be crossing a slow link. Asking again would only delay it."""
-        delays = self._group.delays
-        link = delays.link(self._group.nodes[peer])
+        delays, node = self._group.delays, self._group.nodes[peer]
+        link = delays.link(node)
         is_backlogged = link.rate > 0 or link.unanswered > SLOW_MICROS
-        is_early = now - self._asked_at < delays.stretch(REPAIR_TIMEOUT_MICROS)
+        is_early = now - self._asked_at < delays.stretch(REPAIR_TIMEOUT_MICROS, [node])
         return link.is_up and (is_backlogged or is_early)
 
     @property

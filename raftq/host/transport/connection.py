@@ -243,12 +243,14 @@ class PeerConnection(BufferedProtocol):
         link = self._peers.link(hello.node)
         if link.drop():
             self._peers.lost(hello.node)
-        if self._route is not None and link.via is None:
-            link.silent_since = None  # The link was cut; the peer did not pause.
+        run = hello.lineage.run if hello.lineage else 0
+        if (hello.boot, run) != link.last_process or (self._route is not None and link.via is None):
+            link.silent_since = None  # The peer was down or the link was cut: neither is a pause.
+        link.last_process = (hello.boot, run)
         link.via = self._route.neighbour if self._route else None
         self._link = link
         self._liveness = Liveness(link, self._peers.delays, self._peers.events.peer_delayed)
-        link.attach(self, hello.lineage.run if hello.lineage else 0)
+        link.attach(self, run)
         self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
         self._peers.established(hello)
 

@@ -52,6 +52,8 @@ class Link:
         """Counts connections: a response must use the connection that its request arrived on."""
         self.run = 0
         """The id of the linked process; 0 while there is none, and below feature level 3."""
+        self.last_process = (0, 0)
+        """The boot id and `run` of the last handshake."""
         self.silent_since: int | None = None
         """If the last connection was lost while the peer was silent: when it was last heard."""
         self.via: str | None = None

@@ -16,6 +16,7 @@ from typing import Final
 
 from raftq.errors import Busy
 from raftq.host.delays.monitor import Timeout
+from raftq.ids import METADATA_GROUP
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
@@ -79,8 +80,8 @@ class MetadataLease:
     def _begin(self) -> None:
         if self._round is not None or not self._waiting or self._context.stopped:
             return
-        delays = self._context.host.delays
-        timer = delays.call_after(_TIMEOUT_SECONDS, lambda: self._finish(False))
+        delays, needed = self._context.host.delays, partial(self._calls.needed_by, METADATA_GROUP)
+        timer = delays.call_after(_TIMEOUT_SECONDS, lambda: self._finish(False), needed)
         current = self._round = _Round(self._context.now(), self._waiting, timer)
         self._waiting = []
         # Waiters make proposals, so leave the group's Ready loop first.

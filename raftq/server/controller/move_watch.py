@@ -75,7 +75,7 @@ class MoveWatch:
     def _is_dead_for(self, group: GroupId, micros: int) -> bool:
         now = self._context.now()
         waited = now - self._dead_since.get(group, now)
-        return waited >= self._context.host.delays.stretch(micros)
+        return waited >= self._context.host.delays.stretch(micros, self._router.needed_by(group))
 
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""

@@ -144,10 +144,10 @@ class PartitionSpreader:
         return is_free and metadata.rebalance.is_running and self._is_settled()
 
     async def _start(self, move: Relocation) -> None:
-        (bundle, target), deadline = (
-            move,
-            self._context.now() + self._context.host.delays.stretch(_BUSY_MICROS),
-        )
+        bundle, target = move
+        groups = (METADATA_GROUP, bundle.group, target)
+        needed = [node for group in groups for node in self._router.needed_by(group)]
+        deadline = self._context.now() + self._context.host.delays.stretch(_BUSY_MICROS, needed)
         if any(self._router.metadata().group_of(*part) != bundle.group for part in bundle.parts):
             return  # It was deleted, or an operator has moved it.
         if dead := [group for group in (bundle.group, target) if self._watch.is_dead(group)]:

@@ -52,14 +52,8 @@ class DisconnectHandler:
 
     def reattach_micros(self, groups: Iterable[int]) -> int:
         """How long a client has to attach its sessions again, which takes a handshake and a commit."""
-        return RELEASE_DELAY_MICROS + 2 * max(map(self._commit_micros, groups))
-
-    def _commit_micros(self, group: int) -> int:
-        """A leader needs only its nearest quorum. Other nodes do not know which links that takes."""
-        host = self._context.host
-        if (replica := host.groups.get(GroupId(group))) is None or not replica.leading:
-            return host.delays.commit_micros()
-        return host.delays.commit_micros(replica.raft.delays.round_trip)
+        needed = [node for group in groups for node in self._calls.needed_by(GroupId(group))]
+        return RELEASE_DELAY_MICROS + 2 * self._context.host.delays.commit_micros(needed)
 
     def later(self, seconds: float, release: Callable[[], None]) -> None:
         """Call `release` after `seconds`, unless the node has stopped."""

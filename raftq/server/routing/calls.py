@@ -7,12 +7,12 @@ limit, because their caller has its own, and a link that falls silent is closed,
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from raftq.errors import Busy, NoQuorum, RaftqError
-from raftq.ids import GroupId
+from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.metadata import Command, encode
@@ -55,6 +55,10 @@ class Calls:
         """Whether no request to these groups would have to wait for a leader."""
         return all(map(self._router.is_reachable, groups))
 
+    def needed_by(self, group: GroupId) -> list[str]:
+        """The nodes that a request to the group waits for."""
+        return self._router.needed_by(group)
+
     def _cancel_tasks(self) -> None:
         for task in self._tasks:
             task.cancel()
@@ -63,8 +67,8 @@ class Calls:
 
     def send_frame(
         self, kind: int, body: Buffer, done: _Callback[bytes], *, node: str | None = None
-    ) -> None:
-        """Send a request to the peer `node`, or else to whichever node executes it."""
+    ) -> Request | None:
+        """Send a request to the peer `node`, or else route it to its executor and return it."""
 
         def answered(kind: int, reply: Buffer | RaftqError) -> None:
             if isinstance(reply, RaftqError):
@@ -72,12 +76,12 @@ class Calls:
             else:
                 done(decode_error(bytes(reply)) if kind == FrameKind.ERROR else bytes(reply))
 
-        if node is None:
-            self._router.submit_internal(
-                Request(kind, memoryview(body), lambda kind, parts: answered(kind, b"".join(parts)))
-            )
-        else:
+        if node is not None:
             self._context.host.links.link(node).request(kind, 1, body, answered)
+            return None
+        sent = Request(kind, memoryview(body), lambda kind, parts: answered(kind, b"".join(parts)))
+        self._router.submit_internal(sent)
+        return sent
 
     def send(
         self,
@@ -112,16 +116,25 @@ class Calls:
 
     async def call(self, fields: ops.Call[Reply]) -> Reply:
         """Run a CONTROL operation on whichever node executes it."""
-        return await self._in_time(partial(self.send, fields))
+        group = cast("Mapping[str, GroupId]", fields).get("group")
+        return await self._in_time(partial(self.send, fields), group=group)
 
     async def peer(self, node: str, fields: ops.Call[Reply]) -> Reply:
         """Run a CONTROL operation on one peer."""
-        return await self._in_time(partial(self.send, fields, node=node))
+        return await self._in_time(partial(self.send, fields, node=node), node=node)
 
     async def propose(self, command: Command) -> None:
-        await self.call(ops.PROPOSE_METADATA(command=encode(command)))
+        fields = ops.PROPOSE_METADATA(command=encode(command))
+        await self._in_time(partial(self.send, fields), group=METADATA_GROUP)
 
-    async def _in_time(self, send: Callable[[_Callback[_Result]], None]) -> _Result:
+    async def _in_time(
+        self,
+        send: Callable[[_Callback[_Result]], Request | None],
+        *,
+        node: str | None = None,
+        group: GroupId | None = None,
+    ) -> _Result:
+        """An operation that names neither a node nor a group may involve any node."""
         loop, delays = self._context.loop, self._context.host.delays
         ended, began = Signal[None](loop=loop), self._context.now()
         results: list[_Result | WireError] = []
@@ -133,9 +146,14 @@ class Calls:
             results.append(result)
             loop.call_soon(ended.set, None)
 
-        timer = delays.call_after(_TIMEOUT_SECONDS, partial(ended.set, None))
+        def needed() -> Iterable[str]:
+            if (target := sent.group if sent else group) is not None:
+                return self.needed_by(target)
+            return delays.links if node is None else [node]
+
+        sent = send(arrived)
+        timer = delays.call_after(_TIMEOUT_SECONDS, partial(ended.set, None), needed)
         try:
-            send(arrived)
             await ended
         finally:
             timer.cancel()

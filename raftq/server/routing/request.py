@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
 from raftq.host import Redirect
+from raftq.ids import GroupId
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.security.permissions import UNRESTRICTED
@@ -21,6 +22,7 @@ class Request:
         "_answer",
         "body",
         "flush",
+        "group",
         "hops",
         "is_cancelled",
         "is_forwarded",
@@ -37,6 +39,8 @@ class Request:
         self.kind = kind
         self.body = body
         self.hops = hops
+        self.group: GroupId | None = None
+        """The group that it was last forwarded to, or that has its partition."""
         self.is_internal = hops > 0
         """It came from a node, perhaps on behalf of a client."""
         self.user_id = 0

@@ -89,7 +89,7 @@ class Router:
         self, request: Request, group: GroupId, queue: QueueId, partition: Partition
     ) -> Group | None:
         """Our replica if it leads. Otherwise the request is forwarded, or waits for a move to end."""
-        replica = self.leading(group)
+        request.group, replica = group, self.leading(group)
         if self.awaiting_move.intercept(request, replica, (queue, partition)):
             return None
         if replica is None:
@@ -143,6 +143,18 @@ class Router:
         """Whether a request to the group would not have to wait."""
         return self.leading(group) is not None or self._leader_link(group) is not None
 
+    def needed_by(self, group: GroupId) -> list[str]:
+        """The nodes that a request to the group waits for: its leader and the nearest quorum.
+
+        This node's links stand for the leader's. Without a leader, any replica may become it.
+        """
+        nodes, leader = self._context.metadata.nodes_of(group), self.leader_node(group)
+        trips = {self._context.config.name: 0, **self._context.host.delays.current.round_trips}
+        if leader is None or leader not in trips or leader not in nodes:
+            return nodes or list(trips)
+        followers = [node for node in trips if node in nodes and node != leader]
+        return [leader, *sorted(followers, key=trips.__getitem__)[: len(nodes) // 2]]
+
     def _leader_link(self, group: GroupId) -> Link | None:
         """The link to the group's leader, if that is another node that can be reached."""
         node = self.leader_node(group)
@@ -152,7 +164,7 @@ class Router:
         return link if link.is_up else None
 
     def forward(self, request: Request, group: GroupId) -> None:
-        link = self._leader_link(group)
+        request.group, link = group, self._leader_link(group)
         if link is None or self.awaiting_leader.has(group):
             if not self.awaiting_leader.wait(request, group):
                 request.fail(self._unreachable_error(request, group))

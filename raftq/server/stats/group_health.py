@@ -103,7 +103,7 @@ class GroupHealth:
             found = survey.quorum(group)
             waited = now - self._leaderless.get(group.group, now)
             is_stalled = waited >= STALLED_ELECTIONS * (
-                timing.election_max + delays.commit_micros()
+                timing.election_max + delays.commit_micros(group.nodes.values())
             )
             if not found.has_leader and (found.is_lost or is_stalled):
                 dead[group.group] = found
