@@ -97,6 +97,9 @@ def outside_tier(config, items, times):
     if (tier := TIERS.get(config.getoption("tier"))) is None:
         return set()
     costly, changed = tiers.too_costly(times, tier), tiers.changed_files(config.rootpath)
+    for item in items:
+        if item.nodeid.startswith(tier.always):
+            costly -= timings.shared_fixtures(item)  # They are set up anyway.
     return {
         item
         for item in items
@@ -135,6 +138,11 @@ def mark_spark(item):
         item.add_marker(pytest.mark.timeout(300))  # A test's own timeout comes first.
 
 
+def wall_seconds(items, times):
+    keys = {key for item in items if not item.get_closest_marker("soak") for key in keys_of(item)}
+    return math.fsum(times.get(key, UNLISTED).wall for key in keys) or UNLISTED.wall
+
+
 def assign_workers(items, times, workers):
     """With `--dist loadgroup`, give each file a fixed worker: longest first, to the least loaded.
 
@@ -145,10 +153,7 @@ def assign_workers(items, times, workers):
     for item in items:
         mark = item.get_closest_marker("together")
         units[mark.args[0] if mark else file_of(item)].append(item)
-    seconds = {
-        unit: math.fsum(times.get(key, UNLISTED).wall for key in set().union(*map(keys_of, tests)))
-        for unit, tests in units.items()
-    }
+    seconds = {unit: wall_seconds(tests, times) for unit, tests in units.items()}
     loads = [0] * workers
     for unit in sorted(units, key=lambda unit: (-seconds[unit], unit)):
         worker = loads.index(min(loads))

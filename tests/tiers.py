@@ -18,7 +18,7 @@ class Tier(NamedTuple):
 
 
 QUICK = Tier(
-    share=0.03,
+    share=0.025,
     always=(
         "tests/architecture/test_checks.py::test_the_tree_passes[format]",
         "tests/architecture/test_checks.py::test_the_tree_passes[lint]",

@@ -120,7 +120,7 @@ class Recorder:
     def pytest_runtest_makereport(self, item):
         report = yield
         report.key = key_of_test(item)
-        if report.when == "teardown":
+        if report.when == "teardown" and not item.get_closest_marker("soak"):
             self.measured[report.key] = now().minus(self.began)
             report.times = {key: list(took) for key, took in self.measured.items()}
         return report
