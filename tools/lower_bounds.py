@@ -1,4 +1,4 @@
-"""Test the built wheel with the lower bounds of its core dependencies."""
+"""Test the built wheel with the lower bounds of its dependencies: first without extras, then with some."""
 
 import json
 import os
@@ -30,8 +30,6 @@ TEST_TOOLS = (
     "pytest-timeout",
     "pytest-xdist",
     "hypothesis",
-    "lz4",
-    "zstandard",
 )
 FORMAT_TESTS = (
     "tests/django_backend/test_django_backend.py",
@@ -59,6 +57,25 @@ def visit(command, path):
 visit(typer.main.get_command(app), [])
 """
 
+USE_EXTRAS = """
+import sys, raftq
+
+raftq.enable_tracing()
+bodies = [b"an order " * 100] * 10
+keys = dict.fromkeys(["encrypted", "encrypted-dead"], bytes(range(32)))
+with raftq.Client(sys.argv[1], encryption_keys=keys) as client:
+    for name in "lz4", "zstd", "encrypted":
+        options = {"encrypted": True} if name == "encrypted" else {"compression": name}
+        client.create_queue(f"{name}-dead", **options)
+        client.create_queue(name, dead_letter_queue=f"{name}-dead", **options)
+        client.send_many(name, bodies)
+        client.nack(client.receive(name, max_messages=10, wait=20), reject=True)
+        for body in bodies:
+            forwarded = client.receive(f"{name}-dead", max_messages=1, wait=20)
+            assert [each.body for each in forwarded] == [body], client.why(name)
+"""
+"""Run by this environment's client, which has every extra, against a node that has none."""
+
 
 def lowest(declared: str) -> str:
     """Pin a requirement to its lower bound."""
@@ -78,7 +95,7 @@ def run(*command: str | Path, status: int = 0) -> str:
 
 
 def install(directory: Path, pins: list[str]) -> Path:
-    """Install the wheel in a new virtual environment and return its bin directory."""
+    """Install the wheel, without extras, in a new virtual environment and return its bin directory."""
     run(*PIP, "wheel", "--no-deps", "--wheel-dir", directory, ROOT)
     venv.create(directory / "venv", symlinks=True)
     programs = directory / "venv" / "bin"
@@ -90,7 +107,6 @@ def install(directory: Path, pins: list[str]) -> Path:
         "--no-compile",
         *directory.glob("*.whl"),
         *pins,
-        *TEST_TOOLS,
     )
     return programs
 
@@ -111,6 +127,7 @@ def smoke_test(programs: Path, data: Path) -> None:
             run(raftq, "queue", "create", "jobs", *url)
             run(raftq, "send", "jobs", "hello", *url)
             assert "hello" in run(raftq, "receive", "jobs", *url)
+            run(sys.executable, "-c", USE_EXTRAS, url[1])
             run(raftq, "cluster", "status", *url)
             with closing(HTTPConnection(started["admin_listen"], timeout=30)) as admin:
                 admin.request("GET", "/metrics")
@@ -133,11 +150,13 @@ def main() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = [each for name in EXTRAS for each in project["optional-dependencies"][name]]
-    pins = [lowest(declared) for declared in (*project["dependencies"], *extras)]
+    core = [lowest(declared) for declared in project["dependencies"]]
+    pins = [*core, *map(lowest, extras)]
     print("lower bounds:", ", ".join(pin.partition(";")[0] for pin in pins), flush=True)
     with tempfile.TemporaryDirectory(prefix="raftq-lower-bounds-") as name:
-        programs = install(Path(name), pins)
+        programs = install(Path(name), core)
         smoke_test(programs, Path(name) / "data")
+        run(*PIP, "--python", programs / "python", "install", "--no-compile", *pins, *TEST_TOOLS)
         run_format_tests(programs)
         later = [f"{package}=={version}" for package, version in LATER_BOUNDS.items()]
         print("lower bounds:", ", ".join(later), flush=True)

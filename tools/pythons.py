@@ -23,14 +23,12 @@ TEST_PACKAGES = {
     "django",
     "freezegun",
     "gevent",
-    "lz4",
     "opentelemetry-sdk",
     "pytest",
     "pytest-benchmark",
     "pytest-timeout",
     "pytest-xdist",
     "time-machine",
-    "zstandard",
 }
 """The part of the extra `dev` that these tests need."""
 
