@@ -16,6 +16,7 @@ import functools
 import ipaddress
 import os
 import socket
+from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
@@ -180,6 +181,17 @@ def _tune(connection: socket.socket | None) -> None:
                 connection.setsockopt(level, option, value)
 
 
+class _ProactorSocket(socket.socket):
+    """Windows' default loop shuts a socket down before it closes it.
+
+    After a reset that fails, and the loop would log a traceback and leave the socket open.
+    """
+
+    def shutdown(self, how: int, /) -> None:
+        with contextlib.suppress(OSError):
+            super().shutdown(how)
+
+
 class RealListener:
     """A listening socket of the loop."""
 
@@ -208,7 +220,8 @@ class RealNetwork:
         self._dials: dict[tuple[str, int], int] = {}
 
     async def connect(self, host: str, port: int, factory: ProtocolFactory) -> None:
-        if parse_ip(host) is not None:
+        is_proactor = isinstance(asyncio.get_running_loop(), BaseProactorEventLoop)
+        if parse_ip(host) is not None and not is_proactor:
             await _open(factory, host=host, port=port)
             return
         addresses = await self._resolve(host, port)
@@ -216,7 +229,9 @@ class RealNetwork:
         dials = self._dials[host, port] = self._dials.get((host, port), -1) + 1
         first = dials % len(addresses)
         connected = await aiohappyeyeballs.start_connection(
-            addresses[first:] + addresses[:first], happy_eyeballs_delay=NEXT_ADDRESS_SECONDS
+            addresses[first:] + addresses[:first],
+            happy_eyeballs_delay=NEXT_ADDRESS_SECONDS,
+            socket_factory=(lambda info: _ProactorSocket(*info[:3])) if is_proactor else None,
         )
         await _open(factory, sock=connected)
         self._lookups.pop((host, port), None)

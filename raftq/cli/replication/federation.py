@@ -347,7 +347,8 @@ def create(
     """
     how: dict[str, Any] = {"clusters": cluster or None, "prefer": prefer, **given(options)}
     made = _run(servers, lambda client: client.create_queue(name, **how))
-    text = f"created {name} on {', '.join(made.clusters)}"
+    verb = "declared" if options.get("exist_ok") else "created"
+    text = f"{verb} {name} on {', '.join(made.clusters)}"
     print_result(as_json, text, name=name, clusters=made.clusters, prefer=made.prefer)
 
 
