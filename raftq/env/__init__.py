@@ -27,12 +27,14 @@ Rules
    which silently drops writes to a broken connection.
 """
 
-import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from raftq.ids import Micros
+
+if TYPE_CHECKING:
+    import asyncio  # Slow to import, and `raftq --help` needs only `stdio`.
 
 Buffer = bytes | bytearray | memoryview
 
@@ -196,7 +198,7 @@ class Listener(Protocol):
     def close(self) -> None: ...
 
 
-ProtocolFactory = Callable[[], asyncio.BufferedProtocol]
+ProtocolFactory = Callable[[], "asyncio.BufferedProtocol"]
 
 
 class Network(Protocol):
