@@ -1,6 +1,5 @@
 """What runs where: the client library anywhere, and everything else on POSIX systems."""
 
-import signal
 import sys
 from importlib import import_module
 
@@ -8,12 +7,12 @@ from raftq.errors import NotInstalled
 
 
 def is_posix() -> bool:
-    """Whether the system has POSIX signals and file locks."""
+    """Whether the system has the modules that only POSIX systems have."""
     try:
         import_module("fcntl")
     except ImportError:
         return False
-    return hasattr(signal, "pthread_sigmask") and sys.platform != "win32"
+    return sys.platform != "win32"
 
 
 def require_posix(what: str) -> None:
