@@ -115,7 +115,7 @@ def assert_names_wsl(done):
 
 def test_every_client_works_over_tls(run, client, tmp_path):
     done = run(CLIENTS)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
     assert "base_offset" in (tmp_path / "ledger.jsonl").read_text()
 
 
@@ -132,7 +132,7 @@ def test_celery_enqueues_and_its_worker_refuses(run, client):
 
 def test_the_clock_ignores_frozen_time(run):
     done = run(FROZEN, before="import time_machine")
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Importing this hides what Python lacks on Windows, and offers that system's kind of event loop."""
 
 import asyncio.proactor_events
+import os
 import re
 import select
 import selectors
@@ -27,6 +28,7 @@ for module, pattern in NAMES.items():
     for name in filter(re.compile(pattern).fullmatch, dir(import_module(module))):
         delattr(sys.modules[module], name)
 selectors.DefaultSelector = selectors.SelectSelector
+os.process_cpu_count = os.cpu_count
 
 
 class Proactor:
