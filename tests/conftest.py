@@ -43,8 +43,6 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "together(name): tests with one name share a worker")
-    for name in ("slow", "sampled"):
-        config.addinivalue_line("markers", f"{name}: has no effect")
     if config.getoption("record_times"):
         config.pluginmanager.register(timings.Recorder())
 

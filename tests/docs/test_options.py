@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftq.client.options import MessageOptions, QueueOptions
+from raftq.client.producing.producer import DEFAULT_WINDOW, WINDOW_MAX
 from raftq.queue.config import QueueConfig
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -35,6 +36,10 @@ def test_every_option_of_a_queue_is_there():
 @pytest.mark.parametrize(("name", "default"), documented_defaults().items())
 def test_the_defaults_are_true(name, default):
     assert QueueConfig.from_user({name: ast.literal_eval(default)}) == QueueConfig()
+
+
+def test_the_window_of_a_producer_is_true():
+    assert re.search(rf"`window`\D*{DEFAULT_WINDOW}\D+{WINDOW_MAX}\b", PAGE.read_text("utf-8"))
 
 
 def test_no_extra_is_installed_from_where_there_is_none():

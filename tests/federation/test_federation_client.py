@@ -132,7 +132,6 @@ async def test_another_cluster_at_a_registered_url_gets_nothing(world, client):
             await home.call(ops.PUT_FEDERATION_CLUSTER(url="raftq://user:secret@b", **fields))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keyed", [False, True])
 def test_sends_resume_within_three_seconds_of_a_loss(keyed):
     async def scenario(world, client):
@@ -227,7 +226,6 @@ async def test_dead_letters_are_listed_and_redriven_by_cluster(world, client):
     assert sorted(bodies(await take_all(client))) == [b"0", letters[5].body]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("delay_micros", [0, 300, 1_000, 3_000, 10_000])
 def test_a_producer_whose_tasks_are_cancelled_stores_each_message_once(delay_micros):
     """`asyncio.run` cancels all tasks before it lets an unclosed client flush."""
