@@ -6,7 +6,7 @@ import pytest
 from cli_fakes import FakeClient
 from typer.testing import CliRunner
 
-from raftq.cli.framework import connect
+from raftq.cli.framework import connect, default_cluster
 from raftq.cli.main import app
 
 
@@ -21,6 +21,18 @@ def client(monkeypatch):
     monkeypatch.setattr(connect, "open_client", open_client)
     monkeypatch.delenv("RAFTQ_URL", raising=False)
     return fake
+
+
+@pytest.fixture(autouse=True)
+def default_ports(monkeypatch):
+    """What responds on each default port, in place of a cluster that the developer may run."""
+    found = {}
+
+    async def cluster_at(address):
+        return found.get(address.port, 0)
+
+    monkeypatch.setattr(default_cluster, "_cluster_at", cluster_at)
+    return found
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from raftq.cli.framework import connect
 from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
-from raftq.errors import AccessDenied, ClusterMismatch, ConnectionFailed, QueueNotEmpty
+from raftq.errors import AccessDenied, ConnectionFailed, QueueNotEmpty
 
 
 class Failing:
@@ -39,14 +39,20 @@ def test_without_a_cluster_it_says_whom_it_awaits_and_what_to_do(monkeypatch, ru
     assert "127.0.0.1:7402, for up to 10 s; is `raftq dev` running?" in without_url
 
 
-def test_the_first_default_port_wins_if_another_cluster_is_on_the_next(client, monkeypatch, run):
-    mixed = Failing(ClusterMismatch("two clusters"))
-    monkeypatch.setattr(
-        connect, "open_client", lambda to: client if to.url.endswith(":7400") else mixed
-    )
+@pytest.mark.parametrize(
+    ("found", "used"),
+    [
+        ({7400: 1, 7401: 2, 7402: 1}, [7400, 7402]),
+        ({7401: 1, 7402: 2}, [7400, 7401]),
+        ({7400: AccessDenied("log in"), 7401: 2, 7402: 2}, [7400]),
+    ],
+)
+def test_the_cluster_on_the_lowest_default_port_wins(client, default_ports, run, found, used):
+    default_ports.update(found)
     assert run("queue", "list").exit_code == 0
-    given = run("queue", "list", env={"RAFTQ_URL": connect.DEFAULT_URL})
-    assert "ClusterMismatch" in given.stderr
+    assert [each.port for each in connect.parse_url(client.servers.url).addresses] == used
+    run("queue", "list", env={"RAFTQ_URL": connect.DEFAULT_URL})
+    assert client.servers.url == connect.DEFAULT_URL
 
 
 def test_a_missing_key_is_asked_for_where_the_command_line_reads_it(monkeypatch, run):

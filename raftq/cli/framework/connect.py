@@ -5,22 +5,17 @@ import os
 import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import (
-    AbstractAsyncContextManager,
-    AsyncExitStack,
-    asynccontextmanager,
-    contextmanager,
-)
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
-from raftq.cli.framework.options import DEFAULT_URL, FIRST_NODE_URL, ServerOptions
+from raftq.cli.framework.options import DEFAULT_URL, ServerOptions
 from raftq.cli.framework.output import is_terminal, print_note
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import read_keys
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
-from raftq.errors import AccessDenied, ClusterMismatch, ConnectionFailed, InvalidArgument, TlsError
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, TlsError
 
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
 """Comma-separated `queue=64 hex digits`. Not an option, because other users can read arguments."""
@@ -85,24 +80,18 @@ async def connected(
 ) -> AsyncIterator[Result]:
     """Enter the client that `connect` makes, with a note if that takes long."""
     slow_note = asyncio.get_running_loop().call_later(SILENT_SECONDS, _note_slow_connect, servers)
-    async with AsyncExitStack() as stack:
-        try:
-            client = await stack.enter_async_context(connect(servers))
-        except ClusterMismatch:
-            if servers.url is not DEFAULT_URL:  # An equal URL that the user gave is an error.
-                raise
-            # Another cluster listens on one of the later ports.
-            first = ServerOptions(FIRST_NODE_URL, servers.timeout)
-            client = await stack.enter_async_context(connect(first))
-        finally:
+    try:
+        async with connect(servers) as client:
             slow_note.cancel()
-        yield client
+            yield client
+    finally:
+        slow_note.cancel()
 
 
 def note_default_cluster(servers: ServerOptions) -> None:
     """For a command that waits for its cluster without limit."""
-    if servers.url is DEFAULT_URL and is_terminal(sys.stderr):
-        print_note("no --url or RAFTQ_URL is given: connecting to the cluster of `raftq dev`")
+    if servers.url == DEFAULT_URL and is_terminal(sys.stderr):
+        print_note("connecting to the cluster of `raftq dev`")
 
 
 def _note_slow_connect(servers: ServerOptions) -> None:

@@ -10,6 +10,7 @@ from typer.core import TyperCommand
 
 from raftq.cli.framework import conversion, ignored, placeholders
 from raftq.cli.framework.options import (
+    DEFAULT_URL,
     ServerOptions,
     TimeoutOption,
     TlsCaOption,
@@ -83,6 +84,10 @@ def _with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def run(**values: Any) -> None:
+        if values.get("url") is DEFAULT_URL:  # An equal URL that the user gave stays as it is.
+            from raftq.cli.framework.default_cluster import first_cluster  # noqa: PLC0415
+
+            values["url"] = first_cluster(DEFAULT_URL)
         if "servers" in own:
             values["servers"] = ServerOptions(values["url"], values["timeout"])
         command(**{name: values[name] for name in own})

@@ -1,0 +1,39 @@
+"""Chooses the cluster for a command without a URL. The default ports may belong to several."""
+
+import asyncio
+from typing import Final
+
+from raftq.client.ports import real_outside
+from raftq.client.transport.routing import Router
+from raftq.client.transport.url import Address, Servers, parse_url
+from raftq.env import loop
+from raftq.errors import ConnectionFailed, RaftqError, TlsError
+
+PROBE_SECONDS: Final = 1.0
+
+
+def first_cluster(url: str) -> str:
+    """`url` without the nodes that are not of the same cluster as its first responding one.
+
+    If that node refuses the handshake, the command must fail, and not go to another cluster.
+    """
+    addresses = parse_url(url).addresses
+
+    async def probe() -> list[int | RaftqError]:
+        return await asyncio.gather(*map(_cluster_at, addresses))
+
+    found = dict(zip(addresses, loop.run(probe()), strict=True))
+    first = next(filter(None, found.values()), 0)
+    return Servers(tuple(each for each in addresses if found[each] in {0, first})).public_url
+
+
+async def _cluster_at(address: Address) -> int | RaftqError:
+    """The node's cluster id or its refusal; 0 if it is down, silent or in no cluster yet."""
+    router = Router(real_outside(), Servers((address,)), "raftq-cli")
+    try:
+        return (await router.to_address(address, PROBE_SECONDS)).cluster
+    except RaftqError as error:
+        is_down = isinstance(error, ConnectionFailed) and not isinstance(error, TlsError)
+        return 0 if is_down else error
+    finally:
+        await router.close()
