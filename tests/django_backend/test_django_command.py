@@ -115,3 +115,9 @@ def test_the_guide(tmp_path, raftq_cluster):
         wait_for(lambda: "receipt for order 17" in output.read_text())
         wait_for(lambda: "schedule 'digest': next run at" in output.read_text())
         stop(worker)
+
+
+def test_a_closed_output_is_no_error(shop):
+    with shop.start("manage", "raftq_worker", "--help", preexec_fn=lambda: os.close(1)) as process:
+        assert process.wait(60) == 0
+    assert shop.log.read_text() == ""

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from django import db
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 
 from raftq.backoff import Backoff
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
@@ -24,8 +24,9 @@ from raftq.contrib.django.queues import TaskQueues
 from raftq.contrib.django.running import DatabaseHook, TaskHandler, database_connections
 from raftq.contrib.django.schedules import read_schedules
 from raftq.env.signals import survive_hangup
+from raftq.env.stdio import prepare_streams, survive_broken_pipe
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.platforms import require_posix
+from raftq.platforms import is_posix, require_posix
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
@@ -76,6 +77,14 @@ class Command(BaseCommand):
         add("--on-stop", help="Call this in each process after its last task.", **named)
         add("--schedule", action="append", metavar="FIELDS", help="As for `raftq worker`.")
         add("--json", action="store_true", help="Print the final counts as JSON.")
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Here the process is the worker's own, unlike under `call_command`."""
+        if is_posix():
+            prepare_streams()
+            survive_broken_pipe()
+            self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
+        super().run_from_argv(argv)
 
     def handle(self, **flags: Any) -> None:
         try:
