@@ -8,7 +8,12 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar, Unpack, cast, get_args
 
-from raftq.client.administration.existing import check_exist_ok, differences, log_differences
+from raftq.client.administration.existing import (
+    check_encryption,
+    check_exist_ok,
+    differences,
+    log_differences,
+)
 from raftq.client.administration.unread import check_read
 from raftq.client.compat.moved import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
@@ -157,7 +162,7 @@ class QueueAdministration:
             InvalidArgument: A cluster is unknown or draining.
             ConnectionFailed: A cluster is unreachable.
             QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
-                if the queues to adopt differ from each other.
+                if the queues to adopt differ from each other, or lack the encryption asked for.
         """
         registry, known, requested = self._registry, None, clusters
         prefer = cast("Preference", parse_choice(prefer, get_args(Preference), "prefer"))
@@ -220,6 +225,7 @@ class QueueAdministration:
             if not layout.move:
                 return await member.create_queue(queue.name, exist_ok=exist_ok, **options)
             if exist_ok:
+                check_encryption(part, options)
                 log_differences(queue.name, list(differences(part, read_queue_options(options))))
             return part
 

@@ -38,6 +38,17 @@ def test_an_updated_queue_is_kept_and_the_given_options_that_differ_are_logged(w
     ]
 
 
+def test_a_plain_queue_is_not_accepted_for_an_encrypted_one(world):
+    async def scenario(client):
+        await client.create_queue("plain")
+        with pytest.raises(QueueExists, match="is not encrypted"):
+            await client.create_queue("plain", exist_ok=True, encrypted=True)
+        await client.create_queue("secret", encrypted=True, delivery_limit=2)
+        assert await client.create_queue("secret", exist_ok=True, encrypted=True)
+
+    world.call(scenario)
+
+
 @pytest.mark.parametrize(
     "options",
     [

@@ -59,6 +59,8 @@ def create(
     try:
         made = with_client(servers, lambda client: client.create_queue(name, **given(options)))
     except QueueExists as error:
+        if options.get("exist_ok"):
+            raise
         problem = str(error).partition(";")[0]
         raise QueueExists(
             f"{problem}; accept it with --exist-ok, see `raftq queue describe {name}`, "

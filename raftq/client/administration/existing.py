@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from raftq.client.results import QueueSummary
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, QueueExists
 from raftq.limits import SECOND
 from raftq.queue_options import OPTIONS, Values
 from raftq.rates import exact_rate, parse_rate
@@ -17,6 +17,15 @@ def check_exist_ok(value: object) -> None:
     """Raises: InvalidArgument."""
     if not isinstance(value, bool):
         raise InvalidArgument(f"exist_ok must be True or False, not {value!r:.100}")
+
+
+def check_encryption(queue: QueueSummary, given: Mapping[str, Any]) -> None:
+    """Raises: QueueExists if bodies that are meant to be encrypted would be sent as plaintext."""
+    if given.get("encrypted") and not queue.config.get("encrypted"):
+        raise QueueExists(
+            f"queue {queue.name!r} exists and is not encrypted, which cannot be changed: "
+            "use another name, or delete it"
+        )
 
 
 def log_differences(name: str, differences: list[str]) -> None:

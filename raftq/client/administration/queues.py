@@ -9,7 +9,12 @@ from typing import Any, Unpack
 from raftq import levels
 from raftq.batch import Batch
 from raftq.client.administration.cluster import ClusterAdmin
-from raftq.client.administration.existing import check_exist_ok, differences, log_differences
+from raftq.client.administration.existing import (
+    check_encryption,
+    check_exist_ok,
+    differences,
+    log_differences,
+)
 from raftq.client.administration.stats import (
     QueueStats,
     queue_stats_of,
@@ -87,7 +92,8 @@ class Administration:
             **options: See `QueueOptions`.
 
         Raises:
-            QueueExists: It exists with a different configuration, and `exist_ok` is false.
+            QueueExists: It exists with a different configuration. With `exist_ok`, only if it
+                lacks the encryption asked for.
             InvalidQueueName: The name is not valid.
             InvalidArgument: An argument is invalid.
             UnsupportedVersion: An option needs a higher feature level.
@@ -119,6 +125,7 @@ class Administration:
             return None
         if queue.state in {"creating", "sealing", "deleting"}:
             return None
+        check_encryption(queue, config)
         # No option shows that the other queue was recreated elsewhere.
         is_apart = "no longer colocated" in str(refusal)
         log_differences(name, [str(refusal)] if is_apart else list(differences(queue, config)))

@@ -68,6 +68,10 @@ class TaskQueues:
             queue = self._provide(self._options.queue(queue_name), wanted)
             self._read_at[queue_name] = time.monotonic()
             levels = self._levels[queue_name] = queue.config.get("priorities", 1)
+            if wanted.get("encrypted") and not queue.config.get("encrypted"):
+                log.warning(
+                    "the queue %r was created without encryption; use a new one", queue.name
+                )
             if levels == 1 != wanted["priorities"]:
                 log.warning(
                     "the queue %r was created without priorities, so those of its tasks have no "
