@@ -3,7 +3,7 @@
 import asyncio
 import random
 from dataclasses import replace
-from itertools import combinations, pairwise, product
+from itertools import combinations, pairwise, permutations, product
 
 import pytest
 from secured_world import SecuredWorld
@@ -119,6 +119,18 @@ def test_neither_a_cut_nor_its_end_changes_a_leader(world, pair):
     world.run(5)
     assert terms(world) == before
     assert link(world, *pair).epoch == epoch + 2
+
+
+@pytest.mark.parametrize(("lost", "other"), list(permutations(NAMES, 2)))
+def test_a_new_connection_to_a_lost_node_does_not_delay_a_failover(world, lost, other):
+    wire, renewed = world.connect(other), link(world, other, lost)
+    epoch = renewed.epoch
+    renewed.close("to be dialled again")
+    world.until(lambda: renewed.epoch > epoch)
+    world.isolate(lost)
+    began = world.loop.now
+    wire.create("q")
+    assert world.loop.now - began < 1.5 * SECOND
 
 
 def test_a_node_that_returns_gets_no_tunnel(world, monkeypatch):

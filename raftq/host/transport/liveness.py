@@ -150,10 +150,9 @@ class Liveness:
         if delays.replaced_at > arrived_at + TICK_MICROS:
             # A quorum has given up on the peer, and requests that were forwarded to it are stuck.
             silence, grace = self._monitor.timing.election_min, 0
-        limit = max(2 * silence, SILENT_TICKS_MAX * TICK_MICROS)
+        limit = max(2 * silence, SILENT_TICKS_MAX * TICK_MICROS) + grace
         # Closing would discard a transfer that has been advancing, and a full link also loses packets.
         limit += min(delays.unanswered, DELAY_MEASURED_MICROS_MAX) // TICK_MICROS * TICK_MICROS
-        limit += _GRACE_MICROS_MAX if self._read_at == self._began else grace
         return self._silent_ticks * TICK_MICROS < limit
 
     def _answered(self, _kind: int, body: Buffer | RaftqError) -> None:
