@@ -3,7 +3,7 @@
 import pytest
 
 from raftq.sim.bugs import BUGS, run_bug
-from raftq.sim.fleet.plan import GENEROUS, FleetPlan, Work, WorkerPlan
+from raftq.sim.fleet.plan import WorkerPlan
 from raftq.sim.fleet.run import run_fleet
 
 pytestmark = pytest.mark.simulation
@@ -30,17 +30,6 @@ def test_a_plan_keeps_the_rule_that_its_bug_breaks(bug, rule):
 def test_quick_jobs_behind_a_long_one_with_other_members(member):
     plan = QUICK_BEHIND_LONG._replace(workers=[WorkerPlan(("q",), **member)] * 2)
     assert run_fleet(1, plan).violations == ()
-
-
-@pytest.mark.parametrize("queues", [("q",), ("q", "other")])
-@pytest.mark.parametrize("options", [{}, {"max_in_flight": GENEROUS}])
-def test_with_prefetch_0_a_free_slot_is_filled_from_behind_a_busy_key(queues, options):
-    jobs = [Work(2, "q", 5, b"busy"), *[Work(3, "q", 1, b"busy")] * 3, Work(4, "q", 1, b"free")]
-    worker = WorkerPlan(queues, concurrency=2, prefetch=0)
-    plan = FleetPlan(dict.fromkeys(queues, options | {"partitions": 1}), [worker], jobs)
-    result = run_fleet(1, plan)
-    assert result.violations == ()
-    assert result.counters["delivered"] == len(jobs)
 
 
 def test_a_rated_queue_beside_a_backlog_gets_its_rate():

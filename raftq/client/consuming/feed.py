@@ -92,7 +92,7 @@ class Feed(Generic[AnyMessage]):
             pace = (pace or UNLIMITED)._replace(is_limited=True, ahead_max=0)
         self.is_by_key, self.is_limited = info.is_by_key, bool(pace and pace.is_limited)
         if pace and pace.is_scarce and self.is_worker:
-            pace = pace._replace(ahead_max=0, blocked_max=0)
+            pace = pace._replace(ahead_max=0)
         self.pace, self.is_blocked = pace, self.is_blocked and pace == before
         if pace is None or pace == before:
             return []
@@ -195,8 +195,8 @@ class Feed(Generic[AnyMessage]):
 
     def _blocked_max(self) -> int:
         """How many messages may wait for their keys while it looks for one that can start."""
-        most = self.pace.blocked_max if self.pace else None
-        return self.prefetch if most is None else self.slots_peak + most
+        pace = self.pace
+        return self.slots_peak + pace.ahead_max if pace and pace.is_limited else self.prefetch
 
     def room(self) -> int:
         """The most messages that may arrive."""

@@ -26,8 +26,6 @@ class Pace(NamedTuple):
     """It is paused, or has a rate or a limit of messages in flight."""
     ahead_max: int
     """The most messages to fetch that no caller waits for."""
-    blocked_max: int | None
-    """The most messages, beyond one per slot, that may wait for their keys. None without limits."""
     is_scarce: bool
     """It has a rate so low that a worker must not risk spending it on a message that goes back."""
     key_slots: float
@@ -41,7 +39,6 @@ class Pace(NamedTuple):
 UNLIMITED: Final = Pace(
     is_limited=False,
     ahead_max=_AHEAD_MAX,
-    blocked_max=None,
     is_scarce=False,
     key_slots=1,
     limits_keys=False,
@@ -69,11 +66,9 @@ def pace_of(info: QueueInfo) -> Pace | None:
         return None
     rates = filter(None, (config.get("delivery_rate"), config.get("delivery_rate_per_key")))
     has_tenants = is_fair(info) or slots_per_key or key_burst
-    ahead_max = min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in limits)])
     return Pace(
         is_limited=bool(limits),
-        ahead_max=ahead_max,
-        blocked_max=ahead_max if limits else None,
+        ahead_max=min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in limits)]),
         is_scarce=any(parse_rate(rate, "delivery_rate") < _SCARCE_RATE for rate in rates),
         key_slots=1 if info.is_by_key or not has_tenants else slots_per_key or math.inf,
         limits_keys=bool(slots_per_key),
