@@ -281,6 +281,11 @@ class BatchIndex:
                 found.setdefault(patch, []).append(run)
         return found
 
+    def stored_bytes(self, queue: QueueId, partition: Partition) -> int:
+        """The size of the current arrival's batches."""
+        column, patched = self._current(queue, partition)
+        return sum(column.sizes) + sum(each.location.length for each in patched)
+
     def begin_of_newest(self, queue: QueueId, partition: Partition, newest_bytes: int) -> Offset:
         """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""
         column, patched = self._current(queue, partition)
