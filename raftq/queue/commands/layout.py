@@ -71,6 +71,7 @@ The command that remains in the log as the summary of released entries:
       a range:       queue u32 | partition u32 | before u64 | offset u64 | outcomes u32
       an outcome:    subscription (a name) u32 | outcome (a name) u32 | messages u64
       the outcomes are those of the first range, then those of the second, and so on
+    RELEASE_PAST     the same, and each range ends with | passed u64 | arrival u32
 """
 
 from struct import Struct
@@ -117,6 +118,7 @@ MOVE: Final = 61
 OPEN_GUEST: Final = 62
 RENEW_SUBSCRIPTION: Final = 63
 EXPIRE_SUBSCRIPTION: Final = 64
+RELEASE_PAST: Final = 65
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -135,6 +137,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     OPEN_GUEST: levels.PARTITION_MOVES,
     RENEW_SUBSCRIPTION: levels.QUEUE_WIDE_SUBSCRIPTIONS,
     EXPIRE_SUBSCRIPTION: levels.QUEUE_WIDE_SUBSCRIPTIONS,
+    RELEASE_PAST: levels.KEPT_FILES,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 
@@ -162,6 +165,7 @@ OPEN_PRODUCER_AT_STRUCT: Final = Struct("<BB2xIIIQQQ")
 OPEN_AS_STRUCT: Final = Struct("<BBHIQ")
 RELEASE_HISTORY_STRUCT: Final = Struct("<BBHIQ16sQ16s")
 RELEASED_STRUCT: Final = Struct("<IIQQI")
+PASSED_STRUCT: Final = Struct("<IIQQIQI")
 OUTCOME_STRUCT: Final = Struct("<IIQ")
 EXPIRE_STRUCT: Final = Struct("<BB2xI")
 LEASE_STRUCT: Final = Struct("<BB2xIIq16s16s")

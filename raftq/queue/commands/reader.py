@@ -422,6 +422,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.CANCEL: _read_cancel,
     layout.SET_CURSOR: _read_set_cursor,
     layout.RELEASE_HISTORY: read_release_history,
+    layout.RELEASE_PAST: read_release_history,
     layout.EXPIRE: read_expire,
     layout.LEASE: leases.read_take,
     layout.SETTLE_LEASES: leases.read_settle,

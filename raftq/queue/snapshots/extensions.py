@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import UnsupportedVersion
-from raftq.machine import NO_LEAD, Lead
+from raftq.machine import NO_LEAD, Lead, Passing
 from raftq.queue.state.sessions import Guest, Releasing
 from raftq.queue.state.sweeps import SweepProgress
 from raftq.queue.state.throttle import Throttle
@@ -44,6 +44,10 @@ SHARED: Final[dict[str, SnapshotField]] = {
     ),
     "lease_key": attribute("lease_key", default=b""),
     "level": attribute("level", default=1),
+    "passing": SnapshotField(
+        lambda shared: shared.passing,
+        lambda shared, values: setattr(shared, "passing", Passing(*values)),
+    ),
     "unfinished_tick": attribute("unfinished_tick"),
 }
 
@@ -66,6 +70,8 @@ PARTITION: Final[dict[str, SnapshotField]] = {
     ),
     "arrival": attribute("arrival"),
     "fair": attribute("is_fair"),
+    "is_folded": attribute("is_folded"),
+    "passed": attribute("passed"),
     "last_move": attribute("last_move"),
     "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
@@ -75,6 +81,11 @@ PARTITION: Final[dict[str, SnapshotField]] = {
         lambda partition, values: partition.origins.restore(values),
     ),
 }
+
+EXPORTED_PARTITION: Final = {name: each for name, each in PARTITION.items() if name != "passed"}
+"""`passed` describes one group's log, so it stays there."""
+
+TRANSIT: Final = {"passed": attribute("passed"), "released": attribute("released")}
 
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "sweep_at": attribute("sweep_at"),

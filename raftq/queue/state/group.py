@@ -18,7 +18,7 @@ from raftq import levels
 from raftq.ids import Index, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_MICROS
-from raftq.machine import NO_LEAD
+from raftq.machine import NO_LEAD, Passing
 from raftq.queue.journal import Change
 from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
@@ -67,6 +67,7 @@ class Shared:
         "lease_key",
         "level",
         "next_delivery",
+        "passing",
         "released",
         "rotation",
         "unfinished_tick",
@@ -87,6 +88,7 @@ class Shared:
         """The `partition_key` of each deleted partition. Queue ids are never reused."""
         self.released = (Index(0), bytes(16))
         """The index and chain hash of the last released entry."""
+        self.passing: Passing | None = None
         self.digest = b""
 
 

@@ -62,6 +62,7 @@ class Partition:
         "floor",
         "holds",
         "is_fair",
+        "is_folded",
         "is_plain",
         "is_untouched",
         "journal",
@@ -76,6 +77,7 @@ class Partition:
         "needed_from",
         "number",
         "origins",
+        "passed",
         "producers",
         "queue",
         "released",
@@ -120,6 +122,10 @@ class Partition:
         self.floor = 0
         """Retention has expired the messages below this offset. It never falls while the partition is a log."""
         self.released = 0
+        self.passed = 0
+        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
+        self.is_folded = False
+        """Whether records of it were ever folded. Its state then needs `levels.KEPT_FILES`."""
         self.sizes = MessageBytes()
         self.messages = 0
         """Messages that count against max_messages."""
@@ -364,6 +370,16 @@ class Partition:
             if not subscription.is_done(start, stop):
                 return False
         return stop <= self.keep_from
+
+    def first_needed(self, start: int) -> int:
+        """The lowest offset from `start` on that is not `gone`."""
+        start = max(start, self.needed_from)
+        first = max(start, self.keep_from)
+        for each in self.subscriptions.values():
+            first = min(first, each.finished.first_missing(max(start, each.start)))
+            if each.dead.messages and start < first:
+                first = max(start, next(each.dead.ranges(start, first), (first, first))[0])
+        return first
 
     def awaits_all_scheduled(self) -> bool:
         """Whether some subscription still waits for every scheduled message."""
