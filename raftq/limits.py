@@ -267,6 +267,10 @@ QueueFull. Adjacent messages that failed together count as one."""
 MAX_TIMED_SPANS = 10_000_000
 """Delayed, expiring or timestamp-ordered messages in one partition, at which publishes get QueueFull.
 Adjacent messages with the same time count as one."""
+MAX_STATE_BYTES = SNAPSHOT_MAX_BYTES // 2
+"""Bytes of per-message state in one group, at which publishes to its larger partitions get QueueFull."""
+STATE_CEILING_BYTES = SNAPSHOT_MAX_BYTES * 3 // 4
+"""Bytes of that state up to which a group takes imports, transactions with acks, and publishes to small partitions."""
 MAX_IN_FLIGHT_MESSAGES = 10_000_000
 """Messages in flight in one subscription of a partition, at which receives get Busy."""
 MAX_DELIVERY_RATE = 1_000_000

@@ -130,6 +130,10 @@ class PerKeyQueue:
     # --- Picking messages ---------------------------------------------------------------------
 
     @property
+    def stored_bytes(self) -> int:
+        return self._stored.rows.stored_bytes + 16 * self._loose
+
+    @property
     def encoding_cost(self) -> int:
         return self.in_fifos
 
