@@ -58,10 +58,6 @@ class Column:
         """The values in [_first, _dense), unless that is empty."""
 
     @property
-    def is_folded(self) -> bool:
-        return self._sparse is not None
-
-    @property
     def first(self) -> int:
         """The lowest offset that may be read."""
         return self._first
@@ -362,11 +358,6 @@ class Traits:
     @property
     def size(self) -> int:
         return sum(column.size for column in (self.keys, self.levels, self.times) if column)
-
-    @property
-    def is_folded(self) -> bool:
-        """Whether its encoding needs feature level 5."""
-        return any(column.is_folded for column in (self.keys, self.levels, self.times) if column)
 
     def fold(self, gone: RangeSet) -> None:
         """Drop the values of messages that no subscription, even a later one, can receive again."""

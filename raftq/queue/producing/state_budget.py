@@ -94,7 +94,7 @@ class StateBudget:
         if own * len(self._sizes) <= room or (acks and room):
             return None
         return QueueFull(
-            f"queue {partition.queue}, partition {partition.number} holds {own / MIB:.1f} MiB of "
+            f"queue {partition.queue}, partition {partition.number} holds {own} bytes of "
             "per-message state (keys, priorities, timers, dedup ids, failures), and its group has "
             f"reached the limit of {MAX_STATE_BYTES // MIB} MiB; consume or purge messages and dead "
             "letters, shorten the retention or dedup_window, or move partitions to another group"
