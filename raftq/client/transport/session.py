@@ -27,6 +27,7 @@ Rules:
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -69,6 +70,9 @@ _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
 """An outdated attachment also gets SessionExpired, so attach again once before believing it."""
 
+FORMER_SESSIONS_MAX: Final = 64
+"""Expired sessions whose messages the client still recognizes as its own."""
+
 
 class CommandHeader:
     """The fields that every command of a session starts with."""
@@ -92,7 +96,7 @@ class GroupSession:
         self._reattached = reattached
         self.id = SessionId(0)
         """0 until it is opened."""
-        self.former_ids: set[SessionId] = set()
+        self.former_ids = deque[SessionId](maxlen=FORMER_SESSIONS_MAX)
         self.credits = Credits()
         self.failed_receives = 0
         """Receives that ended without a response. Each may have left messages to requeue."""
@@ -460,7 +464,7 @@ class GroupSession:
 
     def _replace(self, session: SessionId) -> None:
         if self.id == session:
-            self.former_ids.add(session)
+            self.former_ids.append(session)
             self.id = SessionId(0)
             self._connection = None
             self._outstanding.clear()
