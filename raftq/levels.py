@@ -160,6 +160,8 @@ QUEUE_WIDE_SUBSCRIPTIONS: Final = Rule(5, "changing a subscription in all partit
 
 KEPT_FILES: Final = Rule(5, "keeping old messages beside the log")
 """A release can pass messages that are still needed, and the records of those between them are folded."""
+CLEANUP: Final = Rule(5, "cleaning up after deleted queues")
+"""A group drops what deleted queues and subscriptions have left, and producer epochs wrap around."""
 
 TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
 """Two nodes whose link is cut connect through a third."""

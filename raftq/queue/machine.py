@@ -26,6 +26,7 @@ from raftq.machine import (
 )
 from raftq.queue import commands, feature_level, prediction
 from raftq.queue.administration import (
+    cleanup,
     compat,
     operations,
     queries,
@@ -99,6 +100,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.SET_HOLD: retention.set_hold,
     layout.ACTIVATE_LEVEL: feature_level.activate,
     layout.RELEASE_HISTORY: retention.release_history,
+    layout.CLEAN_UP: cleanup.clean_up,
     layout.RELEASE_PAST: retention.release_history,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates per taker, and admission deduplicates COMMIT."""
@@ -339,6 +341,9 @@ class QueueMachine:
 
     def expire_command(self, bounds: tuple[Bound, ...]) -> bytes:
         return encode_expire(sorted(bounds))
+
+    def cleanup_command(self, are_deleted: cleanup.AreDeleted) -> bytes | None:
+        return cleanup.next_command(self._state, are_deleted)
 
     def describe(self, queue: QueueId, partition: Partition) -> PartitionStats | None:
         """None if this group does not host the partition."""

@@ -28,6 +28,7 @@ from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import AUDIT_BYTES_PER_PARTITION
 from raftq.machine import Applied, Bound, Kept, Meta, Moved, Passing, PastBound
+from raftq.queue.administration import folding
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.commands.retention import Expire, OutcomeCount, ReleasedRange, ReleaseHistory
@@ -56,12 +57,6 @@ def set_hold(state: State, _: Meta, command: SetHold) -> Result[HoldSet]:
     else:
         return Applied(InvalidArgument(f"a queue has at most {MAX_HOLDS} mirrors; remove one"))
     return Applied(HoldSet())
-
-
-def _held_from(partition: Partition, limit: int) -> int:
-    """The first offset that a hold keeps, or `limit` if that is lower."""
-    lowest = min((offset for offset, _ in partition.holds.values()), default=limit)
-    return min(max(lowest, partition.floor, partition.released), limit)
 
 
 def kept(state: State) -> Iterator[Kept]:
@@ -163,7 +158,7 @@ def _kept(partition: Partition) -> Kept:
     return Kept(
         partition.queue,
         partition.number,
-        Offset(_held_from(partition, partition.needed_from)),
+        Offset(partition.held_from(partition.needed_from)),
         Micros(config.audit_retention_us),
         AUDIT_BYTES_PER_PARTITION,
         Micros(config.retain_seconds_us) or None,
@@ -183,7 +178,7 @@ def settled(
         return list(saved.gone(start, stop))
     if partition is None:
         return [(start, stop)] if _is_gone(state, queue, number) else []
-    return list(partition.gone(start, _held_from(partition, stop)))
+    return list(partition.gone(start, partition.held_from(stop)))
 
 
 def is_settled(
@@ -258,7 +253,7 @@ def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result
     messages = 0
     for found in ranges:
         if command.passes:
-            _pass(state, found)
+            _pass(state, found, meta.log_time)
         partition = state.partitions.get(found[:2])
         if partition is not None and found.offset > found.before:
             state.touch(partition)
@@ -295,7 +290,7 @@ def _is_current(state: State, found: ReleasedRange) -> bool:
     return item is not None and item.arrival == found.arrival
 
 
-def _pass(state: State, found: ReleasedRange) -> None:
+def _pass(state: State, found: ReleasedRange, now: int) -> None:
     if (transit := state.transits.get(found[:2])) is not None:
         end = OFFSET_MAX if transit.phase == GONE else _kept_in_transit(state, transit).end
         state.touch(transit)
@@ -307,6 +302,7 @@ def _pass(state: State, found: ReleasedRange) -> None:
     if passed > partition.passed:
         state.touch(partition)
         partition.passed = passed
+    folding.begin(state, partition, now)
 
 
 def _refused(state: State, found: ReleasedRange, *, passes: bool) -> InvalidArgument | None:
@@ -318,7 +314,7 @@ def _refused(state: State, found: ReleasedRange, *, passes: bool) -> InvalidArgu
     partition = state.partitions.get((queue, number))
     if partition is None:
         return None
-    needed_from = _held_from(partition, partition.needed_from)
+    needed_from = partition.held_from(partition.needed_from)
     if not partition.released == before <= offset <= needed_from:
         return InvalidArgument(
             f"queue {queue}, partition {number} has released offsets below {partition.released} and "

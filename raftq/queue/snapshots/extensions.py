@@ -14,6 +14,7 @@ from raftq.queue.state.sessions import Guest, Releasing
 from raftq.queue.state.sweeps import SweepProgress
 from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.chunks import Steps
+from raftq.queue.structures.ranges import RangeSet
 
 
 class SnapshotField(NamedTuple):
@@ -33,6 +34,15 @@ def attribute(name: str, default: object = 0) -> SnapshotField:
     return SnapshotField(encode, lambda owner, value: setattr(owner, name, value))
 
 
+def _restore_folded(owner: Any, values: Any) -> Steps:
+    owner.folded = RangeSet()
+    yield from owner.folded.restore(*values)
+
+
+_FOLDED: Final = SnapshotField(
+    lambda owner: owner.folded and owner.folded.chunks(), _restore_folded
+)
+
 SHARED: Final[dict[str, SnapshotField]] = {
     "deleted": SnapshotField(
         lambda shared: [[queue, list(counts.items())] for queue, counts in shared.deleted.items()],
@@ -51,7 +61,7 @@ SHARED: Final[dict[str, SnapshotField]] = {
     "unfinished_tick": attribute("unfinished_tick"),
 }
 
-PARTITION: Final[dict[str, SnapshotField]] = {
+EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     "owners": SnapshotField(
         lambda partition: partition.producers.encoded_owners(),
         lambda partition, rows: partition.producers.restore_owners(rows),
@@ -71,7 +81,7 @@ PARTITION: Final[dict[str, SnapshotField]] = {
     "arrival": attribute("arrival"),
     "fair": attribute("is_fair"),
     "is_folded": attribute("is_folded"),
-    "passed": attribute("passed"),
+    "folded": _FOLDED,
     "last_move": attribute("last_move"),
     "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
@@ -82,12 +92,15 @@ PARTITION: Final[dict[str, SnapshotField]] = {
     ),
 }
 
-EXPORTED_PARTITION: Final = {name: each for name, each in PARTITION.items() if name != "passed"}
-"""`passed` describes one group's log, so it stays there."""
+PARTITION: Final = EXPORTED_PARTITION | {
+    name: attribute(name) for name in ("passed", "is_folding", "fold_from", "refold_from")
+}
+"""The added fields refer to one group's log, so they stay there."""
 
 TRANSIT: Final = {"passed": attribute("passed"), "released": attribute("released")}
 
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
+    "folded": _FOLDED,
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(
         lambda owner: owner.throttle and owner.throttle.encoded(),

@@ -60,9 +60,12 @@ class Partition:
         "epoch",
         "evicted",
         "floor",
+        "fold_from",
+        "folded",
         "holds",
         "is_fair",
         "is_folded",
+        "is_folding",
         "is_plain",
         "is_untouched",
         "journal",
@@ -80,6 +83,7 @@ class Partition:
         "passed",
         "producers",
         "queue",
+        "refold_from",
         "released",
         "retention_us",
         "saved",
@@ -126,6 +130,12 @@ class Partition:
         """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
         self.is_folded = False
         """Whether records of it were ever folded. Its state then needs `levels.KEPT_FILES`."""
+        self.folded = empties.RANGES
+        """The messages without records, until they are released; see `administration.folding`."""
+        self.is_folding = False
+        self.fold_from = 0
+        self.refold_from = 0
+        """Where folding continues: among the offsets that it has not visited yet, and among the others."""
         self.sizes = MessageBytes()
         self.messages = 0
         """Messages that count against max_messages."""
@@ -371,6 +381,11 @@ class Partition:
                 return False
         return stop <= self.keep_from
 
+    def held_from(self, limit: int) -> int:
+        """The first offset that a hold keeps, or `limit` if that is lower."""
+        lowest = min((offset for offset, _ in self.holds.values()), default=limit)
+        return min(max(lowest, self.floor, self.released), limit)
+
     def first_needed(self, start: int) -> int:
         """The lowest offset from `start` on that is not `gone`."""
         start = max(start, self.needed_from)
@@ -594,7 +609,15 @@ class Partition:
         for subscription in self.subscriptions.values():
             subscription.note_released(self.released, bound)
         self.origins.forget_below(bound)
+        self.folded.forget_below(bound)
         self.released = bound
+
+    def note_folded(self, start: int, stop: int) -> tuple[int, int]:
+        """Returns the whole folded range that these messages are now part of, from `needed_from` on."""
+        self.is_folded, self.folded = True, self.folded or RangeSet()
+        self.folded.include(start, stop)
+        start, stop = self.folded.range_of(start)
+        return max(start, self.needed_from), stop
 
     def _count(self, start: int, stop: int) -> None:
         self.messages += stop - start

@@ -304,6 +304,8 @@ class Unsettled(TypedDict):
     ]
     lead: NotRequired[Annotated[list[int], "log_time, wall_time"]]
     holds: NotRequired[list[Annotated[tuple[str, int, str], "name, offset, target"]] | None]
+    folded: NotRequired[list[OffsetRange]]
+    folded_below: NotRequired[int]
 
 
 UNSETTLED = Operation(
@@ -312,7 +314,8 @@ UNSETTLED = Operation(
 """`ranges` are the offsets that some subscription needs, dead letters included. `repeated` lists the
 discarded duplicates, and is complete from `recorded_from` on. `options` are in microseconds and bytes;
 `earlier_options` gives them for older offsets, or null where they are unknown. `holds` is null below
-feature level 3. Release 0.2.0 has none of the six optional fields."""
+feature level 3. `folded` lists finished messages, all below `folded_below`, that may have been duplicates
+or cancelled. Release 0.2.0 has none of the optional fields."""
 
 Undelivered = TypedDict("Undelivered", {"ranges": list[OffsetRange], "dropped": int})
 UNDELIVERED = Operation(
