@@ -253,6 +253,7 @@ class MirrorRun:
             for first in range(0, len(keys), _REVISIONS_AT_ONCE):
                 some = keys[first : first + _REVISIONS_AT_ONCE]
                 request = ops.PARTITION_REVISIONS(group=group, partitions=list(map(list, some)))
+                reply: ops.Revisions
                 try:
                     reply = await self._source.call(ops.Call(request, level=self._target_level))
                 except InvalidArgument:  # An older node does not know the field.

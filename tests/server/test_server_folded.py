@@ -27,11 +27,11 @@ def hosted(site):
 
 
 async def fill(east, _west):
-    await east.create_queue("q", ordering="key", dedup_window=60)
+    await east.create_queue("q", ordering="key", dedup_window=60, delivery_limit=1)
     for name in "abbc":
         await east.send("q", name.encode(), key=name.encode(), dedup_id=name)
     first, second = await east.receive("q", max_messages=2, wait=1)
-    await first.reject()
+    await first.nack()
     await second.ack()
 
 
@@ -108,7 +108,7 @@ def test_an_older_cluster_refuses_folded_state(older_west):
 
 def test_a_reader_that_skips_duplicates_gets_no_folded_message():
     async def read(client):
-        found, reader = [], client.read("q", start="earliest", skip_duplicates=True)
+        found, reader = [], client.reader("q", start="earliest", skip_duplicates=True)
         while b"c" not in found:
             found.append("gap")
             with suppress(OffsetOutOfRange):

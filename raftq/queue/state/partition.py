@@ -120,22 +120,7 @@ class Partition:
         self.limits = limits_of(config, number)
         self.sealed = False
         """The queue is being deleted: publishes are rejected until a new configuration unseals it."""
-        self.needed_from = 0
-        self.log_start = 0 if config.is_log else None
-        """The offset at which retain="log" took effect; None if the partition is not a log."""
-        self.floor = 0
-        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
-        self.released = 0
-        self.passed = 0
-        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
-        self.is_folded = False
-        """Whether records of it were ever folded. Its state then needs `levels.KEPT_FILES`."""
-        self.folded = empties.RANGES
-        """The messages without records, until they are released; see `administration.folding`."""
-        self.is_folding = False
-        self.fold_from = 0
-        self.refold_from = 0
-        """Where folding continues: among the offsets that it has not visited yet, and among the others."""
+        self._init_retention(config)
         self.sizes = MessageBytes()
         self.messages = 0
         """Messages that count against max_messages."""
@@ -187,6 +172,24 @@ class Partition:
         self.saved: bytes | bytearray = b""
         """Its frames in the last snapshot, if they are few bytes; empty after a change."""
         self.journal: list[Change] | None = None
+
+    def _init_retention(self, config: QueueConfig) -> None:
+        self.needed_from = 0
+        self.log_start = 0 if config.is_log else None
+        """The offset at which retain="log" took effect; None if the partition is not a log."""
+        self.floor = 0
+        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
+        self.released = 0
+        self.passed = 0
+        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
+        self.is_folded = False
+        """Whether records of it were ever folded. Its state then needs `levels.KEPT_FILES`."""
+        self.folded = empties.RANGES
+        """The messages without records, until they are released; see `administration.folding`."""
+        self.is_folding = False
+        self.fold_from = 0
+        self.refold_from = 0
+        """Where folding continues: among the offsets that it has not visited yet, and among the others."""
 
     def unshare(self) -> None:
         """Replace the structures of `empties` with its own, also in its subscriptions."""
