@@ -21,6 +21,7 @@ from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.partition import PartitionReader
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.patience import Patience
+from raftq.client.transport.sweeper import Sweeper
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ProtocolError, SessionExpired
 from raftq.host.delays.monitor import DelayMonitor
@@ -47,6 +48,7 @@ from raftq.raft.membership import Membership
 from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
+from raftq.server.access.guard import Guard
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.listener import ClientConnection
@@ -451,6 +453,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(SubscriptionUpkeep, "_note_poll", _returns(False)),
         Wrap(SubscriptionUpkeep, "_is_used", _returns(False)),
     ],
+    # A client keeps the producers and metadata of deleted queues.
+    "client_keeps_queues": [Wrap(Sweeper, "add", _returns(None))],
+    # A connection keeps its permissions for deleted queues.
+    "node_keeps_queues": [Wrap(Guard, "_forget_deleted", _returns(None))],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }
