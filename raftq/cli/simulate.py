@@ -175,7 +175,6 @@ def simulate(
     raftq simulate --seed 4711 --table
     raftq simulate --seeds 300 --kind mistakes
     raftq simulate --seeds 300 --progress
-    raftq simulate --seeds 300 --failover
     raftq simulate --seeds 300 --fleet
     raftq simulate --seeds 300 --backups
     raftq simulate --seeds 8 --bug ack-before-fsync

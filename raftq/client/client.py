@@ -138,7 +138,7 @@ class BaseClient(
     def _release(self, name: str, queue: QueueId) -> None:
         self._router.release(name, queue)
         if name in self._producers and self._producers[name].queue_id == queue:
-            del self._producers[name]
+            self._producers.pop(name).discard()
         if "_receivers" in vars(self):
             self._receivers.forget(name)
 

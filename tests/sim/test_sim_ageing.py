@@ -7,7 +7,7 @@ from raftq.sim.ageing.sizes import Sizes, growing
 from raftq.sim.bugs import run_bug
 
 CULPRITS = {
-    "client-keeps-queues": "service._router._queues",
+    "client-keeps-queues": "AsyncClient._producers",
     "node-keeps-queues": "Guard._allowed",
 }
 

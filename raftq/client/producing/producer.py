@@ -45,7 +45,7 @@ from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, r
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.env.process import thread_id
-from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
+from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, RaftqError
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import PRODUCER_WINDOW
 from raftq.parsing import Duration, parse_duration
@@ -216,6 +216,12 @@ class Producer:
     def may_store_more(self) -> bool:
         """Internal: whether a send is pending, or has failed with an unknown outcome."""
         return self._has_unknown or not self.is_idle
+
+    def discard(self) -> None:
+        """Internal: end an idle producer. Without its outboxes, it is freed without a garbage collection."""
+        self.ended(QueueNotFound(f"queue {self.queue!r} was deleted"))
+        while self._outboxes:
+            self._outboxes.pop().close()
 
     def stop(self, error: RaftqError) -> None:
         """Internal: fail all pending sends with `error`."""

@@ -73,7 +73,9 @@ class Churn:
         self._handlers = _Handlers()
 
     def roots(self) -> dict[str, object]:
-        return {name.lstrip("_"): each for name, each in vars(self).items()}
+        """The services come first, because a violation names the first path to an attribute."""
+        first = {"service": self._service, "federated_service": self._federated_service}
+        return {**first, **{name.lstrip("_"): each for name, each in vars(self).items()}}
 
     async def prepare(self, *, has_old_messages: bool) -> None:
         """Create the lasting queues, and start their worker."""
