@@ -14,7 +14,8 @@ CULPRITS = {
 
 @pytest.mark.simulation
 def test_nothing_keeps_growing():
-    assert run_ageing(2, AgeingPlan(has_users=True, rounds=24)).violations == ()
+    plan = AgeingPlan(has_users=True, has_old_messages=False, rounds=24)
+    assert run_ageing(2, plan).violations == ()
 
 
 @pytest.mark.simulation
