@@ -70,6 +70,7 @@ _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
 """An outdated attachment also gets SessionExpired, so attach again once before believing it."""
 
+_SEEN_MAX: Final = SESSION_REPLIES
 FORMER_SESSIONS_MAX: Final = 64
 """Expired sessions whose messages the client still recognizes as its own."""
 
@@ -500,7 +501,7 @@ class GroupSession:
         self._outstanding.pop(number, None)
         self._in_transit.pop(number, None)
         # An attach in flight may list recent deliveries.
-        if len(self._seen) > SESSION_REPLIES and not self._attaching.locked():
+        if len(self._seen) > _SEEN_MAX and not self._attaching.locked():
             floor = min(self._outstanding.values(), default=self._highest)
             self._seen = {each: None for each in self._seen if each > floor}
         if self._room:

@@ -117,6 +117,7 @@ class _Run:
         paths = {(host, name): self._history[host][-1].paths[name] for host, name in found}
         first = sorted(found, key=lambda key: paths[key].count("."))[:_REPORTED_MAX]
         return f"still growing after {self.rounds} rounds: " + "; ".join(
-            f"{name} of {host} ({paths[host, name]}) by {found[host, name]:.0f} words a round"
+            f"{name.rpartition(':')[2]} of {host} ({paths[host, name]}) "
+            f"by {found[host, name]:.0f} words a round"
             for host, name in first
         )

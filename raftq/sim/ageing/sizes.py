@@ -1,7 +1,7 @@
 """Measures reachable objects and files without knowing what they are, and finds those that grow.
 
-Objects are summed under the attribute that holds them, like `Router._queues`. A reference counts as
-one word, and so do eight bytes of a buffer or file.
+Objects are summed under the last two attributes that lead to them, like `_router:Router._queues`, so that
+a busy instance of a class hides no other. A reference counts as one word, and so do eight bytes of a buffer or file.
 """
 
 import gc
@@ -58,7 +58,7 @@ class Sizes:
             for attribute, value in _attributes(item) if _is_ours(kind) else ():
                 if type(value) not in _SCALARS and id(value) not in seen:
                     seen.add(id(value))
-                    label = f"{kind.__name__}.{attribute}"
+                    label = f"{holder.rpartition('.')[2]}:{kind.__name__}.{attribute}"
                     if label not in paths:
                         paths[label] = f"{paths[holder]}.{attribute}"
                     waiting.append((value, label))
