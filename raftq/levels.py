@@ -163,5 +163,8 @@ KEPT_FILES: Final = Rule(5, "keeping old messages beside the log")
 CLEANUP: Final = Rule(5, "cleaning up after deleted queues")
 """A group drops what deleted queues and subscriptions have left, and producer epochs wrap around."""
 
+REGISTRY_NAMES: Final = Rule(5, "listing federated queues by name")
+"""A node can ask for a page of the registry in the order of names."""
+
 TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
 """Two nodes whose link is cut connect through a third."""

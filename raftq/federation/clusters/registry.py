@@ -31,6 +31,7 @@ from raftq.errors import (
 )
 from raftq.federation.clusters.changes import ChangeCursor
 from raftq.federation.clusters.layout_notes import write_notes
+from raftq.federation.clusters.load import LoadEstimate
 from raftq.federation.clusters.requeueing import requeue_moved
 from raftq.federation.clusters.shards import ATTEMPT_SECONDS, ShardRoutes
 from raftq.federation.member import ClusterClient, MemberClient, log
@@ -97,6 +98,8 @@ class Registry:
         self._url, self._home_options = url, options
         self._kind, self._wrap_settler = kind, wrap_settler
         self.clusters: dict[str, ClusterRecord] = {}
+        self.estimates: dict[str, LoadEstimate] = {}
+        """By cluster id."""
         login = parse_url(url).with_login(**{name: options.get(name) for name in _LOGIN})
         self._options = options | _login_options(login)
         self._overrides = {name: dict(given) for name, given in overrides.items()}
