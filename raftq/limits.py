@@ -122,6 +122,10 @@ PARTITION_BYTES = 25_000_000
 """Target bytes per second for an elastic queue's partition: a fifth of a group's on two cores."""
 COMPACTION_BYTES_PER_SECOND = 32 * MIB
 """Bytes per second that packing reads and hashes, about a twentieth of one core's capacity."""
+LOG_LIVE_BATCHES = 250_000
+"""Live batches in a group's log, beyond which the oldest move to kept files."""
+LOG_ENTRIES = 20_000_000
+"""Entries in a group's log, beyond which the oldest are released whatever their audit retention."""
 DISK_PRESSED_BYTES = 256 * MIB
 """Free bytes below which history is compacted whatever its age, well before publishes stop."""
 SCRUB_EVERY_MICROS = 24 * 3_600 * SECOND
