@@ -295,7 +295,7 @@ class MemberClient(ClusterClient):
         if not self.knows_move(queue):
             self.received_from.pop(queue, None)
         for key in [each for each in self._part_producers if each.queue_id == queue]:
-            self._part_producers.pop(key).ended(QueueNotFound(f"queue {name!r} was deleted"))
+            self._part_producers.pop(key).discard()
 
     def forget_queue(self, name: str) -> None:
         self._router.forget(name)

@@ -376,6 +376,8 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan 
     "first-queue-first": FleetPlan(
         {"a": {}, "b": {}}, [WorkerPlan(("a", "b"))], [Work(0, "a", 0.1)] * 80 + [Work(1, "b", 0.1)]
     ),
+    "release-stops-at-oldest": SHORT_AGEING,
+    "columns-not-folded": SHORT_AGEING,
     "client-keeps-queues": QUEUE_CHURN,
     "node-keeps-queues": QUEUE_CHURN._replace(has_users=True),
 }

@@ -255,7 +255,9 @@ class MirrorRun:
                 request = ops.PARTITION_REVISIONS(group=group, partitions=list(map(list, some)))
                 reply: ops.Revisions
                 try:
-                    reply = await self._source.call(ops.Call(request, level=self._target_level))
+                    reply = await self._source.call(
+                        ops.Call[ops.Revisions](request, level=self._target_level)
+                    )
                 except InvalidArgument:  # An older node does not know the field.
                     reply = await self._source.call(request)
                 clocks[group] = reply["log_time"] - self._now()

@@ -277,6 +277,9 @@ class Compaction:
         """Apply rule 6 to a committed arrival, of which the log may have no batch."""
         self._contents.batches.note_arrival((queue, partition, arrival))
 
+    def forget_arrivals(self, is_deleted: Callable[[QueueId, Partition], bool]) -> None:
+        self._contents.batches.forget_arrivals(is_deleted)
+
     def passes(self, find_dead: DeadRangeFinder, *, after: Index = _BEGIN) -> Iterator[int]:
         """Run one packing pass over all files, oldest first.
 

@@ -7,6 +7,8 @@ from raftq.sim.ageing.sizes import Sizes, growing
 from raftq.sim.bugs import run_bug
 
 CULPRITS = {
+    "release-stops-at-oldest": "group-1/",
+    "columns-not-folded": "Column._values",
     "client-keeps-queues": "AsyncClient._producers",
     "node-keeps-queues": "Guard._allowed",
 }
@@ -14,7 +16,7 @@ CULPRITS = {
 
 @pytest.mark.simulation
 def test_nothing_keeps_growing():
-    plan = AgeingPlan(has_users=True, has_old_messages=False, rounds=24)
+    plan = AgeingPlan(has_users=True, rounds=24)
     assert run_ageing(2, plan).violations == ()
 
 

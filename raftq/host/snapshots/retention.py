@@ -173,6 +173,7 @@ class Retention:
         machine, group, log = self._machine, self._group, self._group.log
         assert machine is not None
         assert self._keeper is not None
+        log.compaction.forget_arrivals(lambda *key: machine.kept_of(*key) is None)
         kept: dict[_Key, tuple[Kept, Offset]] = {}
         history, old = History(group, machine), set[Index]()
         releasable, listed_at = self._bound, group.applied_index

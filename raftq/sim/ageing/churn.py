@@ -22,7 +22,7 @@ _QUEUES: Final[dict[str, dict[str, Any]]] = {
     "plain": {"dedup_window": 1},
     "keyed": {"ordering": "key"},
     "fair": {"fair": True, "max_in_flight_per_key": 1},
-    "timed": {"ordering": "timestamp", "reorder_window": 0.01},
+    "timed": {"ordering": "timestamp", "reorder_window": 0.5},
 }
 _SHORT: Final[dict[str, Any]] = {"audit_retention": 0, "visibility_timeout": 3}
 _JOBS: Final = 16

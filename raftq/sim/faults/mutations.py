@@ -29,6 +29,7 @@ from raftq.host.group import Group
 from raftq.host.leader import transfer
 from raftq.host.proposals.predicted import Candidate
 from raftq.host.quiet import QuietGroups
+from raftq.host.snapshots import passing
 from raftq.host.transport.tunnels import Tunnels
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
@@ -41,6 +42,7 @@ from raftq.queue.moving import loading
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.key_backlog import KeyBacklog
 from raftq.queue.ordering.ready_queue import FifoQueue
+from raftq.queue.ordering.traits import Traits
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.state.group import State
 from raftq.raft import Message, Raft, changes, commit, election, follower, replication
@@ -453,6 +455,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(SubscriptionUpkeep, "_note_poll", _returns(False)),
         Wrap(SubscriptionUpkeep, "_is_used", _returns(False)),
     ],
+    # No release passes a message that is still needed.
+    "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
+    # Keys and timestamps are kept for every message behind an old one.
+    "columns_not_folded": [Wrap(Traits, "fold", _returns(None))],
     # A client keeps the producers and metadata of deleted queues.
     "client_keeps_queues": [Wrap(Sweeper, "add", _returns(None))],
     # A connection keeps its permissions for deleted queues.

@@ -85,6 +85,8 @@ class Table(NamedTuple):
 
 
 class KeptFile(NamedTuple):
+    """A file and its rows."""
+
     number: int
     checksum: int
     size: int
@@ -92,6 +94,8 @@ class KeptFile(NamedTuple):
 
 
 class Manifest(NamedTuple):
+    """The files that a replica should have."""
+
     complete_through: Index
     """Every needed batch of the entries up to this one is in a listed file."""
     checksums: dict[int, int]
