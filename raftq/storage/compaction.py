@@ -136,7 +136,7 @@ class Compaction:
         self._snapshots = snapshots
         self._damage = damage
         self._writing = writing
-        self._is_saving = False
+        self._is_saving = self._is_patching = False
         self.closed = False
         self.released_segments = 0
 
@@ -147,6 +147,11 @@ class Compaction:
         Entries before an installed snapshot are never applied here, so they qualify too.
         """
         return max(self._snapshots.bound, self._contents.reset_index)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the horizon or a patch is being written."""
+        return self._is_saving or self._is_patching
 
     @property
     def base(self) -> SnapshotMeta:
@@ -161,7 +166,7 @@ class Compaction:
     def begin_before(self, base: SnapshotMeta) -> None:
         """Extend a log that starts at an installed snapshot back to `base`."""
         contents = self._contents
-        if self.can_begin_before(base.index) and not self._is_saving:
+        if self.can_begin_before(base.index) and not self.is_busy:
             contents.begin_before(base)
             self._save(self._horizon(), lambda: None)
             self._patches.load()
@@ -181,7 +186,7 @@ class Compaction:
         contents = self._contents
         if through > contents.entries.last_index:
             return False  # Its write is still queued, and `chain` fits no earlier entry.
-        if self._is_saving or through > self.bound or through <= contents.base.index:
+        if self.is_busy or through > self.bound or through <= contents.base.index:
             return False
         base = self._base_at(through, chain)
         first_kept = self._first_kept_segment(Index(through + 1))
@@ -392,13 +397,13 @@ class Compaction:
         return location is not None and location.segment >= PATCH
 
     def _write(self, patch: Patch) -> Iterator[int]:
-        self._is_saving = True
+        self._is_patching = True
 
         def written(_is_used: bool) -> None:
-            self._is_saving = False
+            self._is_patching = False
 
         self._patches.write(patch, written)
-        while self._is_saving and not self.closed:
+        while self.is_busy and not self.closed:
             yield 0
 
     def _pack(self, file: _File) -> Iterator[int]:

@@ -371,8 +371,8 @@ class GroupLog(LogWriter):
         if not is_cut and ends[-1] < stop:
             room = max_bytes - sum([len(each.data) for each in found])
             rest = self._batches_in_log(queue, partition, ends[-1], stop, room, records_damage)
-            is_cut = bool(found and rest) and len(rest[0].data) > room
-            found += [] if is_cut else rest
+            is_cut = bool(rest)
+            found += [] if found and rest and len(rest[0].data) > room else rest
         starts = [each.base_offset for each in found] + ([] if is_cut else [stop])
         gaps = [each for each in zip(ends, starts, strict=False) if each[0] < each[1]]
         self.below.check_gaps(key, gaps, records_damage=records_damage)

@@ -122,3 +122,17 @@ def test_nobody_leads_until_the_only_copy_is_back(world):
         assert "no reachable replica has offset 0" in world.group(name, 1).repair.health
     world.start("n3")
     check_as_leader(world, "n1")
+
+
+def test_a_restart_does_not_forget_damage(world):
+    name = world.leader(1)
+    disk = world.machines[name].disk
+    path, position = find(disk, EVENTS[3])
+    disk.flip_bit(path, position)
+    world.isolate(name)
+    list(world.group(name, 1).log.scrub())
+    world.run(2)
+    world.kill(name)
+    world.start(name)
+    world.run(5)
+    assert "no reachable replica has offset 3" in world.group(name, 1).repair.health

@@ -16,6 +16,7 @@ from raftq import batch
 from raftq.backoff import Backoff
 from raftq.errors import RaftqError
 from raftq.host.repair.fetch import may_be_in_flight
+from raftq.host.snapshots.history import History
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Micros, Offset, ReplicaId
 from raftq.limits import REPAIR_PAUSE_MICROS_MAX, REPAIR_PAUSE_MICROS_MIN, SECOND
@@ -82,10 +83,7 @@ class KeptFetcher:
             if not self._is_log_ready(machine):
                 yield from self._sleep(_POLL_MICROS)
                 continue
-            try:
-                yield from self._pass(machine, began)
-            except OSError as error:
-                self.lacks = f"they cannot be written: {error}"
+            yield from self._pass(machine, began)
             if not log.kept.is_complete:
                 yield from self._sleep(next(pauses))
         self.lacks = ""
@@ -104,7 +102,11 @@ class KeptFetcher:
         # Followers first, to spare the leader.
         for peer in sorted(group.nodes, key=lambda each: (each == group.raft.leader, each)):
             if peer != group.replica:
-                yield from self._store(self._fetch(peer, machine))
+                try:
+                    yield from self._store(self._fetch(peer, machine))
+                except OSError as error:
+                    self._failed.add(peer)
+                    _log.warning("cannot write kept files", group=group.group, error=str(error))
         held = ""
         for key, gaps in self._gaps(machine):
             for start, stop in gaps:
@@ -153,7 +155,16 @@ class KeptFetcher:
         self, peer: ReplicaId, machine: Retaining
     ) -> Iterator[tuple[Key, list[StoredBatch]] | int]:
         """What a peer has of the gaps. A number ends a step."""
-        for key, gaps in self._gaps(machine):
+        history = History(self._group, machine)
+        for key, missing in self._gaps(machine):
+            # The age of a missing batch is unknown, so bodies for audits are fetched by offset.
+            kept = machine.kept_of(*key[:2])
+            has_history = kept and kept.audit_micros and not self._group.log.is_pressed
+            gaps = (
+                missing
+                if has_history
+                else [part for gap in missing for part in history.live(key, *gap)]
+            )
             while gaps:
                 response = yield from self._ask(peer, key, gaps)
                 if response is None or not response.is_whole:
@@ -161,7 +172,7 @@ class KeptFetcher:
                 if response is None:
                     return
                 yield key, list(map(StoredBatch._make, response.batches))
-                gaps[:] = [
+                gaps = [
                     (max(start, response.stop), stop)
                     for start, stop in gaps
                     if stop > response.stop

@@ -75,15 +75,17 @@ class RepairServer:
         group, log, key = self._group, self._group.log, request[3:6]
         found: list[StoredBatch] = []
         at = size = 0
+        is_whole = not log.holes
         for start, stop in request.ranges:
             while size < 2 * STEP_BYTES and (at := max(at, start)) < stop:
                 read = log.verified_batches(key, at, stop, STEP_BYTES)
+                is_whole &= not read or read[-1].index <= group.applied_index
                 read = [each for each in read if each.index <= group.applied_index]
                 found += read
                 size += sum([len(each.data) for each in read])
                 at = read[-1].base_offset + read[-1].count if read else stop
         head = group.replica, request.sender, request.number
-        self._send(BatchesResponse(*head, *key, at, tuple(found), not log.holes))
+        self._send(BatchesResponse(*head, *key, at, tuple(found), is_whole))
         return size
 
     def _send_snapshot(self, message: SnapshotRequest) -> int:

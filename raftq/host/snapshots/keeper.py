@@ -49,7 +49,7 @@ class Keeper:
         self._turn = turn
         self._job: Iterator[int] | None = None
         self._now = self._next_step = self._next_plan = Micros(0)
-        self.deadline = NEVER
+        self.deadline = self._damaged_at = NEVER
         self.should_merge = False
         """Set it when batches may have died."""
         self.is_stalled = False
@@ -125,12 +125,27 @@ class Keeper:
         compaction = log.compaction
         if machine.passing is None or (found := self._next_release()) is None:
             return
+        if self._awaits_repair(found[0]):
+            return
         partitions = ((each.queue, each.partition, each.arrival) for each in machine.kept())
         if (yield from log.copier.copy(found[0], partitions, History(self._group, machine).live)):
-            while compaction.base.index < found[0] <= compaction.bound:
-                compaction.release(*found)
+            while compaction.is_busy:
                 yield 0
+            has_begun = compaction.release(*found)
+            while has_begun and compaction.is_busy and compaction.base.index < found[0]:
+                yield 0
+            if has_begun and compaction.base.index < found[0]:
+                raise OSError("the horizon was not saved")
             self.should_merge = True
+
+    def _awaits_repair(self, through: Index) -> bool:
+        """A release over a hole deletes what is left of it. That is for entries which the peers have released."""
+        log = self._group.log
+        if not (log.damage and log.holes and log.holes[0].first <= through):
+            self._damaged_at = NEVER
+            return False
+        self._damaged_at = min(self._damaged_at, self._now)
+        return len(self._group.nodes) == 1 or self._now - self._damaged_at < _RETRY_MICROS
 
     def _next_release(self) -> tuple[Index, bytes] | None:
         """The end of the oldest file at which the chain value is known."""

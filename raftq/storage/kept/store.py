@@ -32,6 +32,9 @@ class CommitMarks(Protocol):
     """The part of `LogWriter` that rule 2 reads."""
 
     @property
+    def shortage(self) -> object: ...
+
+    @property
     def commit_index(self) -> Index: ...
 
     @property
@@ -64,6 +67,8 @@ class KeptStore:
         self._through = files.manifest.complete_through if files.manifest else Index(0)
         self._is_unchecked = False
         self._losses = 0
+        self._suspects = [*files.files] if not self._through else []
+        """The manifest records a loss, but not its place."""
         self._has_manifest = files.manifest is not None
         self._is_saving = False
         self.bad_rows: set[int] = set()
@@ -109,6 +114,7 @@ class KeptStore:
             self.files.exclude(error)
         self._through, self._is_unchecked = Index(0), True
         self._losses += 1
+        self.is_unsaved = True
         self._damage.note(str(error))
 
     def begin_check(self) -> Callable[[], None]:
@@ -128,7 +134,11 @@ class KeptStore:
         """The error may have been transient, or an operator may have put a file back."""
         files = self.files
         files.open_missing()
-        for piece in list(files.excluded):
+        suspects, self._suspects = (
+            [files.files[each] for each in self._suspects if each in files.files],
+            [],
+        )
+        for piece in [*files.excluded, *(piece for file in suspects for piece in file.pieces)]:
             if piece.file in files.files:
                 files.include(piece)
                 if damage := files.verify(piece):
@@ -205,6 +215,8 @@ class KeptStore:
             yield from self.save()  # After a crash, a file without one would look like a loss.
         new = [(yield from writer.finish())] if writer.added_bytes else []
         while self._marks.synced_commit_index < applied:
+            if self._marks.shortage is not None:
+                raise OSError("the log has no room for its commit mark")
             yield 0
         self.files.replace(replaced, new)
         self._unlisted += replaced
