@@ -317,7 +317,7 @@ class LogFiles:
                 data = span.slice(location)
             assert data is not None
             assert len(data) == location.length
-            _check_batch(data, base_offset, count)
+            check_batch(data, base_offset, count)
             known = self._entry_of(location, span, known)
             found.append(StoredBatch(base_offset, count, *known, data))
         return found
@@ -341,7 +341,7 @@ class LogFiles:
         return index, log_time
 
 
-def _check_batch(data: Buffer, base_offset: Offset, count: int) -> None:
+def check_batch(data: Buffer, base_offset: Offset, count: int) -> None:
     try:
         header = batch.verify_checksum(data)
     except RaftqError as error:

@@ -130,7 +130,7 @@ def test_a_restart_does_not_forget_damage(world):
     path, position = find(disk, EVENTS[3])
     disk.flip_bit(path, position)
     world.isolate(name)
-    list(world.group(name, 1).log.scrub())
+    world.machines[name].process.call(list, world.group(name, 1).log.scrub())
     world.run(2)
     world.kill(name)
     world.start(name)

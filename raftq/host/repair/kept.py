@@ -12,18 +12,17 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import islice
 from typing import Final
 
-from raftq import batch
 from raftq.backoff import Backoff
 from raftq.errors import RaftqError
+from raftq.host.history import History
 from raftq.host.repair.fetch import may_be_in_flight
-from raftq.host.snapshots.history import History
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Micros, Offset, ReplicaId
 from raftq.limits import REPAIR_PAUSE_MICROS_MAX, REPAIR_PAUSE_MICROS_MIN, SECOND
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
 from raftq.storage.kept.format import Key
-from raftq.storage.reading import StoredBatch
+from raftq.storage.reading import StoredBatch, check_batch
 from raftq.wire.repair_messages import RANGES_MAX, BatchesRequest, BatchesResponse, RepairMessage
 
 _log = logger("raftq.host")
@@ -43,6 +42,7 @@ class KeptFetcher:
     def __init__(self, group: ReplicaView, send: Callable[[RepairMessage], None]) -> None:
         self._group = group
         self._send = send
+        self._machine = group.machine if isinstance(group.machine, Retaining) else None
         self._steps: Iterator[int] | None = None
         self._now = Micros(0)
         self.deadline = NEVER
@@ -55,8 +55,8 @@ class KeptFetcher:
 
     def tick(self, now: Micros) -> None:
         store = self._group.log.kept
-        if self._steps is None and store.machine is not None and not store.is_complete:
-            self._steps, self.deadline = self._repair(store.machine), now
+        if self._steps is None and self._machine is not None and not store.is_complete:
+            self._steps, self.deadline = self._repair(self._machine), now
         if self._steps is not None and now >= self.deadline:
             self._now, self.deadline = now, Micros(now + _STEP_MICROS)
             if next(self._steps, None) is None:
@@ -133,7 +133,7 @@ class KeptFetcher:
         """One step's work at a time, which may have found none."""
         for visited, kept in enumerate(machine.kept(), 1):
             key = kept.queue, kept.partition, kept.arrival
-            for gaps in self._group.log.below.gaps(kept):
+            for gaps in self._group.log.below.gaps(kept, kept.end):
                 yield key, gaps
             if not visited % _STEP_PARTITIONS:
                 yield key, []
@@ -185,12 +185,9 @@ class KeptFetcher:
         group, asked_at = self._group, self._now
         number = self._request.number + 1 if self._request else 0
         ranges = tuple(islice(gaps, RANGES_MAX))
-        self._request, self._response = (
-            BatchesRequest(group.replica, peer, number, *key, ranges),
-            None,
-        )
+        self._request = BatchesRequest(group.replica, peer, number, *key, ranges)
         self._send(self._request)
-        while self._response is None:
+        while self._response is None or self._response.number != number:
             if not may_be_in_flight(group, peer, self._now - asked_at):
                 return None
             yield from self._sleep(_POLL_MICROS)
@@ -200,9 +197,8 @@ class KeptFetcher:
 
 def _is_valid(response: BatchesResponse, request: BatchesRequest) -> bool:
     try:
-        is_intact = all(
-            batch.verify_checksum(each[4]).count == each[1] for each in response.batches
-        )
+        for base_offset, count, _, _, data in response.batches:
+            check_batch(data, base_offset, count)
     except RaftqError:
         return False
-    return is_intact and response[3:6] == request[3:6] and response.stop > request.ranges[0][0]
+    return response[3:6] == request[3:6] and response.stop > request.ranges[0][0]

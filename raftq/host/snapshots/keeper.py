@@ -3,7 +3,7 @@
 from collections.abc import Generator, Iterator
 from typing import Final
 
-from raftq.host.snapshots.history import History
+from raftq.host.history import History
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Index, Micros
 from raftq.limits import COMPACTION_BYTES_PER_SECOND, SECOND
@@ -129,14 +129,16 @@ class Keeper:
             return
         partitions = ((each.queue, each.partition, each.arrival) for each in machine.kept())
         if (yield from log.copier.copy(found[0], partitions, History(self._group, machine).live)):
-            while compaction.is_busy:
-                yield 0
+            yield from self._wait_for_compaction()
             has_begun = compaction.release(*found)
-            while has_begun and compaction.is_busy and compaction.base.index < found[0]:
-                yield 0
+            yield from self._wait_for_compaction()
             if has_begun and compaction.base.index < found[0]:
                 raise OSError("the horizon was not saved")
             self.should_merge = True
+
+    def _wait_for_compaction(self) -> Iterator[int]:
+        while self._group.log.compaction.is_busy:
+            yield 0
 
     def _awaits_repair(self, through: Index) -> bool:
         """A release over a hole deletes what is left of it. That is for entries which the peers have released."""

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Generator, Sequence
 from typing import Final, NamedTuple
 
-from raftq.host.snapshots.history import History, complement
+from raftq.host.history import History, complement
 from raftq.host.tuning import Tuning
 from raftq.ids import Index
 from raftq.machine import Retaining

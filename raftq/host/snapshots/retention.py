@@ -27,9 +27,9 @@ from typing import Final
 
 from raftq import levels
 from raftq.env import Clock
+from raftq.host.history import History, log_time
 from raftq.host.proposals.acks import Propose
 from raftq.host.snapshots import passing
-from raftq.host.snapshots.history import History, log_time
 from raftq.host.snapshots.keeper import CopyTurn, Keeper
 from raftq.host.snapshots.moved import Leftovers
 from raftq.host.snapshots.reclaim import SpaceReclaimer

@@ -111,7 +111,7 @@ def encode_piece(
     data = b"".join((table, *bodies))
     totals = len(batches), sum(counts), len(data) - len(table), max(times)
     where = position, xxh3_64_intdigest(table), file
-    return Piece(bases[0], bases[-1] + counts[-1], *key, *totals, *where), data
+    return Piece._make((bases[0], bases[-1] + counts[-1], *key, *totals, *where)), data
 
 
 def decode_table(piece: Piece, data: bytes) -> Table | None:

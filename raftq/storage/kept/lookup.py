@@ -8,9 +8,9 @@ from typing import Final, TypeVar
 
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Offset, Partition, QueueId
-from raftq.machine import Kept
 from raftq.storage.kept.files import DamagedBatches
 from raftq.storage.kept.format import Key
+from raftq.storage.kept.needs import Stored
 from raftq.storage.kept.store import KeptStore
 from raftq.storage.kept.writer import STEP_BYTES
 from raftq.storage.reading import StoredBatch
@@ -114,11 +114,11 @@ class KeptLookup:
                 self._store.lose(error)
             raise error
 
-    def gaps(self, kept: Kept) -> Iterator[list[tuple[int, int]]]:
+    def gaps(self, kept: Stored, end: Offset) -> Iterator[list[tuple[int, int]]]:
         """A partition's unreleased ranges below the log that have no batch, in steps."""
         key = (kept.queue, kept.partition, kept.arrival)
         self._contents.batches.note_arrival(key)
-        start, stop = int(kept.released), min(kept.end, self._log_start(*key[:2]))
+        start, stop = int(kept.released), min(end, self._log_start(*key[:2]))
 
         def step() -> tuple[list[tuple[int, int]], int]:
             return self._files.gaps(key, start, stop)
@@ -135,7 +135,7 @@ class KeptLookup:
         try:
             for kept in machine.kept():
                 # The newest batches may be applied, but still on their way to the log.
-                for gaps in self.gaps(kept._replace(end=kept.passed)):
+                for gaps in self.gaps(kept, kept.passed):
                     self.check_gaps((kept.queue, kept.partition, kept.arrival), gaps)
                     yield STEP_BYTES
         except Corrupted:

@@ -18,11 +18,11 @@ from typing import Protocol
 from raftq.env import Disk
 from raftq.errors import Corrupted
 from raftq.ids import Index
-from raftq.machine import Retaining
 from raftq.storage import small_file
 from raftq.storage.damage import Damage
 from raftq.storage.kept.files import DamagedBatches, KeptFiles
 from raftq.storage.kept.format import MANIFEST, Key, Manifest, encode_manifest, file_name, number_of
+from raftq.storage.kept.needs import Needs
 from raftq.storage.kept.writer import KeptWriter, wait_for
 from raftq.storage.replay import LogContents
 from raftq.storage.sizes import Sizes
@@ -60,7 +60,7 @@ class KeptStore:
         self._damage = damage
         self._marks = marks
         self.sizes = sizes
-        self.machine: Retaining | None = None
+        self.machine: Needs | None = None
         """Set by the host. It defines which messages must be here."""
         names = disk.names(directory)
         files = self.files = KeptFiles(names, lambda name: disk.open(f"{directory}/{name}"))
@@ -102,7 +102,7 @@ class KeptStore:
     def complete_through(self) -> Index:
         """The last entry that need not be copied."""
         passing = self.machine.passing if self.machine is not None else None
-        return max(self._through, passing.kept_after if passing else self._contents.base.index)
+        return max(self._through, passing[0] if passing else self._contents.base.index)
 
     @property
     def is_complete(self) -> bool:
