@@ -2,13 +2,7 @@
 
 from typing import Final
 
-_MARKER_PREFIXES: Final = (
-    "raftq-mirror-",
-    "raftq-origin-",
-    "raftq-pending-",
-    "raftq-slot-",
-    "raftq-unfolded-",
-)
+_MARKER_PREFIXES: Final = ("raftq-mirror-", "raftq-origin-", "raftq-pending-", "raftq-slot-")
 
 
 def is_marker(*, queue: str, cursor: str) -> bool:

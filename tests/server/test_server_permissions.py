@@ -15,8 +15,6 @@ FOR_EVERY_USER = {
     "attach",
     "close_session",
     "list_queues",
-    "queue_names",
-    "federation_names",
     "open_session",
     "revoke_token",
     "standby_queues",

@@ -72,9 +72,6 @@ WATCH_GRACE_SECONDS: Final = 2.0
 
 RENEWAL_SECONDS_MIN: Final = 0.5
 
-RECEIVERS_MAX: Final = 64
-"""Cached for each queue. A new one needs no request."""
-
 
 class Receiver(Generic[AnyMessage]):
     """Receives from one subscription of one queue."""
@@ -646,13 +643,14 @@ class Receivers(Generic[AnyMessage]):
         self._router = router
         self._find = find
         self._settler = settler
-        self._known: dict[str, dict[str, Receiver[AnyMessage]]] = {}
+        self._known: dict[tuple[str, str], Receiver[AnyMessage]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._known)
 
     def forget(self, queue: str) -> None:
-        self._known.pop(queue, None)
+        for key in [key for key in self._known if key[0] == queue]:
+            del self._known[key]
 
     async def receive(
         self,
@@ -666,16 +664,13 @@ class Receivers(Generic[AnyMessage]):
 
         Raises: RaftqError.
         """
-        is_new = False
+        key, is_new = (queue, subscription), False
         while True:
-            receiver = self._known.get(queue, {}).get(subscription)
+            receiver = self._known.get(key)
             if receiver is None:
                 is_new = self._router.known(queue) is None
                 receiver, _ = await self._find(queue, subscription, self._settler)
-                known = self._known.setdefault(queue, {})
-                known[subscription] = receiver
-                if len(known) > RECEIVERS_MAX:
-                    del known[next(iter(known))]
+                self._known[key] = receiver
             if check is not None:
                 await check(receiver)
             try:
@@ -684,7 +679,7 @@ class Receivers(Generic[AnyMessage]):
                 continue  # It is pinned, and `check` pins it again.
             except QueueNotFound:
                 # The cache may be stale: the queue may have been recreated.
-                self.forget(queue)
+                self._known.pop(key, None)
                 self._router.forget(queue)
                 if is_new:
                     raise

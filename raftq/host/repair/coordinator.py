@@ -10,15 +10,14 @@ from collections.abc import Callable
 from raftq.env import Environment
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.host.repair.fetch import RepairFetcher
-from raftq.host.repair.kept import KeptFetcher
 from raftq.host.repair.scrubber import Scrubber
 from raftq.host.repair.serve import RepairServer
 from raftq.host.view import ReplicaView
-from raftq.ids import GroupId, Index, Micros
+from raftq.ids import GroupId, Micros
 from raftq.raft import Message, Role
 from raftq.raft.messages import Append
 from raftq.storage.snapshots import SnapshotWriter
-from raftq.wire.repair_messages import BatchesResponse, RepairMessage, RepairRequest
+from raftq.wire.repair_messages import EntriesRequest, RepairMessage, SnapshotRequest
 
 
 class RepairCoordinator:
@@ -48,7 +47,6 @@ class RepairCoordinator:
             environment.entropy.below,
             finish_snapshot=finish_snapshot,
         )
-        self._kept = KeptFetcher(group, self._send)
         self._server = RepairServer(group, self._send, CatchUpShare(budget))
         self.allowance = CatchUpShare(budget)
         """The core's budget for sending old entries."""
@@ -67,10 +65,8 @@ class RepairCoordinator:
     def step(self, message: RepairMessage) -> None:
         """Process a repair request or response from a peer."""
         if not self._group.stopped:
-            if isinstance(message, RepairRequest):
+            if isinstance(message, EntriesRequest | SnapshotRequest):
                 self._server.step(message)
-            elif isinstance(message, BatchesResponse):
-                self._kept.step(message)
             else:
                 self.fetcher.step(message)
             self._group.wake_for_maintenance()
@@ -85,13 +81,12 @@ class RepairCoordinator:
     @property
     def is_active(self) -> bool:
         """Whether a repair is in progress, or the core has yet to be replaced after one."""
-        return self.fetcher.is_open or self._core_is_stale or not self._group.log.kept.is_complete
+        return self.fetcher.is_open or self._core_is_stale
 
     @property
     def deadline(self) -> Micros:
         return min(
             self.fetcher.deadline,
-            self._kept.deadline,
             self.scrubber.deadline,
             self._server.deadline,
             self.allowance.deadline,
@@ -105,11 +100,11 @@ class RepairCoordinator:
         if self._core_is_stale and not self.needs_snapshot:
             self._renew_core()
         core, log = self._group.raft, self._group.log
-        self._kept.tick(now)
-        if not is_open and core.log.damaged and not self._core_is_stale:
-            # The read error was transient, or only kept files were damaged.
+        if is_open:
+            self.report_damage()
+        elif core.log.damaged and not self._core_is_stale:
+            # The read error was transient.
             core.repaired()
-        self.report_damage()
         if log.needs_snapshot and not self.needs_snapshot:
             # The stored snapshot is lost but the state machine is intact, so take a new one.
             self._snapshot_soon()
@@ -122,8 +117,6 @@ class RepairCoordinator:
             core.log.note_damage(log.holes[0].first if log.holes else log.first_index)
             if self.needs_snapshot:
                 core.unreadable = core.apply_next
-        elif not log.kept.is_complete:
-            core.log.note_damage(Index(log.last_index + 1))
 
     @property
     def needs_snapshot(self) -> bool:
@@ -176,12 +169,6 @@ class RepairCoordinator:
             ranges = ", ".join(f"{hole.first} to {hole.last}" for hole in log.holes[:8])
             return (
                 f"entries {ranges} are lost here and are being fetched from the other replicas; "
-                "until then it can vote but cannot lead"
-            )
-        if not log.kept.is_complete:
-            detail = f" ({self._kept.lacks})" if self._kept.lacks else ""
-            return (
-                f"old messages are missing here and are being fetched from the other replicas{detail}; "
                 "until then it can vote but cannot lead"
             )
         return ""
