@@ -134,5 +134,5 @@ nav:
       - 0030 A sharded registry: decisions/0030-a-sharded-registry.md
       - 0031 Whole subscriptions: decisions/0031-whole-subscriptions.md
       - 0032 Tunnels: decisions/0032-tunnels.md
-      - decisions/0033-kept-files.md
+      - 0033 Kept files: decisions/0033-kept-files.md
       - Differences from the Raft paper: decisions/raft-divergence.md
