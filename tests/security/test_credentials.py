@@ -220,7 +220,7 @@ def _raises():
         (lambda: None, "must return"),
         (lambda: UNKNOWN, "authentication failed"),
         (PASSWORD, "cannot read the token file"),
-        (__file__, "must hold one token"),
+        pytest.param(__file__, "must hold one token", id="not a token"),
         ("/", "cannot read"),
     ],
 )
