@@ -158,5 +158,13 @@ DEDUP_LOOKUPS: Final = Rule(4, "looking up a dedup id")
 QUEUE_WIDE_SUBSCRIPTIONS: Final = Rule(5, "changing a subscription in all partitions at once")
 """Nodes coordinate its creation, deletion and expiry. Only one that expires raises a group's log."""
 
+KEPT_FILES: Final = Rule(5, "keeping old messages beside the log")
+"""A release can pass messages that are still needed, and the records of those between them are folded."""
+CLEANUP: Final = Rule(5, "cleaning up after deleted queues")
+"""A group drops what deleted queues and subscriptions have left, and producer epochs wrap around."""
+
+REGISTRY_NAMES: Final = Rule(5, "listing federated queues by name")
+"""A node can ask for a page of the registry in the order of names."""
+
 TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
 """Two nodes whose link is cut connect through a third."""

@@ -122,6 +122,10 @@ PARTITION_BYTES = 25_000_000
 """Target bytes per second for an elastic queue's partition: a fifth of a group's on two cores."""
 COMPACTION_BYTES_PER_SECOND = 32 * MIB
 """Bytes per second that packing reads and hashes, about a twentieth of one core's capacity."""
+LOG_LIVE_BATCHES = 250_000
+"""Live batches in a group's log, beyond which the oldest move to kept files."""
+LOG_ENTRIES = 20_000_000
+"""Entries in a group's log, beyond which the oldest are released whatever their audit retention."""
 DISK_PRESSED_BYTES = 256 * MIB
 """Free bytes below which history is compacted whatever its age, well before publishes stop."""
 SCRUB_EVERY_MICROS = 24 * 3_600 * SECOND
@@ -267,6 +271,10 @@ QueueFull. Adjacent messages that failed together count as one."""
 MAX_TIMED_SPANS = 10_000_000
 """Delayed, expiring or timestamp-ordered messages in one partition, at which publishes get QueueFull.
 Adjacent messages with the same time count as one."""
+MAX_STATE_BYTES = SNAPSHOT_MAX_BYTES // 2
+"""Bytes of per-message state in one group, at which publishes to its larger partitions get QueueFull."""
+STATE_CEILING_BYTES = SNAPSHOT_MAX_BYTES * 3 // 4
+"""Bytes of that state up to which a group takes imports, transactions with acks, and publishes to small partitions."""
 MAX_IN_FLIGHT_MESSAGES = 10_000_000
 """Messages in flight in one subscription of a partition, at which receives get Busy."""
 MAX_DELIVERY_RATE = 1_000_000

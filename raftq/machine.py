@@ -272,6 +272,11 @@ class Kept(NamedTuple):
     expire_micros: Micros | None
     expire_bytes: int | None
     released: Offset = Offset(0)
+    passed: Offset = Offset(0)
+    """Its first offset that is still in the log; at least `released`."""
+    end: Offset = Offset(0)
+    """The next offset. In an import, the end of what has arrived; once it has left, `passed`."""
+    arrival: int = 0
 
 
 class Bound(NamedTuple):
@@ -280,6 +285,25 @@ class Bound(NamedTuple):
     queue: QueueId
     partition: Partition
     offset: Offset
+
+
+class PastBound(NamedTuple):
+    """A partition's new `released` (`offset`) and `passed`. It is ignored in another arrival."""
+
+    queue: QueueId
+    partition: Partition
+    offset: Offset
+    passed: Offset
+    arrival: int
+
+
+class Passing(NamedTuple):
+    """Since when a group's releases may pass messages that are still needed."""
+
+    kept_after: Index
+    """The end of the last ordinary release."""
+    since: Index
+    """The entry of the first release that may pass messages."""
 
 
 class Moved(NamedTuple):
@@ -312,6 +336,24 @@ class Retaining(Protocol):
         """The index and chain hash of the last released entry; initially (0, zeros)."""
         ...
 
+    @property
+    def passing(self) -> Passing | None:
+        """None until a `release_past_command` is applied. From then on, a `release_command` is refused."""
+        ...
+
+    def kept_of(self, queue: QueueId, partition: Partition) -> Kept | None:
+        """None if the partition is deleted or unknown."""
+        ...
+
+    def first_needed(
+        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
+    ) -> Offset | None:
+        """The first offset in [start, stop) whose body a replica must have, apart from holds and audits.
+
+        Below `Kept.end`, an offset that is not needed never becomes needed in the same arrival.
+        """
+        ...
+
     def kept(self) -> Iterator[Kept]:
         """The retention requirements of each partition. The caller may pause while entries are applied.
 
@@ -338,6 +380,16 @@ class Retaining(Protocol):
         `bounds` gives the offset after the last batch in those entries, for each partition that has one.
         Apply checks the command again, and rejects it if a message is still needed.
         """
+        ...
+
+    def enable_passing_command(self) -> bytes | None:
+        """The header of the command that activates `levels.KEPT_FILES`; None if that is active."""
+        ...
+
+    def release_past_command(
+        self, through: Index, chain: bytes, bounds: tuple[PastBound, ...]
+    ) -> bytes:
+        """Like `release_command`, but the entries may hold needed messages, and there may be no new ones."""
         ...
 
     def expire_command(self, bounds: tuple[Bound, ...]) -> bytes:

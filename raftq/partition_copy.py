@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol
 
-from raftq.errors import QueueFull, RaftqError, StorageFull
+from raftq.errors import QueueFull, RaftqError, StorageFull, UnsupportedVersion
 from raftq.limits import KIB
 from raftq.tasks import at_most
 from raftq.wire import operations as ops
@@ -53,15 +53,25 @@ class PartitionCopy:
         self.is_verified = False
         self.last_pass_pieces = 0
         self._shift = 0
+        self._target_level = 0
         self._copied = 0
         """The end of the last imported batch. It is below `offset` if compacted batches follow."""
 
     async def begin(self) -> None:
         before = await self._status()
-        probe = await self._source(ops.EXPORT_BATCHES(start=1 << 63, **self._from))
+        self._target_level = before.get("level", 0)
+        probe = await self._export(1 << 63)
         self._shift = _shift(before, probe["log_time"], await self._status())
         self.offset, self.end, self.is_verified = before["copied"], probe["end"], before["verified"]
         self._copied = before["copied"]
+
+    async def _export(self, start: int) -> ops.ExportedBatches:
+        piece = await self._source(ops.EXPORT_BATCHES(start=start, **self._from))
+        if (level := piece.get("level", 0)) > self._target_level:
+            raise UnsupportedVersion(
+                f"the queue needs feature level {level}; upgrade the target cluster"
+            )
+        return piece
 
     async def _status(self) -> ops.ImportProgress:
         request = ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **self._to)
@@ -72,7 +82,7 @@ class PartitionCopy:
         self.last_pass_pieces = 0
         imports: deque[asyncio.Future[None]] = deque()
         try:
-            piece = await self._source(ops.EXPORT_BATCHES(start=self._copied, **self._from))
+            piece = await self._export(self._copied)
             end = piece["end"]
             while piece["data"]:
                 # The target assembles one fragmented piece at a time, and takes pieces in order.
@@ -81,7 +91,7 @@ class PartitionCopy:
                 imports.append(_started(self._import(piece)))
                 if piece["stop"] >= end:
                     break
-                piece = await self._source(ops.EXPORT_BATCHES(start=piece["stop"], **self._from))
+                piece = await self._export(piece["stop"])
                 if is_alone:
                     await _until_at_most(0, imports)
             await _until_at_most(0, imports)

@@ -10,7 +10,7 @@ A case is a named workload. It runs on a cluster from `clusters`, through a driv
     rounds                      runs them on several brokers in turn (`raftq bench compare`)
     shared, features            runs them on raftq alone: on one cluster, or each on a new one
     moves, backups, standby,    cases for features that only raftq has
-    fairness, recorded
+    fairness, recorded, ageing
     many_queues, shards         the cost of a number of queues (`raftq bench queues`)
     results, metering, disk     a row: client figures, node costs, and the disk's own throughput
     summary, histogram, plots   statistics and charts over several rounds

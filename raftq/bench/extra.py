@@ -12,5 +12,5 @@ def library(module: str) -> Any:
         return import_module(module)
     except ImportError as error:
         raise NotInstalled(
-            f"comparing brokers needs {module}, which is not installed: pip install '.[bench]' in a checkout"
+            f"this benchmark needs {module}, which is not installed: pip install '.[bench]' in a checkout"
         ) from error

@@ -57,6 +57,10 @@ FailoverOption = Annotated[
     bool,
     typer.Option("--failover", help="Inject one fault after another, and time every call."),
 ]
+AgeingOption = Annotated[
+    bool,
+    typer.Option("--ageing", help="Check that files and objects level off under steady churn."),
+]
 BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -73,11 +77,14 @@ class _Campaign(NamedTuple):
     conditions: "Conditions | None"
     fleet: bool
     failover: bool
+    ageing: bool
 
     def check(self) -> None:
         """Refuse the flags of a run with faults in the other modes."""
         flags = _flags(self.options) + ["--bug"] * (self.bug is not None)
         modes = [f"--{name}" for name in ("progress", "backups", "fleet") if getattr(self, name)]
+        if self.ageing and (others := flags + modes + ["--failover"] * self.failover):
+            raise typer.BadParameter(f"--ageing does not combine with {others[0]}")
         if self.failover and (others := flags + modes):
             raise typer.BadParameter(f"--failover does not combine with {others[0]}")
         if flags and self.progress:
@@ -88,6 +95,7 @@ class _Campaign(NamedTuple):
             raise typer.BadParameter(f"--fleet takes --progress, but not {flags[0]}")
 
     def run(self, seed: int) -> "Result":
+        from raftq.sim.ageing.run import run_ageing  # noqa: PLC0415
         from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
         from raftq.sim.bugs import run_bug  # noqa: PLC0415
         from raftq.sim.failover import run_failover  # noqa: PLC0415
@@ -99,6 +107,8 @@ class _Campaign(NamedTuple):
         if self.bug is not None:
             return run_bug(self.bug, seed)
         table = self.options["table"]
+        if self.ageing:
+            return run_ageing(seed, table=table)
         if self.progress:
             run = run_backups if self.backups else run_progress
             result = run(seed, self.conditions or draw_conditions(seed), table=table)
@@ -111,7 +121,11 @@ class _Campaign(NamedTuple):
 
     def command(self, seed: int) -> str:
         """The command that repeats one run."""
-        modes = [f"--{name}" for name in ("backups", "fleet", "failover") if getattr(self, name)]
+        modes = [
+            f"--{name}"
+            for name in ("backups", "fleet", "failover", "ageing")
+            if getattr(self, name)
+        ]
         command = " ".join([f"raftq simulate --seed {seed}", *modes])
         if self.bug is not None:
             return f"{command} --bug {self.bug}"
@@ -147,6 +161,7 @@ def simulate(
     table: TableOption = False,
     as_json: JsonOption = False,
     failover: FailoverOption = False,
+    ageing: AgeingOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
 
@@ -160,7 +175,6 @@ def simulate(
     raftq simulate --seed 4711 --table
     raftq simulate --seeds 300 --kind mistakes
     raftq simulate --seeds 300 --progress
-    raftq simulate --seeds 300 --failover
     raftq simulate --seeds 300 --fleet
     raftq simulate --seeds 300 --backups
     raftq simulate --seeds 8 --bug ack-before-fsync
@@ -188,7 +202,7 @@ def simulate(
     fleet = fleet or (progress and conditions is None and not backups)
     progress = progress or conditions is not None
     campaign = _Campaign(
-        options, bug, backups, progress, _read_conditions(conditions), fleet, failover
+        options, bug, backups, progress, _read_conditions(conditions), fleet, failover, ageing
     )
     campaign.check()
     if lasting is not None:

@@ -38,9 +38,11 @@ from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import Sessions
+from raftq.client.transport.sweeper import Sweeper
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
-from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
+from raftq.ids import QueueId
 from raftq.parsing import Duration, Size, parse_duration
 from raftq.placement.partitioner import partition_for
 from raftq.wire.control import check_subscription
@@ -109,6 +111,36 @@ class BaseClient(
         self._settling = Settling(self._sessions, self._outside, self.timeout, self._router.hurry)
         self._manage(Resources(self._router, self._sessions))
         self._producers = self._resources.shared_producers
+        self._router.on_new_queue = Sweeper(self._drop_if_gone, self._router.in_background).add
+
+    async def _drop_if_gone(self, key: tuple[str, QueueId]) -> bool:
+        """Free what is kept for a queue that was deleted, or that the user may no longer see."""
+        name, queue = key
+        try:
+            if await self._router.exists(name, queue, self.timeout):
+                return False
+            return await self._release_deleted(name, queue)
+        except AccessDenied:
+            # A failed batch could still be stored, after those of a new producer.
+            if not any(each.may_store_more for each in self._producers_of(name, queue)):
+                self._release(name, queue)
+            return True  # Each further check would add a denial to the audit trail.
+
+    async def _release_deleted(self, name: str, queue: QueueId) -> bool:
+        if is_idle := all(each.is_idle for each in self._producers_of(name, queue)):
+            self._release(name, queue)
+        return is_idle
+
+    def _producers_of(self, name: str, queue: QueueId) -> Sequence[Producer]:
+        producer = self._producers.get(name)
+        return [producer] if producer and producer.queue_id == queue else []
+
+    def _release(self, name: str, queue: QueueId) -> None:
+        self._router.release(name, queue)
+        if name in self._producers and self._producers[name].queue_id == queue:
+            self._producers.pop(name).discard()
+        if "_receivers" in vars(self):
+            self._receivers.forget(name)
 
     def _reopen(self) -> None:
         vars(self).pop("_receivers", None)

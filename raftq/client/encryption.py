@@ -164,9 +164,10 @@ class Keyring:
         return MARK + self._seal_of(queue)(body)
 
     def _seal_of(self, queue: str) -> Seal:
-        found = self._seals.get(queue)
+        name = queue if self.has(queue) else "*"
+        found = self._seals.get(name)
         if found is None:
-            found = self._seals[queue] = self._new_seal(queue)
+            found = self._seals[name] = self._new_seal(queue)
         return found
 
     def _new_seal(self, queue: str) -> Seal:

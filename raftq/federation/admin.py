@@ -93,6 +93,11 @@ async def _keep_copy(target: MemberClient, copy: QueueInfo) -> bool:
     return False
 
 
+def _is_on(queue: QueueRecord, cluster: str) -> bool:
+    move = queue.layout.move
+    return cluster in queue.layout.involved or (move is not None and move.source == cluster)
+
+
 class FederationAdministration:
     """Changing clusters needs the admin permission on the home cluster."""
 
@@ -350,25 +355,33 @@ class FederationAdministration:
         while not cancel and (queues := await self._queues_on(name)):
             member = registry.member(name)
             await member.reach()
-            fed = [each.config.get("dead_letter_queue") for each in await member.list_queues()]
-            queue = min(queues, key=lambda each: each.name in fed)
-            if (move := queue.layout.move) and ending.is_decided(queue):
-                await ending.finish_decided(registry, queue)
-                moved |= {queue.name: move.target} if queue.layout.is_switching_exactly else {}
-                continue
-            to = move.target if move else await least_utilized(registry, avoid=queue.layout.slots)
-            source = move.source if move else name
-            await self.move_queue(queue.name, to, source=source, redrive=redrive, progress=progress)
-            moved[queue.name] = to
+            fed = {each.config.get("dead_letter_queue") for each in await member.list_queues()}
+            for queue in [each for each in queues if each.name not in fed] or queues[:1]:
+                if to := await self._move_away(queue.name, name, progress, redrive=redrive):
+                    moved[queue.name] = to
         return moved
 
+    async def _move_away(
+        self, name: str, cluster: str, progress: Progress | None, *, redrive: bool
+    ) -> str | None:
+        """Run or end one move of a queue, if it is still on the cluster. Returns where it went."""
+        registry = self._registry
+        try:
+            queue = await registry.fetch(name)
+        except QueueNotFound:
+            return None
+        if not _is_on(queue, cluster):
+            return None
+        if (move := queue.layout.move) and ending.is_decided(queue):
+            await ending.finish_decided(registry, queue)
+            return move.target if queue.layout.is_switching_exactly else None
+        to = move.target if move else await least_utilized(registry, avoid=queue.layout.slots)
+        source = move.source if move else cluster
+        await self.move_queue(name, to, source=source, redrive=redrive, progress=progress)
+        return to
+
     async def _queues_on(self, cluster: str) -> list[QueueRecord]:
-        return [
-            queue
-            for queue in await self._registry.list_queues()
-            if cluster in queue.layout.involved
-            or (queue.layout.move and queue.layout.move.source == cluster)
-        ]
+        return [queue for queue in await self._registry.list_queues() if _is_on(queue, cluster)]
 
     async def remove_cluster(self, name: str, *, force: bool = False) -> None:
         """Unregister a cluster. Its empty queues move to other clusters.

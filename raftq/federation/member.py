@@ -18,6 +18,7 @@ from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, Nack, Settler, WrapSettler
 from raftq.client.partitions import PartitionClient
 from raftq.client.ports import SECOND_US
+from raftq.client.producing.producer import Producer
 from raftq.client.transport.queue_info import QueueInfo, queue_info
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
@@ -278,6 +279,23 @@ class MemberClient(ClusterClient):
             if self._part_producers.setdefault(key, producer) is producer:
                 self._resources.add_producer(producer)
         return self._part_producers[key]
+
+    async def _release_deleted(self, name: str, queue: QueueId) -> bool:
+        # The messages of a queue that has moved are requeued on closing.
+        if queue in self.received_from and (await self.departure(name, queue)).has_left:
+            return False
+        return await super()._release_deleted(name, queue)
+
+    def _producers_of(self, name: str, queue: QueueId) -> Sequence[Producer]:
+        parts = [each for key, each in self._part_producers.items() if key.queue_id == queue]
+        return [*super()._producers_of(name, queue), *parts]
+
+    def _release(self, name: str, queue: QueueId) -> None:
+        super()._release(name, queue)
+        if not self.knows_move(queue):
+            self.received_from.pop(queue, None)
+        for key in [each for each in self._part_producers if each.queue_id == queue]:
+            self._part_producers.pop(key).discard()
 
     def forget_queue(self, name: str) -> None:
         self._router.forget(name)

@@ -15,6 +15,8 @@ from raftq.federation.member import MemberClient, ProducerKey
 from raftq.federation.part_producer import MovedReceipts
 from raftq.placement.federation import Layout
 
+_TURNS_MAX: Final = 1_000
+"""Other queues begin with a random part."""
 _RETRY_SECONDS: Final = 0.05
 
 
@@ -193,8 +195,10 @@ class FederatedSender:
             fails_over = can_fail_over and layout.prefer == "availability"
             shares = [_Share(name, fails_over, some) for name, some in lists.items() if name]
             left = by_key[None]
-        turn = self._turns.get(call.queue) or self._registry.outside.entropy.bits(30)
+        turn = self._turns.pop(call.queue, 0) or self._registry.outside.entropy.bits(30)
         self._turns[call.queue] = turn + len(left)
+        if len(self._turns) > _TURNS_MAX:
+            del self._turns[next(iter(self._turns))]
         (size, extra), start = divmod(len(left), len(available)), 0
         for number in range(min(len(left), len(available))):
             stop = start + size + (number < extra)

@@ -1,7 +1,9 @@
 """The one place where the gateway creates clients."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from async_lru import alru_cache
@@ -9,12 +11,15 @@ from async_lru import alru_cache
 from raftq.client.administration.users import SigningKey
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import ScopedKeys
+from raftq.client.transport.sweeper import Sweeper
 from raftq.errors import AccessDenied, RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayFederatedClient
 from raftq.gateway.settings import Settings
 
 _CACHE_SECONDS: Final = 1.0
 """How long a deleted access key, or an open cluster's first user, can go unnoticed."""
+IDLE_SECONDS: Final = 600.0
+"""A sweep closes the clients that were unused for this long, and those of deleted users."""
 _NO_LOGIN: Final[dict[str, Any]] = {
     "user": "",
     "password": "",
@@ -26,6 +31,13 @@ _NO_LOGIN: Final[dict[str, Any]] = {
 just been secured, or of a secured member of a federation."""
 
 
+@dataclass(slots=True)
+class _Shared:
+    client: GatewayClient
+    holders: int = 0
+    used_at: float = field(default_factory=time.monotonic)
+
+
 class Clients:
     """The gateway's own client, and one for each user that it acts for."""
 
@@ -33,7 +45,9 @@ class Clients:
         self._settings = settings
         self._keys = ScopedKeys(settings.encryption_keys, self._dead_letter_targets)
         self.own = self.create()
-        self._by_user: dict[str | None, GatewayClient] = {}
+        self._by_user: dict[str | None, _Shared] = {}
+        self._sweeper = Sweeper(self._close_if_unused, self.own._router.in_background)  # noqa: SLF001
+        self._user_names = alru_cache(ttl=_CACHE_SECONDS)(self._list_user_names)
         self._has_users = False
         self._whoami = alru_cache(ttl=_CACHE_SECONDS)(self.own.whoami)
         self._signing_key = alru_cache(maxsize=10_000, ttl=_CACHE_SECONDS)(self.own.signing_key)
@@ -62,11 +76,33 @@ class Clients:
             configs = [(each.name, each.config) for each in await self.own.list_queues()]
         return {name: to for name, config in configs if (to := config.get("dead_letter_queue"))}
 
-    def for_user(self, user: str | None) -> GatewayClient:
+    @contextmanager
+    def for_user(self, user: str | None) -> Iterator[GatewayClient]:
         """A shared client with an authenticated user's permissions; None is for open clusters."""
         if user not in self._by_user:
-            self._by_user[user] = self._acting_as(user, federated=self._settings.federation)
-        return self._by_user[user]
+            client = self._acting_as(user, federated=self._settings.federation)
+            self._by_user[user] = _Shared(client)
+            self._sweeper.add(user)
+        shared = self._by_user[user]
+        shared.holders += 1
+        try:
+            yield shared.client
+        finally:
+            shared.holders -= 1
+            shared.used_at = time.monotonic()
+
+    async def _list_user_names(self) -> tuple[float, set[str | None]]:
+        return time.monotonic(), {each.name for each in await self.own.list_users()}
+
+    async def _close_if_unused(self, user: str | None) -> bool:
+        listed_at, names = await self._user_names()
+        shared = self._by_user[user]
+        idle_seconds = max(IDLE_SECONDS, 2 * self.own.timeout) if user in names else 0
+        if shared.holders or listed_at - shared.used_at < idle_seconds:
+            return False
+        del self._by_user[user]
+        await shared.client.close(flush=False)
+        return user not in self._by_user
 
     def _acting_as(self, user: str | None, *, federated: bool) -> GatewayClient:
         login = _NO_LOGIN if user is None else {}
@@ -86,7 +122,8 @@ class Clients:
         """
         federated = self._settings.federation and not home_only
         if not home_only and await self._limits_connections(user, queue):
-            yield self.for_user(user)
+            with self.for_user(user) as shared:
+                yield shared
             return
         client = self._acting_as(user, federated=federated)
         try:
@@ -119,5 +156,5 @@ class Clients:
         return await self._signing_key(access_key_id, date=date, region=region)
 
     async def close(self) -> None:
-        for client in (*self._by_user.values(), self.own):
+        for client in (self.own, *(each.client for each in self._by_user.values())):
             await client.close(flush=False)

@@ -35,6 +35,7 @@ from raftq.host.proposals.pending import Proposal, Proposals, Redirect, Trailer
 from raftq.host.proposals.predicted import Candidate, Prediction, Predictor
 from raftq.host.proposals.reads import Reads
 from raftq.host.repair.coordinator import RepairCoordinator
+from raftq.host.snapshots.keeper import CopyTurn
 from raftq.host.snapshots.loader import SnapshotLoader
 from raftq.host.snapshots.reclaim import SpaceReclaimer
 from raftq.host.snapshots.retention import Retention
@@ -202,6 +203,8 @@ class Group:
         observer: Observer[Effect],
         budget: CatchUpBudget,
         delays: DelayMonitor,
+        copy_turn: CopyTurn,
+        node_level: Callable[[], int],
         may_vote: bool = True,
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
@@ -256,11 +259,7 @@ class Group:
             snapshot_soon=self.snapshotter.take_soon,
             finish_snapshot=self._loader.finish,
         )
-        propose, snapshot_soon = self._propose_internal, self.snapshotter.take_soon
-        self.reclaimer = SpaceReclaimer(
-            self, self._clock, tuning, propose=propose, snapshot_soon=snapshot_soon
-        )
-        self.retention = Retention(self, self._clock, tuning, propose, self.reclaimer)
+        self._start_retention(tuning, copy_turn, node_level)
         self.lag = FollowerLag(delays)
         self._maintenance = Maintenance(self, self.repair, self.retention, self.transfers)
         self.raft: Raft = self._make_core(log.state, may_vote=may_vote and not log.is_amnesiac)
@@ -276,6 +275,17 @@ class Group:
         self.snapshotter: Snapshotter = Snapshotter(self, loop, tuning, stepper)
         self.transfers: SnapshotTransfers = SnapshotTransfers(
             self, CatchUpShare(self._budget), self._loader.finish
+        )
+
+    def _start_retention(
+        self, tuning: Tuning, turn: CopyTurn, node_level: Callable[[], int]
+    ) -> None:
+        propose, snapshot_soon = self._propose_internal, self.snapshotter.take_soon
+        self.reclaimer: SpaceReclaimer = SpaceReclaimer(
+            self, self._clock, tuning, propose=propose, snapshot_soon=snapshot_soon
+        )
+        self.retention: Retention = Retention(
+            self, self._clock, tuning, propose, self.reclaimer, turn, node_level
         )
 
     def _watch_log(self) -> None:

@@ -22,6 +22,7 @@ from raftq.host.group import Effect, Group, GroupHooks, Observer
 from raftq.host.identity import Identity
 from raftq.host.quiet import QuietGroups
 from raftq.host.roster import is_removal
+from raftq.host.snapshots.keeper import CopyTurn
 from raftq.host.transport.link import Link
 from raftq.host.transport.links import Links
 from raftq.host.transport.peers import Handshake, is_claim
@@ -85,6 +86,7 @@ class Host:
         self._quiet = QuietGroups(self.groups, self.links, environment.clock, loop)
         self._tuning = tuning
         self._hooks = hooks
+        self._copy_turn = CopyTurn()
         self.catch_up = CatchUpBudget(environment.clock)
         self._activated = activated
         self._failed = failed
@@ -225,6 +227,8 @@ class Host:
             observer=observer,
             budget=self.catch_up,
             delays=self.delays,
+            copy_turn=self._copy_turn,
+            node_level=lambda: self.identity.level,
             may_vote=may_vote,
             tuning=self._tuning,
             hooks=self._hooks,

@@ -57,4 +57,6 @@ class FollowerLag:
             return f"applied index {applied}, waiting for the leader's commit index"
         if missing := sum(hole.last - hole.first + 1 for hole in group.log.holes):
             return f"{missing} entries are still to be fetched from other replicas"
+        if not group.log.kept.is_complete:
+            return "old messages are still to be fetched from other replicas"
         return None

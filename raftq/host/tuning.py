@@ -12,6 +12,8 @@ from raftq.limits import (
     CHECKPOINT_ENTRIES,
     CLOCK_CONFIRM_MICROS,
     EXPIRE_EVERY_MICROS,
+    LOG_ENTRIES,
+    LOG_LIVE_BATCHES,
     MIB,
     PARTITION_BYTES,
     REBALANCE_DELAY_MICROS,
@@ -59,6 +61,10 @@ class Tuning:
     """Queues with metrics of their own; newer ones are summed under one label."""
 
     timing: Timing = DEFAULT_TIMING
+
+    live_batches: int = LOG_LIVE_BATCHES
+    log_entries: int = LOG_ENTRIES
+    """Beyond either, a release passes live messages."""
 
     @property
     def slowdown(self) -> float:

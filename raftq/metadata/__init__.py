@@ -16,6 +16,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     rebalance, transactions        a requested rebalance; the queues that it must keep together
     users, shares                  accounts, credentials and quotas; per-user resource limits
     federation, feature_level      the federation registry; the cluster's feature level
+    name_index                     sorted names, for listing by prefix
     registry_index                 the registry's queues by revision, and its recent changes
     shard_map, handovers           who holds a sharded registry; moving its records
     shard_work                     what the leader has to do for both

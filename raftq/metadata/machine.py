@@ -58,6 +58,7 @@ from raftq.metadata import (
 )
 from raftq.metadata.draft import Draft
 from raftq.metadata.federation import Route
+from raftq.metadata.name_index import NameIndex
 from raftq.metadata.queue_index import QueueIndex
 from raftq.metadata.records import (
     Backup,
@@ -478,6 +479,18 @@ class MetadataMachine:
         while (queue := self._index.next_after(after)) is not None:
             yield self._tables.queues[queue]
             after = queue
+
+    @property
+    def queue_names(self) -> NameIndex:
+        if self._index.names is None:
+            self._index.names = NameIndex({each.name: len(each.groups) for each in self.queues()})
+        return self._index.names
+
+    def count_queues(self, prefix: str) -> tuple[int, int]:
+        """The number of queues whose names start with `prefix`, and of their partitions."""
+        if prefix:
+            return self.queue_names.count(prefix)
+        return len(self._tables.queues), self._index.partitions
 
     def forwarding_to(self, name: str) -> list[Queue]:
         """The queues whose `dead_letter_queue` is this name."""

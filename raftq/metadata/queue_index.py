@@ -6,6 +6,7 @@ from typing import Literal
 
 from raftq.ids import GroupId, QueueId
 from raftq.metadata.forwarding import target_of
+from raftq.metadata.name_index import NameIndex
 from raftq.metadata.records import Queue
 from raftq.metadata.tables import QueueChange
 
@@ -31,9 +32,16 @@ class QueueIndex:
     def __init__(self) -> None:
         self._ids: list[QueueId] = []
         self._by_key: dict[_Key, dict[QueueId, None]] = {}
+        self.partitions = 0
+        self.names: NameIndex | None = None
+        """Built on first use."""
 
     def note(self, change: QueueChange) -> None:
         before, after = change
+        size = len(after.groups) if after else None
+        self.partitions += (size or 0) - (len(before.groups) if before else 0)
+        if self.names and (queue := after or before):
+            self.names.put(queue.name, size)
         if before is not None:
             if after is None:
                 del self._ids[bisect_left(self._ids, before.queue)]

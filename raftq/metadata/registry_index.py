@@ -1,4 +1,4 @@
-"""Indexes for reading the federation registry: its queues by revision, and its recent changes.
+"""Indexes for reading the federation registry: its queues by revision and name, and its recent changes.
 
 Each replica derives them as it applies commands. No command reads them, and no snapshot holds them.
 """
@@ -10,6 +10,7 @@ from itertools import takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from raftq.metadata.name_index import NameIndex
 from raftq.placement.federation import QueueRecord
 
 RECENT_CHANGES: Final = 1_000
@@ -35,6 +36,7 @@ class RegistryIndex:
 
     def __init__(self, queues: Iterable[QueueRecord], version: int) -> None:
         self._queues = sorted(queues, key=_REVISION)
+        self._names: NameIndex | None = None
         self._recent: deque[tuple[int, str, bool]] = deque()
         self._complete_after = version
         """`_recent` has every change with a higher version."""
@@ -44,6 +46,8 @@ class RegistryIndex:
             del self._queues[bisect_left(self._queues, _position(change.before), key=_position)]
         if change.after is not None:
             insort(self._queues, change.after, key=_position)
+        if self._names and not change.is_cluster:
+            self._names.put(change.name, 1 if change.after else None)
         self._recent.append((version, change.name, change.is_cluster))
         if len(self._recent) > RECENT_CHANGES:
             self._complete_after = self._recent.popleft()[0]
@@ -52,6 +56,10 @@ class RegistryIndex:
         """In the order of their revisions. Do not keep the iterator across a change."""
         start = bisect_right(self._queues, revision, key=_REVISION)
         return map(self._queues.__getitem__, range(start, len(self._queues)))
+
+    def names_from(self, start: str) -> Iterator[str]:
+        self._names = self._names or NameIndex({each.name: 1 for each in self._queues})
+        return self._names.names(start)
 
     def changed_since(self, version: int) -> tuple[set[str], set[str]] | None:
         """The names of the clusters and of the queues that changed later; None if that is unknown."""

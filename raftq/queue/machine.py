@@ -11,9 +11,22 @@ from raftq import levels
 from raftq.batch import IMPORTED, PUBLISH, Buffer
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, SessionId
-from raftq.machine import Applied, Bound, Commands, Kept, Lead, Loaded, Meta, Moved, finish
+from raftq.machine import (
+    Applied,
+    Bound,
+    Commands,
+    Kept,
+    Lead,
+    Loaded,
+    Meta,
+    Moved,
+    Passing,
+    PastBound,
+    finish,
+)
 from raftq.queue import commands, feature_level, prediction
 from raftq.queue.administration import (
+    cleanup,
     compat,
     operations,
     queries,
@@ -26,6 +39,7 @@ from raftq.queue.administration.owners import Owners, claim, open_as
 from raftq.queue.administration.queries import Outgoing, PartitionStats, Standing
 from raftq.queue.administration.unsettled import undelivered, unsettled
 from raftq.queue.commands import layout
+from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.core import Tick
 from raftq.queue.commands.lead import encode_set_lead
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
@@ -86,6 +100,8 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.SET_HOLD: retention.set_hold,
     layout.ACTIVATE_LEVEL: feature_level.activate,
     layout.RELEASE_HISTORY: retention.release_history,
+    layout.CLEAN_UP: cleanup.clean_up,
+    layout.RELEASE_PAST: retention.release_history,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates per taker, and admission deduplicates COMMIT."""
 
@@ -280,6 +296,18 @@ class QueueMachine:
     def released(self) -> tuple[Index, bytes]:
         return self._state.shared.released
 
+    @property
+    def passing(self) -> Passing | None:
+        return self._state.shared.passing
+
+    def kept_of(self, queue: QueueId, partition: Partition) -> Kept | None:
+        return retention.kept_of(self._state, queue, partition)
+
+    def first_needed(
+        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
+    ) -> Offset | None:
+        return retention.first_needed(self._state, (queue, partition), start, stop)
+
     def kept(self) -> Iterator[Kept]:
         return retention.kept(self._state)
 
@@ -302,8 +330,20 @@ class QueueMachine:
         """The command stays valid until one of these partitions has another release or loses a subscription."""
         return encode_release_history(retention.summary(self._state, through, chain, bounds))
 
+    def enable_passing_command(self) -> bytes | None:
+        rule = levels.KEPT_FILES
+        return None if self._state.has(rule) else encode_activate_level(rule.level)
+
+    def release_past_command(
+        self, through: Index, chain: bytes, bounds: tuple[PastBound, ...]
+    ) -> bytes:
+        return encode_release_history(retention.past_summary(self._state, through, chain, bounds))
+
     def expire_command(self, bounds: tuple[Bound, ...]) -> bytes:
         return encode_expire(sorted(bounds))
+
+    def cleanup_command(self, are_deleted: cleanup.AreDeleted) -> bytes | None:
+        return cleanup.next_command(self._state, are_deleted)
 
     def describe(self, queue: QueueId, partition: Partition) -> PartitionStats | None:
         """None if this group does not host the partition."""

@@ -65,6 +65,7 @@ from raftq.server.backup.catalog import BackupCatalog
 from raftq.server.backup.cuts import BackupCuts
 from raftq.server.compat.old_clients import OldClients
 from raftq.server.context import NodeConfig, NodeContext
+from raftq.server.controller.cleanup import GroupCleanup
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.disk_pressure import DiskPressure
 from raftq.server.controller.leader_balance import LeaderBalancer
@@ -255,6 +256,7 @@ class Node:
             context, router, calls, replicas, members, controller, offers, restarts
         )
         add(QueueHistoryController(context, router, calls))
+        GroupCleanup(context)
         growth.QueueGrowth(context, router, calls)
         self.partition_mover = PartitionMover(context, router, calls)
 

@@ -7,6 +7,7 @@ one seed. A seed therefore gives the same run in every process, and reproduces i
 The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
+    ageing/       steady churn, under which files and objects must level off
     backups/      a run of backups, restores, a standby and promotions
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules

@@ -12,6 +12,7 @@ from raftq.host.identity import group_directory
 from raftq.host.tuning import Tuning
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
+from raftq.sim.ageing.run import AgeingPlan, run_ageing
 from raftq.sim.backups.run import run_backups
 from raftq.sim.failover import run_failover
 from raftq.sim.faults.mutations import planted
@@ -26,6 +27,8 @@ from raftq.sim.scenario import ScenarioDriver
 from raftq.storage.sizes import Sizes
 
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
+SHORT_AGEING = AgeingPlan(("jobs",), rounds=16, rounds_max=16)
+QUEUE_CHURN = SHORT_AGEING._replace(kinds=("queues",), has_old_messages=False)
 
 
 class BackupPlan(NamedTuple):
@@ -297,7 +300,7 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
 
 _plan = partial(Plan, nodes=3, seconds=20, operations=600)
 
-BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan]] = {
+BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan | AgeingPlan]] = {
     "ack-before-fsync": _plan(scenario=power_fails_everywhere),
     "vote-not-synced": _plan(scenario=voter_forgets),
     "recovered-tail-not-synced": _plan(
@@ -373,6 +376,10 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan]
     "first-queue-first": FleetPlan(
         {"a": {}, "b": {}}, [WorkerPlan(("a", "b"))], [Work(0, "a", 0.1)] * 80 + [Work(1, "b", 0.1)]
     ),
+    "release-stops-at-oldest": SHORT_AGEING,
+    "columns-not-folded": SHORT_AGEING,
+    "client-keeps-queues": QUEUE_CHURN,
+    "node-keeps-queues": QUEUE_CHURN._replace(has_users=True),
 }
 """The run that exposes each bug. Its mutation has the same name, with underscores."""
 
@@ -391,6 +398,8 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
             return run_progress(seed, run, table=table)
         if isinstance(run, FailoverPlan):
             return run_failover(seed, run.kinds, table=table)
+        if isinstance(run, AgeingPlan):
+            return run_ageing(seed, run, table=table)
         if isinstance(run, FleetPlan):
             return run_fleet(seed, run, table=table)
         if isinstance(run, BackupPlan):

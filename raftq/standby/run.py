@@ -68,6 +68,7 @@ class MirrorRun:
         """By the primary's ids, the queues that have a problem."""
         self._revisions: dict[Key, tuple[int, int]] = {}
         self._target_clock = self._generation = self._committed_at = 0
+        self._target_level = 0
         self._missing_since: dict[int, int] = {}
         """By the primary's ids, the queues that the last cuts have missed."""
         self._dropped: list[ops.CatalogQueue] = []
@@ -116,6 +117,7 @@ class MirrorRun:
         if page["cluster"] == catalog["cluster"]:
             raise InvalidArgument("the standby and the primary are the same cluster")
         self._target_clock = page["now"] - self._now()
+        self._target_level = page.get("level", 0)
         changeable = [row for row in rows if row["run"] != KEPT_RUN]
         ours = [
             r for r in changeable if r["source"] == catalog["cluster"] and r["state"] in WAITING
@@ -251,7 +253,13 @@ class MirrorRun:
             for first in range(0, len(keys), _REVISIONS_AT_ONCE):
                 some = keys[first : first + _REVISIONS_AT_ONCE]
                 request = ops.PARTITION_REVISIONS(group=group, partitions=list(map(list, some)))
-                reply = await self._source.call(request)
+                reply: ops.Revisions
+                try:
+                    reply = await self._source.call(
+                        ops.Call[ops.Revisions](request, level=self._target_level)
+                    )
+                except InvalidArgument:  # An older node does not know the field.
+                    reply = await self._source.call(request)
                 clocks[group] = reply["log_time"] - self._now()
                 self._revisions.update(zip(some, reply["partitions"], strict=True))
 

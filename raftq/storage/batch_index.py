@@ -1,7 +1,8 @@
 """The in-memory index from queue, partition and offset to a batch's location: 20 bytes a batch.
 
-Batches in patches are in an overlay that takes precedence over the segments, so a repair moves
-nothing. This module reads no files and verifies nothing.
+A partition's batches are a list of *runs*. Each has the columns of consecutive batches in one segment
+or patch, so a change copies only the runs of the files that it touches. This module reads no files
+and verifies nothing.
 
 A partition that moves into this log more than once stores the same offsets again. Each *arrival* is
 therefore indexed separately, and lookups use the highest. Offsets ascend within one arrival.
@@ -9,17 +10,15 @@ therefore indexed separately, and lookups use the highest. Offsets ascend within
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
-from heapq import merge
-from itertools import accumulate, groupby
-from operator import itemgetter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate
 from struct import Struct
 from typing import Final, NamedTuple
 
 from raftq.batch import MAX_ARRIVAL, PUBLISH, STAMP_BYTES
 from raftq.ids import Index, Offset, Partition, QueueId
 from raftq.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER, Buffer, Entry
-from raftq.storage.index import EntryRun, Location
+from raftq.storage.index import PATCH, ByteRange, EntryRun, Location
 
 _STAMP: Final = Struct("<BBHIIIQ8x")
 assert _STAMP.size == STAMP_BYTES
@@ -27,8 +26,6 @@ _COMPACTED_STAMP: Final = STAMP_BYTES | BODY_IS_DIGEST
 _PAIR: Final = Struct("<II")
 _MANY: Final = 6
 """From this many batches in an entry, reading them as columns is faster than one by one."""
-_FIRST: Final = itemgetter(0)
-_SECOND: Final = itemgetter(1)
 
 _Key = tuple[int, int, int]
 """Queue, partition and arrival."""
@@ -43,7 +40,7 @@ class BatchLocation(NamedTuple):
 
 
 class BatchRun(NamedTuple):
-    """The batches of one arrival of a partition in one segment."""
+    """The batches of one arrival of a partition in one segment or patch."""
 
     queue: QueueId
     partition: Partition
@@ -82,88 +79,87 @@ class BatchRun(NamedTuple):
         )
 
 
-class _Column:
-    """The batches of one arrival of a partition, in offset order."""
+class _Run:
+    """Consecutive batches of one arrival of a partition in one file. Never empty once indexed."""
 
-    __slots__ = ("bases", "counts", "lengths", "positions", "segments", "sizes")
+    __slots__ = ("bases", "counts", "file", "key", "lengths", "positions", "size")
 
-    def __init__(self) -> None:
+    def __init__(self, key: _Key, file: int) -> None:
+        self.key = key
+        self.file = file
         self.bases = array("Q")
         self.counts = array("I")
         self.positions = array("I")
         self.lengths = array("I")
-        self.segments: list[tuple[int, int]] = []
-        """(first ordinal, segment) for each segment."""
-        self.sizes: list[int] = []
-        """Bytes of the batches in each of these segments."""
+        self.size = 0
+        """The sum of `lengths`."""
+
+    def append(self, base: int, count: int, position: int, length: int) -> None:
+        self.bases.append(base)
+        self.counts.append(count)
+        self.positions.append(position)
+        self.lengths.append(length)
+        self.size += length
+
+    def extend(self, other: "BatchRun | _Run") -> None:
+        self.bases += other.bases
+        self.counts += other.counts
+        self.positions += other.positions
+        self.lengths += other.lengths
+        self.size += other.size if isinstance(other, _Run) else sum(other.lengths)
+
+    def part(self, start: int, stop: int) -> "_Run":
+        """A copy of the batches with ordinals [start, stop)."""
+        part = _Run(self.key, self.file)
+        part.bases, part.counts = self.bases[start:stop], self.counts[start:stop]
+        part.positions, part.lengths = self.positions[start:stop], self.lengths[start:stop]
+        part.size = sum(part.lengths)
+        return part
+
+    def view(self) -> BatchRun:
+        """The same columns, not copied."""
+        queue, partition, arrival = self.key
+        columns = self.bases, self.counts, self.positions, self.lengths
+        return BatchRun(QueueId(queue), Partition(partition), *columns, arrival)
 
     def location(self, ordinal: int) -> Location:
-        run = bisect_right(self.segments, ordinal, key=_FIRST) - 1
-        return Location(self.segments[run][1], self.positions[ordinal], self.lengths[ordinal])
+        return Location(self.file, self.positions[ordinal], self.lengths[ordinal])
 
-    def reaches(self, segment: int, position: int) -> bool:
-        """Whether the last batch is at or after the position."""
-        if not self.positions:
-            return False
-        last = self.segments[-1][1]
-        return last > segment or (last == segment and self.positions[-1] >= position)
+    def start(self) -> Offset:
+        return Offset(self.bases[0])
 
-    def drop(self, start: int, stop: int) -> None:
-        """Remove the batches with ordinals [start, stop)."""
-        if start == stop:
-            return
-        ends = [first for first, _ in self.segments[1:]] + [len(self.positions)]
-        runs, self.segments, self.sizes = zip(self.segments, ends, self.sizes, strict=True), [], []
-        begin = 0
-        for (first, segment), end, size in runs:
-            gone = self.lengths[max(first, start) : min(end, stop)]
-            count = end - first - len(gone)
-            if count:
-                self.segments.append((begin, segment))
-                self.sizes.append(size - sum(gone))
-                begin += count
-        for values in (self.bases, self.counts, self.positions, self.lengths):
-            del values[start:stop]
+    def end(self, ordinal: int = -1) -> Offset:
+        """The offset after a batch, by default the last."""
+        return Offset(self.bases[ordinal] + self.counts[ordinal])
 
-    def run(self, segment: int) -> tuple[int, int]:
-        """The half-open range of ordinals in a segment."""
-        at = bisect_left(self.segments, segment, key=_SECOND)
-        start = self.segments[at][0] if at < len(self.segments) else len(self.positions)
-        if at == len(self.segments) or self.segments[at][1] != segment:
-            return start, start
-        after = at + 1
-        is_last = after == len(self.segments)
-        return start, len(self.positions) if is_last else self.segments[after][0]
-
-    def ordinal(self, segment: int, position: int) -> int:
-        """The ordinal of the first batch at or after the position."""
-        return bisect_left(self.positions, position, *self.run(segment))
-
-    def pop(self) -> None:
-        self.sizes[-1] -= self.lengths[-1]
-        for values in (self.bases, self.counts, self.positions, self.lengths):
-            values.pop()
-        if self.segments[-1][0] == len(self.positions):
-            self.segments.pop()
-            self.sizes.pop()
+    def ordinal_from(self, offset: Offset) -> int:
+        """The batch that holds `offset`, or else the first one after it."""
+        ordinal = bisect_right(self.bases, offset)
+        return ordinal - 1 if ordinal and self.end(ordinal - 1) > offset else ordinal
 
 
 class BatchIndex:
     """Locations of stored batches by queue, partition and offset."""
 
-    __slots__ = ("_arrivals", "_columns", "_patched")
+    __slots__ = ("_arrivals", "_by_file", "_lasting", "_runs")
 
     def __init__(self) -> None:
-        self._columns: dict[_Key, _Column] = {}
-        self._patched: dict[_Key, list[BatchLocation]] = {}
-        """The batches in patches, by offset. They take precedence over those in segments."""
+        self._runs: dict[_Key, list[_Run]] = {}
+        """In offset order."""
+        self._by_file: dict[int, dict[_Run, None]] = {}
+        """The same runs, as an ordered set for each file."""
         self._arrivals: dict[tuple[int, int], int] = {}
         """The highest arrival of each partition that has moved into this log."""
+        self._lasting: dict[tuple[int, int], int] = {}
+        """The highest arrival that counts even without a batch. No truncation undoes it."""
 
     def clear(self) -> None:
-        self._columns.clear()
-        self._patched.clear()
+        self._runs.clear()
+        self._by_file.clear()
         self._arrivals.clear()
+        self._lasting.clear()
+
+    # --- Arrivals -----------------------------------------------------------------------------
 
     def arrival(self, queue: QueueId, partition: Partition) -> int:
         """The partition's highest arrival in this log. Batches of lower ones are never needed."""
@@ -171,20 +167,20 @@ class BatchIndex:
 
     def note_arrival(self, key: _Key) -> None:
         """Hide the partition's earlier arrivals, even if this one has no batch."""
-        if key[2] > self._arrivals.get(key[:2], 0):
-            self._arrivals[key[:2]] = key[2]
+        _raise_arrival(self._arrivals, key)
+        _raise_arrival(self._lasting, key)
 
-    def _add_column(self, key: _Key) -> _Column:
-        self.note_arrival(key)
-        column = self._columns[key] = _Column()
-        return column
+    def forget_arrivals(self, is_deleted: Callable[[QueueId, Partition], bool]) -> None:
+        """Forget the arrivals of deleted partitions, unless the log still has a batch of them."""
+        deleted = {
+            each for each in self._arrivals if is_deleted(QueueId(each[0]), Partition(each[1]))
+        }
+        if deleted:
+            for each in deleted.difference(key[:2] for key in self._runs):
+                del self._arrivals[each]
+                self._lasting.pop(each, None)
 
-    def _current(
-        self, queue: QueueId, partition: Partition
-    ) -> tuple[_Column, Sequence[BatchLocation]]:
-        """The batches of the highest arrival: those in segments, and those in patches."""
-        key = (queue, partition, self._arrivals.get((queue, partition), 0))
-        return self._columns.get(key, _NO_COLUMN), self._patched.get(key, ())
+    # --- Adding -------------------------------------------------------------------------------
 
     def add_entry(self, head: Buffer, segment: int, position: int) -> None:
         """Index the batches of the entry at `position`; `head` has its table and command headers."""
@@ -193,130 +189,133 @@ class BatchIndex:
             self.extend(segment, run)
             return
         for key, base, messages, body_at, body_bytes in _batches_of(head, position):
-            column = self._columns.get(key)
-            if column is None:
-                column = self._add_column(key)
-            if not column.segments or column.segments[-1][1] != segment:
-                column.segments.append((len(column.bases), segment))
-                column.sizes.append(0)
-            column.sizes[-1] += body_bytes
-            column.bases.append(base)
-            column.counts.append(messages)
-            column.positions.append(body_at)
-            column.lengths.append(body_bytes)
+            self._last_run(key, segment).append(base, messages, body_at, body_bytes)
 
-    def patch_entry(self, head: Buffer, file: int, position: int) -> None:
-        """Like `add_entry`, for an entry in a patch."""
-        for key, base, messages, body_at, body_bytes in _batches_of(head, position, digests=True):
-            locations = self._patched.get(key)
-            if locations is None:
-                # Even if all its bodies are compacted, an arrival hides the earlier ones.
-                self.note_arrival(key)
-                locations = self._patched[key] = []
-            if not body_bytes:
+    def extend(self, segment: int, run: BatchRun) -> None:
+        """Append a whole run to its partition."""
+        if run.bases:
+            self._last_run((run.queue, run.partition, run.arrival), segment).extend(run)
+
+    def _last_run(self, key: _Key, segment: int) -> _Run:
+        runs = self._runs.get(key, ())
+        if runs and runs[-1].file == segment:
+            return runs[-1]
+        run = _Run(key, segment)
+        self._insert(len(runs), run)
+        return run
+
+    def patch(
+        self, file: int, entries: Iterable[tuple[Buffer, int]], replaced: Iterable[ByteRange]
+    ) -> None:
+        """Index a patch's entries, each a head and a position, instead of their `replaced` copies."""
+        self._remove(replaced)
+        added = BatchIndex()
+        for head, position in entries:
+            if (many := _run_of(head, position)) is not None:
+                added.extend(file, many)
                 continue
-            found = BatchLocation(Offset(base), messages, Location(file, body_at, body_bytes))
-            at = bisect_left(locations, base, key=_FIRST)
-            if at < len(locations) and locations[at].base_offset == base:
-                locations[at] = found
-            else:
-                locations.insert(at, found)
+            for key, base, messages, body_at, length in _batches_of(head, position, digests=True):
+                if length:
+                    added._last_run(key, file).append(base, messages, body_at, length)
+                else:
+                    self.note_arrival(key)
+        for key, (run,) in added._runs.items():
+            runs = self._runs.get(key, [])
+            at = bisect_left(runs, run.start(), key=_Run.start)
+            if at and runs[at - 1].bases[-1] > run.start():
+                # The patch fills a hole in the middle of a segment.
+                split = bisect_left(runs[at - 1].bases, run.start())
+                self._cut(runs[at - 1], split, split)
+            self._insert(at, run)
 
-    def drop(self, segment: int) -> None:
-        """Remove all batches of a segment."""
-        for column in self._columns.values():
-            column.drop(*column.run(segment))
+    def _insert(self, at: int, run: _Run) -> None:
+        _raise_arrival(self._arrivals, run.key)
+        self._runs.setdefault(run.key, []).insert(at, run)
+        self._by_file.setdefault(run.file, {})[run] = None
 
-    def forget(self, start: tuple[int, int], stop: tuple[int, int]) -> None:
-        """Remove the batches between two (segment, position) pairs."""
-        for column in self._columns.values():
-            column.drop(column.ordinal(*start), column.ordinal(*stop))
+    # --- Removing -----------------------------------------------------------------------------
 
-    def release(self, segment: int, position: int) -> None:
-        """Remove the batches before a position."""
-        emptied = []
-        for key, column in self._columns.items():
-            if not column.segments or (column.segments[0][1], column.positions[0]) < (
-                segment,
-                position,
-            ):
-                column.drop(0, column.ordinal(segment, position))
-                emptied += [] if column.bases or key[2] else [key]
-        for key in emptied:
-            del self._columns[key]
+    def forget(self, ranges: Iterable[ByteRange]) -> None:
+        """Remove the batches of released or lost entries. Their arrivals still count."""
+        for key in self._remove(ranges):
+            self.note_arrival(key)
+
+    def truncate(self, ranges: Iterable[ByteRange]) -> None:
+        """Remove the batches of truncated entries, and undo the arrivals that began in them."""
+        if any(key[2] and key not in self._runs for key in self._remove(ranges)):
+            self._arrivals = dict(self._lasting)
+            for key in self._runs:
+                _raise_arrival(self._arrivals, key)
+
+    def _remove(self, ranges: Iterable[ByteRange]) -> list[_Key]:
+        """Remove the batches that start in the ranges, and return whose they were."""
+        keys = []
+        for file, start, stop in ranges:
+            for run in list(self._by_file.get(file, ())):
+                low, high = bisect_left(run.positions, start), bisect_left(run.positions, stop)
+                if low < high:
+                    self._cut(run, low, high)
+                    keys.append(run.key)
+        return keys
+
+    def _cut(self, run: _Run, start: int, stop: int) -> None:
+        """Replace a run with its parts before and after the ordinals [start, stop)."""
+        sides = (0, start), (stop, len(run.bases))
+        parts = [run.part(low, high) for low, high in sides if low < high]
+        runs, in_file = self._runs[run.key], self._by_file[run.file]
+        at = runs.index(run)
+        runs[at : at + 1] = parts
+        del in_file[run]
+        in_file.update(dict.fromkeys(parts))
+        if not runs:
+            del self._runs[run.key]
+        if not in_file:
+            del self._by_file[run.file]
+
+    # --- Lookups ------------------------------------------------------------------------------
 
     def runs_of(self, segment: int) -> list[BatchRun]:
-        """The batches in a segment, excluding those in patches."""
-        runs = []
-        for (queue, partition, arrival), column in self._columns.items():
-            low, high = column.run(segment)
-            if low < high:
-                run = BatchRun(
-                    QueueId(queue),
-                    Partition(partition),
-                    column.bases[low:high],
-                    column.counts[low:high],
-                    column.positions[low:high],
-                    column.lengths[low:high],
-                    arrival,
-                )
-                runs.append(run)
-        return runs
+        """A copy of the batches that are read from a segment or patch, by partition and arrival."""
+        merged = BatchIndex()
+        for run in sorted(self._by_file.get(segment, ()), key=lambda run: run.positions[0]):
+            merged._last_run(run.key, segment).extend(run)
+        return [run.view() for (run,) in merged._runs.values()]
 
     def runs_in_patches(self) -> dict[int, list[BatchRun]]:
-        """The batches in patches, by patch number."""
-        found: dict[int, list[BatchRun]] = {}
-        for (queue, partition, arrival), batches in self._patched.items():
-            for patch, in_patch in groupby(batches, key=lambda batch: batch.location.segment):
-                bases, counts, locations = zip(*in_patch, strict=True)
-                run = BatchRun(
-                    QueueId(queue),
-                    Partition(partition),
-                    array("Q", bases),
-                    array("I", counts),
-                    array("I", [location.position for location in locations]),
-                    array("I", [location.length for location in locations]),
-                    arrival,
-                )
-                found.setdefault(patch, []).append(run)
-        return found
+        """The batches in patches, by patch number. The columns are shared, and never change."""
+        return {
+            file: [run.view() for run in sorted(runs, key=_Run.start)]
+            for file, runs in self._by_file.items()
+            if file >= PATCH
+        }
+
+    def _current(self, queue: QueueId, partition: Partition) -> Sequence[_Run]:
+        """The runs of the highest arrival."""
+        return self._runs.get((queue, partition, self._arrivals.get((queue, partition), 0)), ())
+
+    def stored_bytes(self, queue: QueueId, partition: Partition) -> int:
+        """The size of the current arrival's batches."""
+        return sum(run.size for run in self._current(queue, partition))
 
     def begin_of_newest(self, queue: QueueId, partition: Partition, newest_bytes: int) -> Offset:
         """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""
-        column, patched = self._current(queue, partition)
-        left, stop, patched_stop = newest_bytes, len(column.bases), len(patched)
-
-        def fit(start: int, size: int) -> bool:
-            """Take the batches from `start` on (`size` bytes, plus patched ones) if they fit."""
-            nonlocal left, stop, patched_stop
-            at = bisect_left(patched, column.bases[start], hi=patched_stop, key=_FIRST)
-            size += sum([each.location.length for each in patched[at:patched_stop]])
-            if size > left:
-                return False
-            left, stop, patched_stop = left - size, start, at
-            return True
-
-        # Take whole segments, then bisect one: there may be millions of small batches.
-        runs = zip(reversed(column.segments), reversed(column.sizes), strict=True)
-        low = next((first for (first, _), size in runs if not fit(first, size)), 0)
+        left = newest_bytes
+        # Take whole runs, then bisect one: there may be millions of small batches.
+        for run in reversed(self._current(queue, partition)):
+            if run.size > left:
+                break
+            left -= run.size
+        else:
+            return Offset(0)
+        low, stop = 0, len(run.bases)
         while stop - low > 1:
             middle = (low + stop) // 2
-            if not fit(middle, sum(column.lengths[middle:stop])):
+            size = sum(run.lengths[middle:stop])
+            if size > left:
                 low = middle
-        rest = slice(low, stop)  # At most one batch, and the patched ones around it.
-        newest_first = merge(
-            zip(column.bases[rest], column.counts[rest], column.lengths[rest], strict=True),
-            (
-                (at, count, location.length)
-                for at, count, location in reversed(patched[:patched_stop])
-            ),
-            reverse=True,
-        )
-        for base, count, length in newest_first:
-            left -= length
-            if left < 0:
-                return Offset(base + count)
-        return Offset(0)
+            else:
+                left, stop = left - size, middle
+        return run.end(low)
 
     def first_after(
         self,
@@ -326,118 +325,53 @@ class BatchIndex:
         index_at: Callable[[Location], Index],
     ) -> Offset | None:
         """The first offset in the entries after `index`; `index_at` gives a batch's entry."""
-        column, patched = self._current(queue, partition)
-        ordinals = range(len(column.bases))
-        at = bisect_right(ordinals, index, key=lambda ordinal: index_at(column.location(ordinal)))
-        found = [column.bases[at]] if at < len(ordinals) else []
-        at = bisect_right(patched, index, key=lambda each: index_at(each.location))
-        found += [patched[at].base_offset] if at < len(patched) else []
-        return Offset(min(found)) if found else None
-
-    def extend(self, segment: int, run: BatchRun) -> None:
-        """Append a whole run to its partition."""
-        if not run.bases:
-            return
-        key = (run.queue, run.partition, run.arrival)
-        column = self._columns.get(key)
-        if column is None:
-            column = self._add_column(key)
-        if not column.segments or column.segments[-1][1] != segment:
-            column.segments.append((len(column.bases), segment))
-            column.sizes.append(0)
-        column.sizes[-1] += sum(run.lengths)
-        column.bases += run.bases
-        column.counts += run.counts
-        column.positions += run.positions
-        column.lengths += run.lengths
-
-    def forget_patched(self, is_void: Callable[[Location], bool]) -> None:
-        """Remove the patched batches for whose location `is_void` is true."""
-        for key, locations in self._patched.items():
-            self._patched[key] = [found for found in locations if not is_void(found.location)]
-
-    def truncate(self, segment: int, position: int) -> None:
-        """Remove the batches at or after the position."""
-        undone = []
-        for key, column in self._columns.items():
-            while column.reaches(segment, position):
-                column.pop()
-                if key[2] and not column.bases and key not in self._patched:
-                    undone.append(key)
-        if undone:
-            for key in undone:
-                del self._columns[key]
-            self._arrivals.clear()
-            for key in (*self._columns, *self._patched):
-                self.note_arrival(key)
+        runs = self._current(queue, partition)
+        at = bisect_right(runs, index, key=lambda run: index_at(run.location(-1)))
+        if at == len(runs):
+            return None
+        run = runs[at]
+        ordinals = range(len(run.bases))
+        at = bisect_right(ordinals, index, key=lambda ordinal: index_at(run.location(ordinal)))
+        return Offset(run.bases[at])
 
     def find(
         self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int
     ) -> list[BatchLocation]:
         """Batches that overlap [start, stop), in order, cut at max_bytes but at least one."""
-        column, patched = self._current(queue, partition)
+        runs = self._current(queue, partition)
         found: list[BatchLocation] = []
         size = 0
-        batch = _first_from(column, patched, start)
-        while batch is not None and batch.base_offset < stop:
-            size += batch.location.length
-            if found and size > max_bytes:
-                break
-            found.append(batch)
-            batch = _first_from(column, patched, Offset(batch.base_offset + batch.count))
+        for at in range(bisect_right(runs, start, key=_Run.end), len(runs)):
+            run = runs[at]
+            for ordinal in range(run.ordinal_from(start), len(run.bases)):
+                base = Offset(run.bases[ordinal])
+                size += run.lengths[ordinal]
+                if base >= stop or (found and size > max_bytes):
+                    return found
+                found.append(BatchLocation(base, run.counts[ordinal], run.location(ordinal)))
         return found
 
     def around(
         self, queue: QueueId, partition: Partition, offset: Offset
     ) -> tuple[Location | None, Location | None]:
         """The locations of the last batch that starts before `offset` and the first from it on."""
-        column, patched = self._current(queue, partition)
-        after = _first_from(column, patched, offset)
-        at = bisect_left(column.bases, offset) - 1
-        before = [
-            *([(column.bases[at], column.location(at))] if at >= 0 else []),
-            *[(each.base_offset, each.location) for each in patched if each.base_offset < offset],
-        ]
-        return (
-            max(before, key=_FIRST)[1] if before else None,
-            None if after is None else after.location,
-        )
+        runs = self._current(queue, partition)
+        before = after = None
+        if at := bisect_left(runs, offset, key=_Run.start):
+            before = runs[at - 1].location(bisect_left(runs[at - 1].bases, offset) - 1)
+        if (at := bisect_right(runs, offset, key=_Run.end)) < len(runs):
+            after = runs[at].location(runs[at].ordinal_from(offset))
+        return before, after
 
     def bounds(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
         """The first stored offset, and the one after the last; None if there is no batch."""
-        column, patched = self._current(queue, partition)
-        firsts, ends = list(column.bases[:1]), []
-        if column.bases:
-            ends.append(column.bases[-1] + column.counts[-1])
-        if patched:
-            firsts.append(patched[0].base_offset)
-            ends.append(patched[-1].base_offset + patched[-1].count)
-        return (Offset(min(firsts)), Offset(max(ends))) if firsts else None
+        runs = self._current(queue, partition)
+        return (runs[0].start(), runs[-1].end()) if runs else None
 
 
-_NO_COLUMN: Final = _Column()
-
-
-def _first_from(
-    column: _Column, patched: Sequence[BatchLocation], offset: Offset
-) -> BatchLocation | None:
-    """The batch that holds `offset`, or else the first one after it."""
-    bases, counts = column.bases, column.counts
-    ordinal = max(0, bisect_right(bases, offset) - 1)
-    if ordinal < len(bases) and bases[ordinal] + counts[ordinal] <= offset:
-        ordinal += 1
-    found = None
-    if ordinal < len(bases):
-        found = BatchLocation(Offset(bases[ordinal]), counts[ordinal], column.location(ordinal))
-    if patched:
-        at = max(0, bisect_right(patched, offset, key=_FIRST) - 1)
-        if patched[at].base_offset + patched[at].count <= offset:
-            at += 1
-        if at < len(patched) and (
-            found is None or max(patched[at].base_offset, offset) <= max(found.base_offset, offset)
-        ):
-            return patched[at]
-    return found
+def _raise_arrival(arrivals: dict[tuple[int, int], int], key: _Key) -> None:
+    if key[2] > arrivals.get(key[:2], 0):
+        arrivals[key[:2]] = key[2]
 
 
 def _run_of(head: Buffer, position: int) -> BatchRun | None:

@@ -3,8 +3,8 @@
 `release` removes a prefix of the log that a command in the log has released. In the rest, `passes`
 *packs* each segment or patch of which at least half is *dead*: bodies that are settled and old
 enough. Packing rewrites the entries as patches with digests instead of those bodies, so the chain
-still verifies, and deletes the file. An old unacknowledged message therefore pins its own bytes and
-about 100 bytes per later batch, not whole segments.
+still verifies, and deletes the file. A release that passes live messages is
+preceded by a copy of them (`kept/`).
 
 Rules
 
@@ -21,6 +21,7 @@ Rules
    new batches were appended after the earlier departure was committed.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
@@ -135,7 +136,7 @@ class Compaction:
         self._snapshots = snapshots
         self._damage = damage
         self._writing = writing
-        self._is_saving = False
+        self._is_saving = self._is_patching = False
         self.closed = False
         self.released_segments = 0
 
@@ -148,17 +149,24 @@ class Compaction:
         return max(self._snapshots.bound, self._contents.reset_index)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether the horizon or a patch is being written."""
+        return self._is_saving or self._is_patching
+
+    @property
     def base(self) -> SnapshotMeta:
         """The entry before the first stored one."""
         return self._contents.base
 
     # --- Released entries ---------------------------------------------------------------------
 
+    def can_begin_before(self, base: Index) -> bool:
+        return self._contents.reset_index == self._contents.base.index > base
+
     def begin_before(self, base: SnapshotMeta) -> None:
         """Extend a log that starts at an installed snapshot back to `base`."""
         contents = self._contents
-        is_new = contents.reset_index == contents.base.index > base.index
-        if is_new and not self._is_saving:
+        if self.can_begin_before(base.index) and not self.is_busy:
             contents.begin_before(base)
             self._save(self._horizon(), lambda: None)
             self._patches.load()
@@ -178,7 +186,7 @@ class Compaction:
         contents = self._contents
         if through > contents.entries.last_index:
             return False  # Its write is still queued, and `chain` fits no earlier entry.
-        if self._is_saving or through > self.bound or through <= contents.base.index:
+        if self.is_busy or through > self.bound or through <= contents.base.index:
             return False
         base = self._base_at(through, chain)
         first_kept = self._first_kept_segment(Index(through + 1))
@@ -237,11 +245,45 @@ class Compaction:
         names = self._disk.names(self._directory)
         return [sequence_of(name) or 0 for name in names if is_segment(name)]
 
+    def end_of_file(self, first: Index) -> Index | None:
+        """The last entry of the segment, patch or hole that has `first`; None if that is not written."""
+        entries = self._contents.entries
+        if not entries.first_index <= first <= entries.last_index:
+            return None
+        others = [part for part in (*entries.holes, *entries.patched()) if part.last >= first]
+        if others and min(others).first <= first:
+            return min(others).last
+        in_segment = entries.indexes_of(entries.order(first)[0])
+        assert in_segment is not None
+        return Index(min([in_segment[1], *(part.first - 1 for part in others)]))
+
+    def parts(
+        self, after: Index, through: Index, cuts: Sequence[Index]
+    ) -> Iterator[tuple[Index, Index, int, list[BatchRun]]]:
+        """The first and last entry, bytes and batches of each file up to any hole. Files are split after `cuts`."""
+        entries, batches = self._contents.entries, self._contents.batches
+        in_patches = batches.runs_in_patches()
+        while after < through and (end := self.end_of_file(first := Index(after + 1))):
+            after = min(end, through, *(cut for cut in cuts if cut >= first))
+            low, high = entries.location(first), entries.location(after)
+            if low is None or high is None:
+                return
+            runs = (
+                batches.runs_of(low.segment)
+                if low.segment < PATCH
+                else in_patches.get(low.segment, [])
+            )
+            inside = [_between(run, low.position, high.position + high.length) for run in runs]
+            yield first, after, entries.bytes_in(first, after), inside
+
     # --- Packing ------------------------------------------------------------------------------
 
     def supersede(self, queue: QueueId, partition: Partition, arrival: int) -> None:
         """Apply rule 6 to a committed arrival, of which the log may have no batch."""
         self._contents.batches.note_arrival((queue, partition, arrival))
+
+    def forget_arrivals(self, is_deleted: Callable[[QueueId, Partition], bool]) -> None:
+        self._contents.batches.forget_arrivals(is_deleted)
 
     def passes(self, find_dead: DeadRangeFinder, *, after: Index = _BEGIN) -> Iterator[int]:
         """Run one packing pass over all files, oldest first.
@@ -355,13 +397,13 @@ class Compaction:
         return location is not None and location.segment >= PATCH
 
     def _write(self, patch: Patch) -> Iterator[int]:
-        self._is_saving = True
+        self._is_patching = True
 
         def written(_is_used: bool) -> None:
-            self._is_saving = False
+            self._is_patching = False
 
         self._patches.write(patch, written)
-        while self._is_saving and not self.closed:
+        while self.is_busy and not self.closed:
             yield 0
 
     def _pack(self, file: _File) -> Iterator[int]:
@@ -458,6 +500,12 @@ class Compaction:
             pass  # A segment need not have an index.
         except OSError as error:
             self._damage.note_harmless(f"{name} cannot be removed: {error}")
+
+
+def _between(run: BatchRun, start: int, stop: int) -> BatchRun:
+    """The batches between two positions."""
+    part = slice(bisect_left(run.positions, start), bisect_left(run.positions, stop))
+    return BatchRun._make((*run[:2], *[column[part] for column in run[2:6]], run.arrival))
 
 
 def _dead_bytes(

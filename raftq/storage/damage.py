@@ -2,17 +2,21 @@
 
 Rule 1. Only an entry that fails its own chain check becomes a hole. An entry that follows from its
         predecessor is kept, even if the unit around it is corrupted.
-Rule 2. Each reason is recorded once, and stays after the repair.
+Rule 2. Each reason is recorded once, and stays after the repair. Of very many, the first and the
+        latest are kept.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from typing import Final
 
 from raftq.env import Disk, File
 from raftq.ids import Index
 from raftq.storage.reading import LogFiles
 from raftq.storage.recovery import Recovered
 from raftq.storage.segment import segment_name
+
+REASONS_MAX: Final = 100
 
 
 def _ignore() -> None:
@@ -63,7 +67,9 @@ class Damage:
     def note_harmless(self, reason: str) -> None:
         """Record a problem with a file that loses no entry."""
         if reason not in self.reasons:
-            self.reasons = (*self.reasons, reason)
+            reasons = [*self.reasons, reason]
+            del reasons[REASONS_MAX // 2 : -REASONS_MAX // 2]
+            self.reasons = tuple(reasons)
 
     def segments(self) -> list[tuple[int, int]]:
         """Each segment that holds entries, with the position where its last entry ends."""
@@ -91,8 +97,8 @@ class Damage:
         yield from self._snapshots.check()
         for problem in self._snapshots.problems:
             self.note_harmless(problem)
+        self._snapshots.problems.clear()
 
     def note(self, reason: str) -> None:
-        if reason not in self.reasons:
-            self.reasons = (*self.reasons, reason)
+        self.note_harmless(reason)
         self.listener()

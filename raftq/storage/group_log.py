@@ -11,9 +11,8 @@ Rule 3. Only `create`, `open`, `close` and directory syncs after a rename or a n
 Rule 4. After `on_failure` nothing more is written or reported, and the node stops.
 """
 
-from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from contextlib import suppress
 
 from raftq.env import Clock, Disk
 from raftq.errors import Corrupted
@@ -25,14 +24,18 @@ from raftq.storage import recovery
 from raftq.storage.batch_index import BatchLocation, highest_arrival, up_to_gap
 from raftq.storage.compaction import Compaction
 from raftq.storage.damage import Damage, UnrecordedDamageError
+from raftq.storage.extent import Extent
 from raftq.storage.imported import PublishTimes
-from raftq.storage.index import Hole, Location
+from raftq.storage.index import Hole
+from raftq.storage.kept.copying import Copier, Live, live_batches
+from raftq.storage.kept.format import Key
+from raftq.storage.kept.lookup import KeptLookup
+from raftq.storage.kept.store import KeptStore
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patch import Patch
 from raftq.storage.patches import Patches
 from raftq.storage.reading import LogFiles, StoredBatch, batches_in
 from raftq.storage.recovery import Recovered
-from raftq.storage.replay import LogContents
 from raftq.storage.scrub import scrub
 from raftq.storage.segment import is_segment
 from raftq.storage.sizes import DEFAULT_SIZES, Sizes
@@ -41,106 +44,9 @@ from raftq.storage.walk import Condition
 
 __all__ = ["Condition", "GroupLog", "Sizes", "StoredBatch"]
 
-_NO_END: Final = Offset(1 << 64)
-
 
 def _raise_failure(error: OSError) -> None:
     raise error
-
-
-class Since(NamedTuple):
-    """Where a log, and one partition in it, reach a log time."""
-
-    entry: Index
-    """The first entry at or after that time, or the last index plus one."""
-    offset: Offset | None
-    """The first stored offset published at or after that time, if any."""
-
-
-class Extent:
-    """Read-only lookups between a log's indexes, times and offsets.
-
-    Queued writes count as newer than any argument. The result is None where entries are lost.
-    """
-
-    def __init__(self, contents: LogContents, files: LogFiles, times: PublishTimes) -> None:
-        self._contents = contents
-        self._files = files
-        self._times = times
-
-    @property
-    def gone_through(self) -> Index:
-        """The last entry that was compacted away or lost its bodies to compaction.
-
-        This can be lower than `GroupLog.first_index` implies. The local state machine never goes
-        back before an installed snapshot, but the earlier entries are fetched and can be replayed.
-        """
-        return max(self._contents.base.index, self._contents.not_whole_through)
-
-    def first_index_since(self, timestamp: Micros) -> Index | None:
-        """The first index with a log time at or after `timestamp`, or the last index plus one.
-
-        Log times never decrease, so a binary search finds it in a few short reads.
-        """
-        entries = self._contents.entries
-        if entries.holes:
-            return None
-
-        def log_time(index: int) -> Micros:
-            found = self._files.log_time(Index(index))
-            if found is None:
-                raise Corrupted(f"entry {index} is not stored")
-            return found
-
-        try:
-            indexes = range(entries.first_index, entries.last_index + 1)
-            return Index(entries.first_index + bisect_left(indexes, timestamp, key=log_time))
-        except Corrupted:
-            return None
-
-    def first_offset_since(
-        self, queue: QueueId, partition: Partition, timestamp: Micros
-    ) -> Since | None:
-        """Look up a time in a partition. Imported batches count with their original times."""
-        index = self.first_index_since(timestamp)
-        if index is None:
-            return None
-        first = self.first_offset_after(queue, partition, Index(index - 1))
-        if first is None or not self._times.may_be_imported(queue, partition, first):
-            return Since(index, first)
-        try:
-            return Since(index, self._times.first_since(queue, partition, first, timestamp))
-        except Corrupted:
-            return None
-
-    def published_at(self, queue: QueueId, partition: Partition, offset: Offset) -> Micros | None:
-        """The log time at which `offset`, or else the next stored one, was first published."""
-        found = self._contents.batches.find(queue, partition, offset, _NO_END, 0)
-        try:
-            return self._times.of(queue, partition, found[0]) if found else None
-        except Corrupted:
-            return None
-
-    def index_of(self, queue: QueueId, partition: Partition, offset: Offset) -> Index | None:
-        """The index of the entry whose batch holds `offset`, or else has the next higher offset."""
-        _, after = self._contents.batches.around(queue, partition, offset)
-        return None if after is None else self._index_at(after)
-
-    def first_offset_after(
-        self, queue: QueueId, partition: Partition, index: Index
-    ) -> Offset | None:
-        """The first offset in the entries after `index`; None if they hold no batch."""
-        batches = self._contents.batches
-        return batches.first_after(queue, partition, index, self._index_at)
-
-    def begin_of_newest(self, queue: QueueId, partition: Partition, newest_bytes: int) -> Offset:
-        """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""
-        return self._contents.batches.begin_of_newest(queue, partition, newest_bytes)
-
-    def _index_at(self, location: Location) -> Index:
-        index = self._contents.entries.index_at(location.segment, location.position)
-        assert index is not None, "a batch is part of an entry"
-        return index
 
 
 class GroupLog(LogWriter):
@@ -180,7 +86,15 @@ class GroupLog(LogWriter):
         for problem in self._patches.load():
             self._damage.note_harmless(problem)
         self._times = PublishTimes(recovered.contents, self._files)
-        self.extent = Extent(recovered.contents, self._files, self._times)
+        contents, damage = recovered.contents, self._damage
+        self.kept = KeptStore(
+            disk, directory, contents=contents, damage=damage, marks=self, sizes=sizes
+        )
+        self.below = KeptLookup(self.kept, contents)
+        self.copier = Copier(
+            self.kept, contents=contents, files=files, patches=self._patches, damage=damage
+        )
+        self.extent = Extent(contents, files, self._times, self.below)
         self.compaction = Compaction(
             disk,
             directory,
@@ -266,6 +180,7 @@ class GroupLog(LogWriter):
         finally:
             self._patches.closed = self.compaction.closed = True
             self._files.close()
+            self.kept.close()
             self._snapshots.close()
 
     # --- Damage -------------------------------------------------------------------------------
@@ -275,7 +190,7 @@ class GroupLog(LogWriter):
         """How far the replica can be trusted. A log whose holes are repaired is `OK` again."""
         if self.is_amnesiac:
             return Condition.AMNESIAC
-        if self.holes or self.contradictions or self.needs_snapshot:
+        if self.holes or self.contradictions or self.needs_snapshot or not self.kept.is_complete:
             return Condition.DAMAGED
         return Condition.OK
 
@@ -307,7 +222,9 @@ class GroupLog(LogWriter):
 
     def scrub(self) -> Iterator[int]:
         """Verify all files once, yielding the bytes read in each step."""
-        return scrub(self._damage, self._patches)
+        yield from scrub(self._damage, self._patches)
+        yield from self.kept.scrub()
+        yield from self.below.scrub()
 
     @property
     def damage(self) -> tuple[str, ...]:
@@ -438,11 +355,57 @@ class GroupLog(LogWriter):
     ) -> list[StoredBatch]:
         """Batches that overlap [start, stop), in order: up to `max_bytes`, but at least one.
 
-        Raises: Corrupted. A batch that fails its checksum is never returned and never skipped.
-            Without `records_damage`, newly found corruption raises UnrecordedDamageError instead.
+        Raises: Corrupted. A needed batch that is missing or fails its checksum is never skipped.
+            Without `records_damage`, a new find raises UnrecordedDamageError or UnrecordedLossError instead.
         """
         if start >= stop:
             return []
+        if not self.below.concerns(queue, partition, start):
+            return self._batches_in_log(queue, partition, start, stop, max_bytes, records_damage)
+        queued = highest_arrival(list(self.pending.values()), queue, partition)
+        key = max(self.below.key(queue, partition), (queue, partition, queued))
+        found, is_cut = self.below.batches(
+            key, start, stop, max_bytes, records_damage=records_damage
+        )
+        ends = [start, *[Offset(each.base_offset + each.count) for each in found]]
+        if not is_cut and ends[-1] < stop:
+            room = max_bytes - sum([len(each.data) for each in found])
+            rest = self._batches_in_log(queue, partition, ends[-1], stop, room, records_damage)
+            is_cut = bool(rest)
+            found += [] if found and rest and len(rest[0].data) > room else rest
+        starts = [each.base_offset for each in found] + ([] if is_cut else [stop])
+        gaps = [each for each in zip(ends, starts, strict=False) if each[0] < each[1]]
+        self.below.check_gaps(key, gaps, records_damage=records_damage)
+        return found
+
+    def verified_batches(
+        self, key: Key, start: int, stop: int, max_bytes: int
+    ) -> list[StoredBatch]:
+        """For a peer: the first batches in [start, stop) of which the time is verified too. It skips lost ones."""
+        if key != self.below.key(*key[:2]):
+            return []
+        found, _ = self.below.batches(key, start, stop, max_bytes)
+        find = self._contents.batches.find
+        while not found and (locations := find(*key[:2], Offset(start), Offset(stop), max_bytes)):
+            live = {key: Live([(start, stop)])}
+            for index in dict.fromkeys(self._entries_of(locations)):
+                with suppress(Corrupted):
+                    if not self._contents.entries.is_lost(Index(index - 1)):
+                        found += live_batches(self.held(index, Index(index + 1), 0), live).get(
+                            key, []
+                        )
+            start = locations[-1].base_offset + locations[-1].count
+        return found
+
+    def _batches_in_log(
+        self,
+        queue: QueueId,
+        partition: Partition,
+        start: Offset,
+        stop: Offset,
+        max_bytes: int,
+        records_damage: bool,
+    ) -> list[StoredBatch]:
         contents = self._contents
         locations = contents.batches.find(queue, partition, start, stop, max_bytes)
         arrival = contents.batches.arrival(queue, partition)
@@ -496,7 +459,7 @@ class GroupLog(LogWriter):
 
     def offsets(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
         """The first stored offset, and the one after the last written."""
-        return self._contents.batches.bounds(queue, partition)
+        return self.below.bounds(queue, partition)
 
     # --- Snapshots ----------------------------------------------------------------------------
 

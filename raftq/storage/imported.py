@@ -130,4 +130,11 @@ class PublishTimes:
 
     def _note_local(self, stamp: Stamp) -> None:
         key = (stamp.queue, stamp.partition, stamp.arrival)
+        if key not in self._local_from:
+            batches = self._contents.batches
+            self._local_from = {
+                old: offset
+                for old, offset in self._local_from.items()
+                if old[2] == batches.arrival(*old[:2]) and batches.bounds(*old[:2])
+            }
         self._local_from[key] = min(self._local_from.get(key, stamp.base_offset), stamp.base_offset)

@@ -9,7 +9,8 @@ first. This module reads no files and verifies nothing.
 """
 
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeVar
 
@@ -25,9 +26,11 @@ _SECOND: Final = itemgetter(1)
 PATCH: Final = 1 << 62
 """Patch files are numbered from here; a `Location` holds that number as its segment."""
 
+FILE_END: Final = 1 << 32
+"""A position after everything in a file."""
 
-AFTER_ALL: Final = (PATCH, 0)
-"""A (segment, position) that sorts after everything in segments."""
+ByteRange = tuple[int, int, int]
+"""A segment or patch, and the positions [start, stop) in it."""
 
 NO_SEGMENT: Final = 0
 """The segment of entries that were never stored here. Real sequences start at 1."""
@@ -98,28 +101,36 @@ class EntryIndex:
         "_base",
         "_by_file",
         "_lengths",
+        "_origin",
         "_patches",
         "_positions",
         "_segments",
         "_terms",
         "holes",
         "last_index",
+        "on_patch_unused",
     )
 
     def __init__(self) -> None:
+        self.on_patch_unused: Callable[[int], None] = lambda _: None
+        """Called with the number of a patch from which no entry is read any more."""
+        self._by_file: dict[int, list[PatchRun]] = {}
+        """`_patches` by file number."""
         self.reset(Index(0), Term(0))
 
     def reset(self, base: Index, term: Term) -> None:
         """Empty the index and start after `base`, whose term is `term`."""
         self._base = base
+        self._origin = base
+        """The index before the columns' first row. Released rows are deleted in bulk."""
         self.last_index: Index = base
         self._positions = array("I")
         self._lengths = array("I")
         self._segments: list[tuple[Index, int]] = []
         self._terms: list[tuple[Index, Term]] = [(base, term)]
         self._patches: list[PatchRun] = []
-        self._by_file: dict[int, list[PatchRun]] | None = None
-        """`_patches` by file number, built on demand."""
+        while self._by_file:
+            self.on_patch_unused(self._by_file.popitem()[0])
         self.holes: list[Hole] = []
         """Lost ranges that are not patched: ascending, and never adjacent."""
 
@@ -132,8 +143,9 @@ class EntryIndex:
         known = self._base
         assert base < known
         count = known - base
-        self._positions = array("I", bytes(4 * count)) + self._positions
-        self._lengths = array("I", bytes(4 * count)) + self._lengths
+        self._positions[: known - self._origin] = _zeros(count)
+        self._lengths[: known - self._origin] = _zeros(count)
+        self._origin = base
         self._segments.insert(0, (Index(base + 1), NO_SEGMENT))
         unknown = [(Index(base + 1), Term(0))] if count > 1 else []
         self._terms[:0] = [(base, term), *unknown]
@@ -143,8 +155,11 @@ class EntryIndex:
     def release(self, base: Index, term: Term) -> None:
         """Drop the entries up to and including `base`."""
         assert self._base <= base <= self.last_index
-        del self._positions[: base - self._base]
-        del self._lengths[: base - self._base]
+        released = base - self._origin
+        if 8 * released >= len(self._positions):
+            del self._positions[:released]
+            del self._lengths[:released]
+            self._origin = base
         self._segments = _from(self._segments, Index(base + 1), self.last_index)
         self._terms = [(base, term), *_from(self._terms, Index(base + 1), self.last_index)]
         self._carve_patches(Index(self._base + 1), base)
@@ -167,15 +182,15 @@ class EntryIndex:
     def bytes_in(self, first: Index, last: Index) -> int:
         """The size of entries [first, last], which must all be in one segment or one patch."""
         patched = self._patched(first)
-        lengths, at = (self._lengths, first - self._base - 1)
+        lengths, at = (self._lengths, first - self._origin - 1)
         if patched is not None:
             lengths, at = patched[0].lengths, patched[1]
         return sum(lengths[at : at + last - first + 1])
 
     def forget_locations(self, first: Index, last: Index) -> None:
-        """Clear the segment locations of entries [first, last], which are now all in patches."""
-        at, stop = first - self._base - 1, last - self._base
-        self._lengths[at:stop] = array("I", bytes(4 * (stop - at)))
+        """Clear the segment locations of entries [first, last], which are lost or in patches."""
+        at, stop = first - self._origin - 1, last - self._origin
+        self._lengths[at:stop] = _zeros(stop - at)
 
     def append(self, term: Term, segment: int, position: int, length: int) -> None:
         """Add the entry `last_index + 1`."""
@@ -191,16 +206,17 @@ class EntryIndex:
     def skip_to(self, last: Index, segment: int, position: int) -> None:
         """Add lost entries up to `last`, with no length or term. `position` keeps them in order."""
         first = Index(self.last_index + 1)
-        while self.last_index < last:
-            self.append(Term(0), segment, position, 0)
         if first <= last:
+            self.append(Term(0), segment, position, 0)
+            self._positions += array("I", [position]) * (last - first)
+            self._lengths += _zeros(last - first)
+            self.last_index = last
             self._add_hole(Hole(first, last))
 
     def lose(self, first: Index, last: Index) -> None:
         """Turn the stored entries [first, last] into a hole."""
         assert self._base < first <= last <= self.last_index
-        for ordinal in range(first - self._base - 1, last - self._base):
-            self._lengths[ordinal] = 0
+        self.forget_locations(first, last)
         self._carve_patches(first, last)
         self._add_hole(Hole(first, last))
 
@@ -209,18 +225,20 @@ class EntryIndex:
         first, last = run.first_index, run.last_index
         assert self._base < first <= last <= self.last_index
         self._carve_patches(first, last)
-        self._patches.append(run)
-        self._patches.sort(key=_FIRST)
-        self._by_file = None
-        self.holes = [
+        insort(self._patches, run, key=_FIRST)
+        self._by_file.setdefault(run.file, []).append(run)
+        low = bisect_left(self.holes, first, key=_SECOND)
+        high = bisect_right(self.holes, last, key=_FIRST)
+        rest = [
             part
-            for hole in self.holes
+            for hole in self.holes[low:high]
             for part in (
                 Hole(hole.first, min(hole.last, Index(first - 1))),
                 Hole(max(hole.first, Index(last + 1)), hole.last),
             )
             if part.first <= part.last
         ]
+        self.holes = self.holes[:low] + rest + self.holes[high:]
 
     def _add_hole(self, added: Hole) -> None:
         kept = []
@@ -233,16 +251,25 @@ class EntryIndex:
 
     def _carve_patches(self, first: Index, last: Index) -> None:
         """Remove [first, last] from the patch overlay."""
-        self._by_file = None
-        self._patches = [
-            part
-            for run in self._patches
-            for part in (
-                run.cut(run.first_index, Index(first - 1)),
-                run.cut(Index(last + 1), run.last_index),
-            )
-            if part.positions
-        ]
+        overlapping = self._patches_in(first, last)
+        rest: list[PatchRun] = []
+        for run in self._patches[overlapping]:
+            before = run.cut(run.first_index, Index(first - 1))
+            after = run.cut(Index(last + 1), run.last_index)
+            parts = [part for part in (before, after) if part.positions]
+            rest += parts
+            in_file = self._by_file[run.file]
+            in_file.remove(run)
+            in_file += parts
+            if not in_file:
+                del self._by_file[run.file]
+                self.on_patch_unused(run.file)
+        self._patches[overlapping] = rest
+
+    def _patches_in(self, first: Index, last: Index) -> slice:
+        """The part of `_patches` that overlaps [first, last]."""
+        low = bisect_left(self._patches, first, key=lambda run: run.last_index)
+        return slice(low, bisect_right(self._patches, last, key=_FIRST))
 
     def _patched(self, index: Index) -> tuple[PatchRun, int] | None:
         """The patch that holds an entry, and its ordinal there."""
@@ -258,7 +285,7 @@ class EntryIndex:
     def truncate(self, start: Index) -> None:
         """Drop the entries from `start` on."""
         assert start > self._base, "what a snapshot covers is never truncated"
-        keep = start - 1 - self._base
+        keep = start - 1 - self._origin
         if start > self.last_index:
             return
         del self._positions[keep:]
@@ -292,8 +319,8 @@ class EntryIndex:
 
     def location(self, index: Index) -> Location | None:
         """Where an entry is stored; None if it is out of range or lost."""
-        ordinal = index - self._base - 1
-        if not 0 <= ordinal < len(self._positions):
+        ordinal = index - self._origin - 1
+        if not self._base < index <= self.last_index:
             return None
         patched = self._patched(index) if self._patches else None
         if patched is not None:
@@ -310,12 +337,22 @@ class EntryIndex:
     def order(self, index: Index) -> tuple[int, int]:
         """An entry's original (segment, position), which is ordered even if it is now lost."""
         run = bisect_right(self._segments, index, key=_FIRST) - 1
-        return self._segments[run][1], self._positions[index - self._base - 1]
+        return self._segments[run][1], self._positions[index - self._origin - 1]
 
-    def bounds(self, first: Index, last: Index) -> tuple[tuple[int, int], tuple[int, int]]:
-        """The (segment, position) range that entries [first, last] originally occupied."""
-        end = self.order(Index(last + 1)) if last < self.last_index else AFTER_ALL
-        return self.order(first), end
+    def byte_ranges(self, first: Index, last: Index) -> list[ByteRange]:
+        """Where entries [first, last] were written to segments, and where they are in patches."""
+        if first > last:
+            return []
+        ranges = []
+        after = self.order(Index(last + 1)) if last < self.last_index else None
+        low = bisect_right(self._segments, first, key=_FIRST) - 1
+        for index, segment in self._segments[low : bisect_right(self._segments, last, key=_FIRST)]:
+            start = self.order(first)[1] if index < first else 0
+            ranges.append((segment, start, after[1] if after and after[0] == segment else FILE_END))
+        for run in self._patches[self._patches_in(first, last)]:
+            part = run.cut(first, last)
+            ranges.append((run.file, part.positions[0], part.positions[-1] + part.lengths[-1]))
+        return ranges
 
     def index_at(self, segment: int, position: int) -> Index | None:
         """The index of the entry that contains `position` of `segment`."""
@@ -325,7 +362,7 @@ class EntryIndex:
             return None
         low, high = ordinals
         ordinal = bisect_right(self._positions, position, low, high) - 1
-        return Index(self._base + 1 + ordinal) if ordinal >= low else None
+        return Index(self._origin + 1 + ordinal) if ordinal >= low else None
 
     def indexes_in(self, segment: int, start: int, stop: int) -> tuple[Index, Index] | None:
         """The first and last entry that overlap bytes [start, stop) of a segment, or None."""
@@ -336,7 +373,9 @@ class EntryIndex:
         if self._positions[begin] + self._lengths[begin] <= start:
             begin += 1
         over = bisect_left(self._positions, stop, low, high)
-        return (Index(self._base + 1 + begin), Index(self._base + over)) if begin < over else None
+        return (
+            (Index(self._origin + 1 + begin), Index(self._origin + over)) if begin < over else None
+        )
 
     def _ordinals_in(self, segment: int) -> tuple[int, int] | None:
         """Where a segment's entries start and stop in the columns, or None if it has none."""
@@ -345,38 +384,28 @@ class EntryIndex:
         if run == len(runs) or runs[run][1] != segment:
             return None
         stop = runs[run + 1][0] if run + 1 < len(runs) else self.last_index + 1
-        return runs[run][0] - self._base - 1, stop - self._base - 1
+        return runs[run][0] - self._origin - 1, stop - self._origin - 1
 
     def end_in(self, segment: int) -> int:
         """The position after the last entry of a segment, which must hold entries."""
         run = bisect_left(self._segments, segment, key=_SECOND)
         next_run = run + 1
         end = self._segments[next_run][0] if next_run < len(self._segments) else self.last_index + 1
-        ordinal = end - self._base - 2
+        ordinal = end - self._origin - 2
         return self._positions[ordinal] + self._lengths[ordinal]
 
     def _index_in_patch(self, file: int, position: int) -> Index | None:
-        if self._by_file is None:
-            self._by_file = {}
-            for run in self._patches:
-                self._by_file.setdefault(run.file, []).append(run)
         for run in self._by_file.get(file, ()):
             if run.positions[0] <= position < run.positions[-1] + run.lengths[-1]:
                 return Index(run.first_index + bisect_right(run.positions, position) - 1)
         return None
-
-    def patches_in(self, first: Index, last: Index) -> set[int]:
-        """The numbers of the patch files that serve any entry in [first, last]."""
-        return {
-            run.file for run in self._patches if run.first_index <= last and first <= run.last_index
-        }
 
     def run_of(self, segment: int) -> EntryRun:
         """The entries of `segment` if it is the newest that holds any; otherwise an empty run."""
         if not self._segments or self._segments[-1][1] != segment:
             return EntryRun(Index(self.last_index + 1), [], array("I"), array("I"))
         first = self._segments[-1][0]
-        low = first - self._base - 1
+        low = first - self._origin - 1
         at = bisect_right(self._terms, first, key=_FIRST) - 1
         terms = [(max(start, first), term) for start, term in self._terms[at:]]
         return EntryRun(first, terms, self._positions[low:], self._lengths[low:])
@@ -404,4 +433,8 @@ def _from(
     if first > last:
         return []
     at = bisect_right(runs, first, key=_FIRST) - 1
-    return [(max(start, first), value) for start, value in runs[at:]]
+    return [(first, runs[at][1]), *runs[at + 1 :]]
+
+
+def _zeros(count: int) -> "array[int]":
+    return array("I", [0]) * count

@@ -125,6 +125,8 @@ class LogWriter:
             disk, directory, last_sequence=appender.sequence, settled=self._spare_settled
         )
         self._commit = recovered.commit
+        self.synced_commit_index: Index = recovered.commit[0]
+        """After a restart, the replica applies at least this far without a leader."""
         self._queue: deque[_Queued] = deque()
         self._queued_bytes = 0
         self._unsynced = 0
@@ -134,8 +136,8 @@ class LogWriter:
         """The number of the newest unit that is not a mark."""
         self._marked = (0, Index(0))
         """synced_through and commit index as the newest unit states them."""
-        self._syncing: tuple[int, WriteSeq, int] | None = None
-        """The unit number, write sequence and byte count that the sync in flight covers."""
+        self._syncing: tuple[int, WriteSeq, int, Index] | None = None
+        """The unit number, write sequence, byte count and commit mark that the sync in flight covers."""
         self._sync_started = Micros(0)
         self._last_sync = self._segment_began = clock.monotonic()
         self._large_bytes = 0
@@ -324,7 +326,7 @@ class LogWriter:
         if self._syncing is not None or self._failed or appender.number == self._synced_number:
             return
         assert appender.file is not None
-        self._syncing = (appender.number, appender.state.write_seq, self._unsynced)
+        self._syncing = (appender.number, appender.state.write_seq, self._unsynced, self._marked[1])
         self._sync_started = self._clock.monotonic()
         if self.deadline == NEVER:
             self.deadline = Micros(self._sync_started + IDLE_MARK_MICROS)
@@ -334,13 +336,14 @@ class LogWriter:
         if self._closed or self._failed:
             return
         assert self._syncing is not None, "a sync completed that was never requested"
-        number, seq, size = self._syncing
+        number, seq, size, committed = self._syncing
         self._syncing = None
         if error is not None:
             self.fail(error)
             return
         self.syncs += 1
         self._synced_number = number
+        self.synced_commit_index = max(self.synced_commit_index, committed)
         self.synced_segment = self._appender.sequence
         self._unsynced -= size
         self._last_sync = self._clock.monotonic()
@@ -437,6 +440,10 @@ class LogWriter:
         self._flush()
 
     # --- Time ---------------------------------------------------------------------------------
+
+    @property
+    def commit_index(self) -> Index:
+        return self._commit[0]
 
     def set_commit(self, index: Index, chain: bytes) -> None:
         """Record the newest commit, for the next unit or idle mark."""

@@ -22,7 +22,7 @@ class OldSnapshots:
 
     def __init__(self) -> None:
         self.sizes: dict[Index, int] = {}
-        """The size in bytes of every snapshot found or written."""
+        """The size in bytes of each stored snapshot."""
         self.useful_from = Index(0)
         """The log after any older snapshot is incomplete."""
 

@@ -10,7 +10,7 @@ from typing import Protocol
 from raftq.env import Disk, File
 from raftq.errors import Corrupted
 from raftq.ids import Index
-from raftq.raft.entry import Entry, is_whole, verify
+from raftq.raft.entry import Entry, verify
 from raftq.storage.append import AppendedState
 from raftq.storage.index import PATCH, Hole
 from raftq.storage.patch import Patch, encode, patch_name, range_of, read
@@ -174,29 +174,8 @@ class Patches:
     def _use(self, patch: Patch, name: str) -> None:
         number = self._numbers
         self._numbers += 1
-        first = max(patch.first, self._contents.entries.first_index)
-        run = patch.run(number).cut(first, patch.last)
         self._files.patch_names[number] = name
-        contents = self._contents
-        index_at = contents.entries.index_at
-        older = contents.entries.patches_in(first, patch.last)
-        # Forget the segment's copies. Otherwise a corrupted batch would reappear when the patch
-        # drops its body, also after a restart, since the index file does not record corruption.
-        contents.batches.forget(*contents.entries.bounds(first, patch.last))
-        contents.entries.patch(run)
-        if older:
-            contents.batches.forget_patched(
-                lambda location: (
-                    location.segment in older
-                    and index_at(location.segment, location.position) is None
-                )
-            )
-        for entry, position in zip(
-            patch.entries[first - patch.first :], run.positions, strict=True
-        ):
-            contents.batches.patch_entry(entry.vectors[0], number, position)
-            if not is_whole(entry) and entry.index > contents.not_whole_through:
-                contents.not_whole_through = entry.index
+        self._contents.patch(number, patch)
 
     def in_use(self) -> list[Hole]:
         """The ranges that are read from patches."""

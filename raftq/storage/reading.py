@@ -101,6 +101,12 @@ class LogFiles:
         """The last chain value of each recent read, which a sequential reader needs next."""
         self.patch_names: dict[int, str] = {}
         """The names of the patch files in use, by file number."""
+        contents.entries.on_patch_unused = self._forget_patch
+
+    def _forget_patch(self, number: int) -> None:
+        """An open descriptor would keep the file's disk space after it is deleted."""
+        self.close_file(number)
+        del self.patch_names[number]
 
     def current(self, appender: Appender) -> None:
         """Register the segment being written, which stays open until the next roll."""
@@ -112,7 +118,9 @@ class LogFiles:
     def file(self, segment: int) -> File:
         file = self._open.get(segment)
         if file is None:
-            name = segment_name(segment) if segment < PATCH else self.patch_names[segment]
+            name = segment_name(segment) if segment < PATCH else self.patch_names.get(segment)
+            if name is None:
+                raise FileNotFoundError("the patch is no longer in use")
             file = self._disk.open(f"{self._directory}/{name}")
             self._open[segment] = file
             self._close_some()
@@ -309,7 +317,7 @@ class LogFiles:
                 data = span.slice(location)
             assert data is not None
             assert len(data) == location.length
-            _check_batch(data, base_offset, count)
+            check_batch(data, base_offset, count)
             known = self._entry_of(location, span, known)
             found.append(StoredBatch(base_offset, count, *known, data))
         return found
@@ -333,7 +341,7 @@ class LogFiles:
         return index, log_time
 
 
-def _check_batch(data: Buffer, base_offset: Offset, count: int) -> None:
+def check_batch(data: Buffer, base_offset: Offset, count: int) -> None:
     try:
         header = batch.verify_checksum(data)
     except RaftqError as error:

@@ -8,13 +8,14 @@ from dataclasses import dataclass, field
 
 from raftq.errors import Corrupted
 from raftq.ids import Index, Micros, Offset, Partition, QueueId, Term
-from raftq.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER
+from raftq.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER, is_whole
 from raftq.raft.membership import Membership
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.batch_index import BatchIndex
 from raftq.storage.horizon import Horizon, Packed
-from raftq.storage.index import AFTER_ALL, NO_SEGMENT, EntryIndex
+from raftq.storage.index import FILE_END, NO_SEGMENT, PATCH, EntryIndex
 from raftq.storage.index_file import SealedIndex, Voided
+from raftq.storage.patch import Patch
 from raftq.storage.segment import SegmentHeader
 from raftq.storage.unit import (
     RESET,
@@ -62,6 +63,7 @@ class LogContents:
         self.base = meta
         self.entries.reset(meta.index, meta.term)
         self.batches.clear()
+        self.gone.clear()
         self.reset_index = meta.index
         self.not_whole_through = Index(0)
         self.resets += 1
@@ -76,16 +78,14 @@ class LogContents:
 
     def release(self, base: SnapshotMeta) -> None:
         """Drop the entries and batches up to and including `base`."""
-        first = Index(base.index + 1)
-        last = self.entries.last_index
-        self.batches.release(*(self.entries.order(first) if first <= last else AFTER_ALL))
+        self.batches.forget(self.entries.byte_ranges(self.entries.first_index, base.index))
         self.entries.release(base.index, base.term)
         self.base = base
-        self._forget_patched()
+        self.gone.intersection_update(segment for _, segment in self.entries.runs())
 
     def pack(self, segment: int, first: Index, last: Index) -> None:
         """Record that a segment's entries [first, last] are now read from patches."""
-        self.batches.drop(segment)
+        self.batches.forget([(segment, 0, FILE_END)])
         if first <= last:
             self.entries.forget_locations(first, last)
         self.gone.add(segment)
@@ -93,21 +93,27 @@ class LogContents:
     def truncate(self, start: Index) -> None:
         # An old truncate record may reach below the horizon's base; ignore that part.
         start = max(start, Index(self.base.index + 1))
-        if start <= self.entries.last_index:
-            self.batches.truncate(*self.entries.order(start))
+        self.batches.truncate(self.entries.byte_ranges(start, self.entries.last_index))
         self.entries.truncate(start)
-        self._forget_patched()
 
     def lose(self, first: Index, last: Index) -> None:
         """Turn the corrupted entries [first, last] into a hole."""
+        ranges = self.entries.byte_ranges(first, last)
+        self.batches.forget(each for each in ranges if each[0] >= PATCH)
         self.entries.lose(first, last)
-        self._forget_patched()
 
-    def _forget_patched(self) -> None:
-        index_at = self.entries.index_at
-        self.batches.forget_patched(
-            lambda location: index_at(location.segment, location.position) is None
-        )
+    def patch(self, file: int, patch: Patch) -> None:
+        """Read the entries of a verified patch from file number `file`."""
+        first = max(patch.first, self.entries.first_index)
+        run, entries = patch.run(file).cut(first, patch.last), patch.entries[first - patch.first :]
+        heads = zip((entry.vectors[0] for entry in entries), run.positions, strict=True)
+        # Forget the segment's copies. Otherwise a corrupted batch would reappear when the patch
+        # drops its body, also after a restart, since the index file does not record corruption.
+        self.batches.patch(file, heads, self.entries.byte_ranges(first, patch.last))
+        self.entries.patch(run)
+        if patch.last > self.not_whole_through:
+            packed = next((each.index for each in reversed(entries) if not is_whole(each)), 0)
+            self.not_whole_through = Index(max(self.not_whole_through, packed))
 
     def is_lost(self, queue: QueueId, partition: Partition, offset: Offset) -> bool:
         """Whether the missing batch at `offset` may be in a hole."""

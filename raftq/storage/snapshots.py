@@ -395,6 +395,7 @@ class SnapshotStore:
         for meta in self._old.superfluous(older, self.good[-KEPT:]):
             self.good.remove(meta)
             self._remove(snapshot_name(meta.index))
+        self._old.sizes = {meta.index: self._old.sizes[meta.index] for meta in self.good}
 
     def forget_before(self, index: Index) -> None:
         """Delete old snapshots before `index`, from which the log can no longer be replayed."""

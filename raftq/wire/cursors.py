@@ -2,7 +2,13 @@
 
 from typing import Final
 
-_MARKER_PREFIXES: Final = ("raftq-mirror-", "raftq-origin-", "raftq-pending-", "raftq-slot-")
+_MARKER_PREFIXES: Final = (
+    "raftq-mirror-",
+    "raftq-origin-",
+    "raftq-pending-",
+    "raftq-slot-",
+    "raftq-unfolded-",
+)
 
 
 def is_marker(*, queue: str, cursor: str) -> bool:

@@ -38,7 +38,13 @@ def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
     """It would never apply, unless `LOG_LEVEL` is raised or a group activates it on first use."""
     source = "".join(path.read_text() for path in Path(queue.__file__).parent.rglob("*.py"))
     used = set(re.findall(r"\blevels\.([A-Z_]+)\b", source))
-    assert max(RULES[name].level for name in used - {"QUEUE_WIDE_SUBSCRIPTIONS"}) == LOG_LEVEL
+    assert (
+        max(
+            RULES[name].level
+            for name in used - {"QUEUE_WIDE_SUBSCRIPTIONS", "KEPT_FILES", "CLEANUP"}
+        )
+        == LOG_LEVEL
+    )
 
 
 def test_a_rule_applies_from_its_level():

@@ -400,6 +400,20 @@ class Forgetful(Toy):
         commands = [header for header, _ in self.commands if header.startswith(b"release")]
         return struct.unpack("<Q16s", commands[-1][7:]) if commands else (0, bytes(16))
 
+    passing = None
+
+    def kept_of(self, queue, partition):
+        return None
+
+    def first_needed(self, queue, partition, start, stop):
+        return None
+
+    def enable_passing_command(self):
+        raise AssertionError("no message is needed")
+
+    def release_past_command(self, through, chain, bounds):
+        raise AssertionError("no message is needed")
+
     def expiring(self):
         return ()
 

@@ -9,7 +9,7 @@ from collections import Counter
 
 from raftq.batch import encode, encode_stamp
 from raftq.errors import RaftqError
-from raftq.machine import Admitted, Bound, Meta
+from raftq.machine import Admitted, Bound, Meta, PastBound
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.commit import encode_commit
@@ -194,6 +194,17 @@ class World:
         bounds = tuple(Bound(QUEUE, *bound) for bound in bounds)
         return self.apply(self.machine.release_command(through, chain, bounds))
 
+    def release_past(self):
+        """Passes every message, releases those that are not needed, and finishes the folding."""
+        machine = self.machine
+        if header := machine.enable_passing_command():
+            self.apply(header)
+        bounds = tuple(PastBound(*each[:3], each.end, each.arrival) for each in machine.kept())
+        reply = self.apply(machine.release_past_command(self.index, b"c" * 16, bounds))
+        while machine.next_deadline() == 0:
+            self.tick()
+        return reply
+
     def expire(self, *bounds):
         bounds = tuple(Bound(QUEUE, *bound) for bound in bounds)
         return self.apply(self.machine.expire_command(bounds))
@@ -293,7 +304,7 @@ def check_retention(partition):
         for reason, count in subscription.discarded.items():
             assert count == remembered.get(reason, 0) + subscription.released.get(reason, 0)
         below = max(0, partition.released - subscription.start)
-        assert below == sum(subscription.released.values())
+        assert below + subscription.folded.count() == sum(subscription.released.values())
         assert subscription.released.get("settled", 0) <= subscription.settled
 
 

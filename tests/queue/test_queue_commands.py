@@ -18,6 +18,7 @@ from raftq.queue import commands
 from raftq.queue.commands import By, layout, leases, reader
 from raftq.queue.commands.activate import ActivateLevel, encode_activate_level
 from raftq.queue.commands.claim import Claim, encode_claim
+from raftq.queue.commands.cleanup import CleanUp, encode_clean_up
 from raftq.queue.commands.commit import Commit, encode_commit
 from raftq.queue.commands.forward import (
     Forward,
@@ -82,6 +83,7 @@ BOUNDS = (Bound(7, 2, 2**41), Bound(7, 3, 0), Bound(8, 0, 7))
 STAMPS = [(7, 3, 2**41, 10), (9, 0, 0, 1)]
 SHIPMENT = Shipment(9, 1, 2**33)
 
+PAST = RELEASE._replace(ranges=(ReleasedRange(7, 2, 0, 9, OUTCOMES, 2**41, 3),), passes=True)
 HEADERS = {
     "tick": commands.encode_tick(),
     "configure": commands.encode_configure(7, 3, 2**33, LIMITED),
@@ -118,6 +120,8 @@ HEADERS = {
     "redrive_filtered": commands.encode_redrive(
         BY, **WHERE, reason="delivery_limit", ranges=[(5, 6), (1, 3)], limit=10, dry_run=True
     ),
+    "release_past": encode_release_history(PAST),
+    "clean_up": encode_clean_up(CleanUp(((2, 9),))),
     "release_history": encode_release_history(RELEASE),
     "lease": leases.encode_take(LEASE),
     "settle_leases": leases.encode_settle(SETTLE_LEASES),
@@ -169,6 +173,8 @@ MEANINGS = {
     "redrive_filtered": commands.Redrive(
         By(*BY), 7, 3, "billing", "delivery_limit", ((5, 6), (1, 3)), 10, dry_run=True
     ),
+    "release_past": PAST,
+    "clean_up": CleanUp(((2, 9),)),
     "release_history": RELEASE,
     "lease": LEASE,
     "settle_leases": SETTLE_LEASES,

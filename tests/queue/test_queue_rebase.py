@@ -26,6 +26,7 @@ FIELDS = {
         (
             "available config cursors digest epoch floor holds is_plain journal log_start message_bytes "
             "messages missing_target needed_from number origins queue released retention_us sealed "
+            "passed is_folded folded is_folding fold_from refold_from "
             "sizes unevictable version void arrival last_move lease_keys is_fair limits is_untouched saved"
         ),
     ),
@@ -33,7 +34,7 @@ FIELDS = {
         "check_at dead delayed in_flight lease_requests ready_queue sweep_at sweeps throttle used",
         (
             "available delayed_messages discarded discarded_ranges expires_us finished "
-            "in_flight_messages name released settled slot start"
+            "folded in_flight_messages name released settled slot start"
         ),
     ),
     "Schedule": ("_by_offset _by_time", "_clear_at _scanned waiting"),
@@ -43,7 +44,7 @@ FIELDS = {
         "_buckets _captures _first _first_batch _ids _indexed _mask _offsets _seed",
     ),
     "Evicted": ("periods", ""),
-    "Origins": ("", "annulled periods since"),
+    "Origins": ("", "annulled folded_below periods since"),
     "Producers": ("", "captures"),
     "Producer": ("check_at used", "epoch last_offset max_time next_sequence opener owner window"),
     "SweepProgress": (

@@ -182,11 +182,13 @@ def test_a_gateway_rotates_and_never_lends_its_login(admin, account):
     async def main():
         clients = Clients(Settings(url=admin.url, client_options={"token_file": account.path}))
         try:
-            assert (await clients.for_user("admin").whoami()).name == "admin"
+            with clients.for_user("admin") as client:
+                assert (await client.whoami()).name == "admin"
             account.rotate()
-            assert (await clients.for_user("admin").whoami()).name == "admin"
-            with pytest.raises(AuthenticationFailed):
-                await clients.for_user(None).connect()
+            with clients.for_user("admin") as client:
+                assert (await client.whoami()).name == "admin"
+            with pytest.raises(AuthenticationFailed), clients.for_user(None) as client:
+                await client.connect()
             with pytest.raises(AuthenticationFailed):
                 await clients.create(user="", password=UNKNOWN, token=None).connect()
         finally:
@@ -260,3 +262,20 @@ def test_the_variable_yields_to_any_other_login(monkeypatch):
     assert bare.with_login(user="", password="").provider is None
     assert bare.with_login(user="shop").provider is None
     assert parse_url(f"raftq://{UNKNOWN}@host").with_login().provider is None
+
+
+def test_a_gateway_closes_the_unused_clients_of_deleted_users(admin, account):
+    async def main():
+        clients = Clients(Settings(url=admin.url, client_options={"token_file": account.path}))
+        try:
+            with clients.for_user("deleted-but-busy"):
+                for user in ("admin", *(f"deleted-{number}" for number in range(40))):
+                    with clients.for_user(user) as last:
+                        pass
+                await clients._sweeper._task
+            assert set(clients._by_user) == {"deleted-but-busy", "admin"}
+            assert last._router.is_closed
+        finally:
+            await clients.close()
+
+    asyncio.run(main())

@@ -59,10 +59,37 @@ def costs(world, bob, admin):
         "statistics": lambda: bob.control(do="queue_stats", name="bob-new"),
         "delete": lambda: bob.control(do="delete_queue", name="bob-new", force=True),
         "status": lambda: admin.control(do="status"),
+        "a tenant's status": lambda: bob.control(do="status"),
+        "names": lambda: bob.control(do="queue_names", prefix="", after="bob-b", limit=2),
         "publish": publish,
     }
     rounds = [{name: calls_of(work) for name, work in works.items()} for _ in range(3)]
     return {name: min(each[name] for each in rounds) for name in works}
+
+
+def test_names_and_counts_follow_a_users_grants():
+    with SecuredWorld("n1") as world:
+        world.add_user("bob", manage="a*", send="b*x", receive="_*")
+        bob, admin = world.login("bob"), world.login("admin")
+        admin.control(
+            do="put_federation_cluster", name="c", id="1" * 32, url="raftq://c:1", draining=False
+        )
+        for name in ("bx", "a", "b", "c", "ab", "b1x", "_a"):
+            admin.create(name, partitions=len(name))
+            layout = {"parts": {"c": 1}, "slots": ["c"]}
+            admin.control(do="put_federation_queue", name=name, revision=0, layout=layout)
+            status = bob.control(do="status")
+        assert (status["queues"], status["partitions"]) == (5, 10)
+        assert admin.control(do="status")["partitions"] == 12
+        for prefix, after, limit, names in [
+            ("", "", 9, ["_a", "a", "ab", "b1x", "bx"]),
+            ("", "a", 2, ["ab", "b1x"]),
+            ("b", "", 1, ["b1x"]),
+            ("c", "", 9, []),
+        ]:
+            for operation in ("queue_names", "federation_names"):
+                reply = bob.control(do=operation, prefix=prefix, after=after, limit=limit)
+                assert reply["names"] == names
 
 
 def test_no_work_grows_with_idle_queues():

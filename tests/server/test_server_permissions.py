@@ -15,6 +15,8 @@ FOR_EVERY_USER = {
     "attach",
     "close_session",
     "list_queues",
+    "queue_names",
+    "federation_names",
     "open_session",
     "revoke_token",
     "standby_queues",

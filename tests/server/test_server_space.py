@@ -90,7 +90,7 @@ def test_one_old_message_pins_itself_and_not_what_came_after_it(world):
         after = log_bytes(world, name)
         assert after < before / 4, (name, before, after)
         assert world.group(name, 1).log.condition is Condition.OK
-        assert world.group(name, 1).machine.released[0] < world.group(name, 1).log.last_index / 10
+        assert world.group(name, 1).machine.released[0] > COUNT
     assert read_bodies(wire.read(queue, 0, max_bytes=1)) == [body(0)]
     wire.control(do="purge_queue", name="jobs")
     world.until(lambda: world.digests_agree(1))
@@ -151,7 +151,8 @@ def test_a_node_that_was_away_gets_the_snapshot_and_what_is_live_before_it(world
     late = world.group(away, 1)
     world.until(lambda: world.digests_agree(1) and not late.repair.health, 30)
     assert late.log.snapshot.index > 20
-    world.until(lambda: late.log.compaction.base.index == late.machine.released[0])
+    compaction = late.log.compaction
+    world.until(lambda: compaction.base.index == min(late.machine.released[0], compaction.bound))
     assert late.log.holes == []
     for offset in live:
         (stored,) = late.log.batches(queue["id"], 0, offset, offset + 1, 1)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from repair_world import batch
-from storage_world import MEMBERS, World, Writer, publish
+from storage_world import MEMBERS, World, publish
 from test_storage_reader import directory_of, read_all
 
 from raftq.batch import encode
@@ -15,7 +15,6 @@ from raftq.raft.ready import SnapshotMeta
 from raftq.server.replicas.copying import copy_log
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.storage import horizon as horizons
-from raftq.storage.batch_index import BatchIndex
 from raftq.storage.group_log import Condition, GroupLog, Sizes, suffix
 from raftq.storage.reader import read_replica
 
@@ -433,13 +432,25 @@ def test_a_copy_of_a_log_that_let_go_holds_what_it_held(released, tmp_path):
         copy.close()
 
 
-def test_a_partition_whose_batches_were_all_truncated_is_let_go_of_too():
-    index = BatchIndex()
-    entry = Writer().entry([publish(5, 3, 0, batch(0), 1)], 1, bytes(16))
-    index.add_entry(entry.vectors[0], 4, 200)
-    index.truncate(4, 0)
-    index.drop(4)
-    index.release(9, 0)
-    assert index.bounds(5, 3) is None
-    index.add_entry(entry.vectors[0], 9, 300)
-    assert index.bounds(5, 3) == (0, 1)
+def test_a_release_leaves_nothing_of_deleted_patches_and_snapshots():
+    world = make()
+    run_pass(world, {0, 31})
+    check(world, {0, 31})
+    log = world.log
+    patches = set(log._files.patch_names)
+    log._files.file(min(patches))
+    assert log.compaction.release(52, world.writer.chain_at(52))
+    world.time.run()
+    check(world, set(), base=52)
+    assert not patches & {*log._files.patch_names, *log._files._open}
+    assert not log._contents.gone
+    snapshot(world, 60)
+    log._snapshots.forget_before(60)
+    assert list(log._snapshots._old.sizes) == [56, 60]
+
+
+def test_only_the_first_and_latest_reasons_for_damage_are_kept():
+    log = make(10).log
+    for number in range(300):
+        log._damage.note(str(number))
+    assert [int(each) for each in log.damage] == [*range(50), *range(250, 300)]

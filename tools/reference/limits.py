@@ -84,6 +84,9 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "named producers of a group, counted per partition": limits.MAX_PRODUCERS,
         "unnamed producers of a group; the least recently used is evicted": limits.MAX_UNNAMED_PRODUCERS,
         "sessions of a group; the least recently used is evicted": limits.MAX_SESSIONS,
+        "per-message state of a group, at which sends fail with `QueueFull`": _size(
+            limits.MAX_STATE_BYTES
+        ),
         "snapshot of a group; a larger one fails, and the log is kept": _size(
             limits.SNAPSHOT_MAX_BYTES
         ),

@@ -1,15 +1,18 @@
-"""`raftq bench move`, `backup`, `standby` and `fair`: cases that run once and have their own options."""
+"""The cases of `raftq bench` that run once and have their own options."""
 
 import shutil
 import tempfile
 from collections.abc import Callable, Coroutine
 from enum import StrEnum
+from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
+from raftq.bench import ageing as aged
 from raftq.bench import backups, fairness, moves
 from raftq.bench.brokers.job_queue import JOB_BYTES
+from raftq.bench.extra import library
 from raftq.bench.results import NODES, Row
 from raftq.cli.bench.reporter import reporting
 from raftq.cli.framework.options import SIZE, JsonOption
@@ -135,6 +138,59 @@ def fair(
         return row
 
     _report("fair", measure, as_json=as_json)
+
+
+class AgeingPart(StrEnum):
+    """The measurements that `--only` selects."""
+
+    JOBS = "jobs"
+    LOG = "log"
+    COMPACTION = "compaction"
+
+
+def ageing(
+    jobs: Annotated[int, typer.Option(min=100, help="Jobs at the first measurement.")] = 120_000,
+    messages: Annotated[
+        int, typer.Option(min=100, help="Messages in the log at the first measurement.")
+    ] = 1_000_000,
+    only: Annotated[
+        list[AgeingPart] | None, typer.Option(help="Run only this measurement. Repeat for more.")
+    ] = None,
+    plot: Annotated[
+        Path | None, typer.Option(dir_okay=False, help="Write a chart to this PNG file.")
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Measure how a local node's disk, memory and restart time change with age.
+
+    jobs: a group with a dead letter, a far reminder and a slow log, relative to a twin without
+    them, after --jobs and after ten times as many.
+    log: a log of ten times --messages single messages, relative to one of --messages.
+    compaction: a sender's p99 while a log of --messages is compacted, relative to its usual.
+    A log much shorter than the default is never compacted.
+
+        raftq bench ageing --plot ageing.png
+        raftq bench ageing --only jobs --jobs 500000 --json
+    """
+    parts = {
+        AgeingPart.JOBS: (aged.old_messages, jobs),
+        AgeingPart.LOG: (aged.long_log, messages),
+        AgeingPart.COMPACTION: (aged.compaction, messages),
+    }
+    chosen = [each for each in parts if not only or each in only]
+    if chosen != [AgeingPart.JOBS]:
+        growth = aged.GROWTH if AgeingPart.LOG in chosen else 1
+        _check_room(3 * aged.EVENT_BYTES * growth * messages, "--messages")
+    if plot:  # Fail now, not after minutes.
+        library("matplotlib")
+        plot.touch()
+    row: Row = {"case": "ageing"}
+    with reporting(1, as_json=as_json) as reporter:
+        for measure, count in map(parts.__getitem__, chosen):
+            row |= loop.run(measure(count, reporter.begin))
+        reporter.add(row)
+    if plot:
+        aged.draw(row, plot)
 
 
 def _check_sizes(size: int, message_size: int, *, copies: int) -> None:

@@ -72,6 +72,9 @@ WATCH_GRACE_SECONDS: Final = 2.0
 
 RENEWAL_SECONDS_MIN: Final = 0.5
 
+RECEIVERS_MAX: Final = 64
+"""Cached for each queue. A new one needs no request."""
+
 
 class Receiver(Generic[AnyMessage]):
     """Receives from one subscription of one queue."""
@@ -643,14 +646,13 @@ class Receivers(Generic[AnyMessage]):
         self._router = router
         self._find = find
         self._settler = settler
-        self._known: dict[tuple[str, str], Receiver[AnyMessage]] = {}
+        self._known: dict[str, dict[str, Receiver[AnyMessage]]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._known)
 
     def forget(self, queue: str) -> None:
-        for key in [key for key in self._known if key[0] == queue]:
-            del self._known[key]
+        self._known.pop(queue, None)
 
     async def receive(
         self,
@@ -664,13 +666,16 @@ class Receivers(Generic[AnyMessage]):
 
         Raises: RaftqError.
         """
-        key, is_new = (queue, subscription), False
+        is_new = False
         while True:
-            receiver = self._known.get(key)
+            receiver = self._known.get(queue, {}).get(subscription)
             if receiver is None:
                 is_new = self._router.known(queue) is None
                 receiver, _ = await self._find(queue, subscription, self._settler)
-                self._known[key] = receiver
+                known = self._known.setdefault(queue, {})
+                known[subscription] = receiver
+                if len(known) > RECEIVERS_MAX:
+                    del known[next(iter(known))]
             if check is not None:
                 await check(receiver)
             try:
@@ -679,7 +684,7 @@ class Receivers(Generic[AnyMessage]):
                 continue  # It is pinned, and `check` pins it again.
             except QueueNotFound:
                 # The cache may be stale: the queue may have been recreated.
-                self._known.pop(key, None)
+                self.forget(queue)
                 self._router.forget(queue)
                 if is_new:
                     raise

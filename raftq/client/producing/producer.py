@@ -45,7 +45,7 @@ from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, r
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.env.process import thread_id
-from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
+from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, RaftqError
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import PRODUCER_WINDOW
 from raftq.parsing import Duration, parse_duration
@@ -130,6 +130,7 @@ class Producer:
         self._buffered = 0
         self._space: list[asyncio.Future[None]] = []
         self._failures: list[RaftqError] = []
+        self._has_unknown = False
         self._is_closed = True
         self._ended: RaftqError | None = None
         self.keep_open: object = None
@@ -205,6 +206,22 @@ class Producer:
     def is_done(self) -> bool:
         """Internal: whether it was opened, is closed, and has nothing in flight."""
         return bool(self._thread) and self._is_closed and not self._buffered
+
+    @property
+    def is_idle(self) -> bool:
+        """Internal: whether every send has its result."""
+        return not any(outbox.batches() for outbox in self._outboxes)
+
+    @property
+    def may_store_more(self) -> bool:
+        """Internal: whether a send is pending, or has failed with an unknown outcome."""
+        return self._has_unknown or not self.is_idle
+
+    def discard(self) -> None:
+        """Internal: end an idle producer. Without its outboxes, it is freed without a garbage collection."""
+        self.ended(QueueNotFound(f"queue {self.queue!r} was deleted"))
+        while self._outboxes:
+            self._outboxes.pop().close()
 
     def stop(self, error: RaftqError) -> None:
         """Internal: fail all pending sends with `error`."""
@@ -541,8 +558,10 @@ class Producer:
     def batch_done(self, outbox: Outbox, batch: OutgoingBatch) -> None:
         """Internal: the outbox has the result of a batch."""
         self._buffered -= batch.size
-        if batch.error is not None and batch.submitted:
-            self._keep(batch.error)
+        if batch.error is not None:
+            self._has_unknown |= batch.error.outcome == "unknown"
+            if batch.submitted:
+                self._keep(batch.error)
         if isinstance(batch.error, QueueFull):  # Its limits may be lower than they were.
             self._refresh_at = self._clock.monotonic()
             self._router.refresh_soon(self.queue)

@@ -28,6 +28,8 @@ class Duplicates:
         self._repeated: _Ranges = []
         self._unexplained: _Ranges = []
         """Discarded messages whose reason is lost, which is possible below feature level 3."""
+        self._folded: _Ranges = []
+        """Finished messages without records. A reader that skips duplicates treats them as not retained."""
 
     async def learn(self, start: int, stop: int) -> int:
         """Fetch the records of at least these offsets, and return the first retained offset.
@@ -36,6 +38,7 @@ class Duplicates:
         """
         repeated: _Ranges = []
         unexplained: _Ranges = []
+        folded: _Ranges = []
         config = self._reads.info.config
         discards_others = any(map(config.get, _DISCARDING_OPTIONS))
         while start < stop:
@@ -53,10 +56,23 @@ class Duplicates:
             if start < recorded_from and not discards_others:
                 until = _add_page(unexplained, page["discarded"], recorded_from)
                 listed_until = min(listed_until, until)
+            if self._are_skipped:
+                listed_until = min(listed_until, _add_page(folded, page.get("folded", ()), end))
             start = listed_until
         held = await self._reads.held(self._partition)
         self._repeated, self._unexplained, self.known_until = repeated, unexplained, start
+        self._folded = folded
         return held.start
+
+    def first_recorded(self, start: int) -> int:
+        """The first offset from `start` on that is not folded."""
+        at = bisect_right(self._folded, start, key=itemgetter(0))
+        return max(start, self._folded[at - 1][1]) if at else start
+
+    def recorded_until(self, start: int, stop: int) -> int:
+        """The first folded offset after `start`, or `stop` if that is lower."""
+        at = bisect_right(self._folded, start, key=itemgetter(0))
+        return min(stop, self._folded[at][0]) if at < len(self._folded) else stop
 
     def among(self, header: Header, start: int, stop: int) -> set[int]:
         """The duplicates among these offsets of the batch with this header."""

@@ -100,6 +100,7 @@ class PartitionReader(Generic[AnyMessage]):
         )
         if (stop := _end_of_ids(batches)) > self._duplicates.known_until:
             first = max(first, await self._duplicates.learn(start, stop))
+            first = self._duplicates.first_recorded(first)
         self._note_retained(first)
         self._stored.extend(batches)
 
@@ -126,6 +127,7 @@ class PartitionReader(Generic[AnyMessage]):
         stored = self._stored
         while not self.ready and self._next < self.end:
             first = max(self._retained_from, stored[0].base_offset if stored else 0)
+            first = self._duplicates.first_recorded(max(first, self._next))
             if first > self._next:
                 missing, self._next = self._next, first
                 raise OffsetOutOfRange(
@@ -135,22 +137,24 @@ class PartitionReader(Generic[AnyMessage]):
             if not stored:
                 break
             try:
-                self._take(stored[0])
+                if self._take(stored[0]):
+                    stored.popleft()
             except RaftqError:
                 stored.clear()  # The next attempt fetches the batch again.
                 raise
-            stored.popleft()
         return bool(self.ready)
 
-    def _take(self, stored: StoredBatch) -> None:
+    def _take(self, stored: StoredBatch) -> bool:
+        """Returns whether the batch is used up."""
         kind, settler, times, skips_duplicates = self._unpacking
         batch = Batch(bytes(stored.data))
         header = batch.header
         if (header.queue, header.partition) != (self._target.queue_id, self.number):
             raise ProtocolError("a batch of another queue was read")
-        start, stop = Offset(self._next), Offset(stored.base_offset + header.count)
-        if stop <= start:
-            return
+        start, end = Offset(self._next), stored.base_offset + header.count
+        if end <= start:
+            return True
+        stop = Offset(self._duplicates.recorded_until(start, end))
         source = _ReadSource(self._target, settler, batch, stored, 0, 0, start, stop)
         found = self._duplicates.among(header, start, stop) if header.flags & DEDUP else ()
         source.duplicates = found
@@ -163,6 +167,7 @@ class PartitionReader(Generic[AnyMessage]):
                 message.body = self._open(message.body)
         self.ready.extend(messages)
         self._next = stop
+        return stop == end
 
 
 def _end_of_ids(batches: Sequence[StoredBatch]) -> int:

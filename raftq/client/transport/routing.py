@@ -82,6 +82,7 @@ class Router(ConnectionPool):
         self._queues_checked: dict[str, int] = {}
         self.queue_observers: dict[Callable[[QueueInfo], None], None] = {}
         """Called with the metadata of a queue that is new to the cache, or has other options."""
+        self.on_new_queue: Callable[[tuple[str, QueueId]], None] = lambda _: None
         self._moved: dict[str, QueueInfo] = {}
         """The newest metadata of each queue whose partitions have moved. It outlives the cache."""
         self.placed_together: dict[frozenset[tuple[QueueId, int]], None] = {}
@@ -201,6 +202,22 @@ class Router(ConnectionPool):
         """Drop a queue's cached metadata, which turned out to be stale."""
         self._queues.pop(queue, None)
         self._queues_checked.pop(queue, None)
+
+    def release(self, name: str, queue: QueueId) -> None:
+        """Drop all that is cached of the queue with this id."""
+        if name not in self._queues or self._queues[name].id == queue:
+            self.forget(name)
+        if self.moved(name, queue):
+            del self._moved[name]
+
+    async def exists(self, name: str, queue: QueueId, seconds: float) -> bool:
+        """False only if the metadata leader confirms it. Raises: RaftqError."""
+        for fresh in (False, True):
+            with suppress(QueueNotFound):
+                reply = await self.call(ops.METADATA(queue=name, fresh=fresh), seconds)
+                if any(each["id"] == queue for each in reply["queues"]):
+                    return True
+        return False
 
     def known(self, queue: str) -> QueueInfo | None:
         return self._queues.get(queue)
@@ -393,6 +410,8 @@ class Router(ConnectionPool):
                     self._moved[info.name] = info
                 known, self._queues[info.name] = self._queues.get(info.name), info
                 self._queues_checked[info.name] = self.outside.clock.monotonic()
+                if known is None or known.id != info.id:
+                    self.on_new_queue((info.name, info.id))
                 if known is None or known.config != info.config:
                     for observer in list(self.queue_observers):
                         observer(info)

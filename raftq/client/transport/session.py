@@ -27,6 +27,7 @@ Rules:
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -69,6 +70,10 @@ _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
 """An outdated attachment also gets SessionExpired, so attach again once before believing it."""
 
+_SEEN_MAX: Final = SESSION_REPLIES
+FORMER_SESSIONS_MAX: Final = 64
+"""Expired sessions whose messages the client still recognizes as its own."""
+
 
 class CommandHeader:
     """The fields that every command of a session starts with."""
@@ -92,7 +97,7 @@ class GroupSession:
         self._reattached = reattached
         self.id = SessionId(0)
         """0 until it is opened."""
-        self.former_ids: set[SessionId] = set()
+        self.former_ids = deque[SessionId](maxlen=FORMER_SESSIONS_MAX)
         self.credits = Credits()
         self.failed_receives = 0
         """Receives that ended without a response. Each may have left messages to requeue."""
@@ -460,7 +465,7 @@ class GroupSession:
 
     def _replace(self, session: SessionId) -> None:
         if self.id == session:
-            self.former_ids.add(session)
+            self.former_ids.append(session)
             self.id = SessionId(0)
             self._connection = None
             self._outstanding.clear()
@@ -496,7 +501,7 @@ class GroupSession:
         self._outstanding.pop(number, None)
         self._in_transit.pop(number, None)
         # An attach in flight may list recent deliveries.
-        if len(self._seen) > SESSION_REPLIES and not self._attaching.locked():
+        if len(self._seen) > _SEEN_MAX and not self._attaching.locked():
             floor = min(self._outstanding.values(), default=self._highest)
             self._seen = {each: None for each in self._seen if each > floor}
         if self._room:

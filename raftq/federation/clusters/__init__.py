@@ -5,6 +5,7 @@
 - `layout_notes`: what the parts keep for rebuilding a lost record.
 - `changes`: the position from which a client polls the registry for changes.
 - `health`: each member's health and utilization.
+- `load`: estimates a member's load, to place a queue.
 - `tenancy`: gives a part the creator and the quota of its queue.
 - `requeueing`: requeues a closing client's messages in the clusters that they have moved to.
 """

@@ -3,16 +3,19 @@
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, Literal, TypedDict
 
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
+    Busy,
     ClusterMismatch,
     ConnectionFailed,
     InvalidArgument,
     RaftqError,
 )
+from raftq.federation.clusters.load import LoadEstimate, traffic_of
 from raftq.federation.clusters.registry import Registry
 from raftq.placement.shards import RING_SIZE, ShardMap, ring_of
 from raftq.wire import operations as ops
@@ -157,13 +160,23 @@ async def probe_clusters(registry: Registry, names: Iterable[str]) -> list[Clust
     return await asyncio.gather(*(_status(registry, name) for name in names))
 
 
-async def _status(registry: Registry, name: str) -> ClusterStatus:
+async def _status(registry: Registry, name: str, *, is_brief: bool = False) -> ClusterStatus:
+    """A brief one has only `error`, `healthy` and an estimate of `utilization`."""
     record, member = registry.cluster(name), registry.member(name)
     row = ClusterStatus(name, record.id, record.url, record.draining)
     try:
         await member.probe(min(member.allow(_PROBE_SECONDS), registry.timeout))
         member.problem = None
-        nodes, queues = (await member.status())["nodes"], await member.queue_stats()
+        status = await member.status()
+        nodes = status["nodes"]
+        running = sum(node["up"] for node in nodes)
+        if is_brief:
+            send = partial(member.call_within, seconds=registry.timeout, no_retry=(Busy,))
+            estimate = registry.estimates.setdefault(record.id, LoadEstimate())
+            load = await estimate.load(status, registry.now, send, member.queue_stats)
+            healthy = running == len(nodes) and estimate.is_available
+            return replace(row, healthy=healthy, utilization=round(load / max(running, 1), 4))
+        queues = await member.queue_stats()
     except (AuthenticationFailed, AccessDenied) as error:
         return replace(row, state="denied", error=str(error))
     except ClusterMismatch:
@@ -171,10 +184,9 @@ async def _status(registry: Registry, name: str) -> ClusterStatus:
     except RaftqError as error:
         return replace(row, error=str(error))
     queues = [queue for queue in queues if not queue.name.startswith("__")]
-    running = sum(node["up"] for node in nodes)
     healthy = running == len(nodes) and not any(each.unavailable_partitions for each in queues)
     backlog, rate = sum(q.backlog_bytes for q in queues), sum(q.publish_rate for q in queues)
-    load = sum(queue.partitions for queue in queues) + backlog / 2**20 + rate / 100
+    load = sum(queue.partitions for queue in queues) + traffic_of(queues)
     return replace(
         row,
         state="healthy" if healthy else "degraded",
@@ -198,7 +210,8 @@ async def least_utilized(registry: Registry, avoid: Iterable[str] = ()) -> str:
         raise InvalidArgument(
             "no cluster accepts queues; add one with `raftq federation add NAME CLUSTER_URL`"
         )
-    rows, avoided = await probe_clusters(registry, names), list(avoid)
+    rows = await asyncio.gather(*(_status(registry, name, is_brief=True) for name in names))
+    avoided = list(avoid)
     working = [row for row in rows if row.error is None]
     if not working:
         raise ConnectionFailed(f"no cluster is available; {rows[0].name!r}: {rows[0].error}")

@@ -18,6 +18,7 @@ from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.ports import SECOND_US, Outside, real_outside
+from raftq.client.transport.sweeper import Sweeper
 from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import (
     AccessDenied,
@@ -30,6 +31,7 @@ from raftq.errors import (
 )
 from raftq.federation.clusters.changes import ChangeCursor
 from raftq.federation.clusters.layout_notes import write_notes
+from raftq.federation.clusters.load import LoadEstimate
 from raftq.federation.clusters.requeueing import requeue_moved
 from raftq.federation.clusters.shards import ATTEMPT_SECONDS, ShardRoutes
 from raftq.federation.member import ClusterClient, MemberClient, log
@@ -49,6 +51,8 @@ from raftq.wire import operations as ops
 REFRESH_SECONDS: Final = 0.5
 STALE_SECONDS: Final = 1.5
 """An older layout is used only if the home cluster does not respond."""
+UNUSED_SECONDS: Final = 5.0
+"""A sweep checks the records that are older."""
 _CHANGES: Final = "/"
 """No queue's name begins with this."""
 
@@ -94,6 +98,8 @@ class Registry:
         self._url, self._home_options = url, options
         self._kind, self._wrap_settler = kind, wrap_settler
         self.clusters: dict[str, ClusterRecord] = {}
+        self.estimates: dict[str, LoadEstimate] = {}
+        """By cluster id."""
         login = parse_url(url).with_login(**{name: options.get(name) for name in _LOGIN})
         self._options = options | _login_options(login)
         self._overrides = {name: dict(given) for name, given in overrides.items()}
@@ -101,6 +107,7 @@ class Registry:
         self._replaced: dict[MemberClient, asyncio.Task[None]] = {}
         """Members that are shutting down."""
         self._queues: dict[str, tuple[QueueRecord, float]] = {}
+        self._sweeper = Sweeper(self._drop_if_deleted, self.resources.router.in_background)
         self._routes = ShardRoutes(self.home, self.outside)
         self._cursors: dict[str, ChangeCursor] = {}
         """By `ShardRoutes.owner`."""
@@ -256,7 +263,21 @@ class Registry:
         known = self._queues.get(queue.name)
         if is_newest := known is None or known[0].revision <= queue.revision:
             self._queues[queue.name] = queue, self.now()
+            self._sweeper.add(queue.name)
         return is_newest
+
+    async def _drop_if_deleted(self, name: str) -> bool:
+        """Unlike `lookup`, this does not count as use of the queue, so it resumes no move."""
+        if name in self._queues and self.now() - self._checked_at(name) > UNUSED_SECONDS:
+            if self._follows(name):
+                changes = _CHANGES + self._routes.owner(name)
+                await self._keep_fresh(name, changes, lambda _, key: self._poll("", key))
+            if name in self._queues and not self._follows(name):
+                try:
+                    await self.fetch(name)
+                except (QueueNotFound, AccessDenied):
+                    self._forget(name)
+        return name not in self._queues
 
     def _forget(self, name: str) -> None:
         self._queues.pop(name, None)
@@ -416,7 +437,7 @@ class Registry:
         # A poll may have passed a later change already, so the next refresh reads the record itself.
         self._forget(name)
         if layout is not None:
-            self._queues[name] = QueueRecord(name, new, layout), self.now()
+            self._cache(QueueRecord(name, new, layout))
             await self.note(name, layout, is_new=not revision)
         return new
 

@@ -4,6 +4,7 @@ The target cannot decide that: its `dedup_window` runs by the time of copying.
 """
 
 from collections import OrderedDict
+from operator import itemgetter
 
 from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
 from raftq.client.partitions import PartitionClient, StoredBatch
@@ -48,7 +49,7 @@ class DuplicateFinder:
             forgotten = compat.forgotten_discards(page, self.holds, drops=self._drops)
             recorded_from = forgotten.start
             discarded.update(at for at, _, _ in messages if at in forgotten)
-        return {
+        found = {
             offset
             for offset, dedup, time in messages
             if offset in discarded
@@ -57,6 +58,12 @@ class DuplicateFinder:
                 and self._is_duplicate(dedup, time, history.at(offset).dedup_window_us)
             )
         }
+        if (guessed := found - discarded) and "folded" in listed.pages[0]:
+            # Live messages lie between folded ones, and a guess must not drop them.
+            needed = PagedRanges(itemgetter("ranges"), start, stop)
+            await needed.fetch(self._source, self._request)
+            return found - guessed | guessed.difference(*needed.ranges)
+        return found
 
     def _is_duplicate(self, dedup: bytes, time: int, window: int) -> bool:
         """Apply the window to settled history, by the source's log time."""

@@ -111,7 +111,7 @@ class Comparison:
                     runs.append(range(runs.pop().start if continues else first, first + len(some)))
                 if copies:
                     ended = await self._undelivered(copies, is_reported="options" in page)
-                    found += await self._look_up(copies, ended)
+                    found += await self._look_up(copies, ended, page.get("folded_below", 0))
         return found, runs
 
     async def _undelivered(self, copies: dict[int, _Message], *, is_reported: bool) -> set[int]:
@@ -126,12 +126,14 @@ class Comparison:
         listed = await PagedRanges(itemgetter("ranges"), start, stop).fetch(self._target, request)
         return set[int]().union(*listed.ranges)
 
-    async def _look_up(self, copies: dict[int, _Message], ended: set[int]) -> Counter[str]:
+    async def _look_up(
+        self, copies: dict[int, _Message], ended: set[int], folded_below: int
+    ) -> Counter[str]:
+        """Below `folded_below`, the target may no longer know which copies it discarded."""
         source, queue, partition = self._source, self._original, self._partition
         found, offsets = Counter[str](), range(min(copies), max(copies) + 1)
-        history = OptionHistory.read(
-            await partition_state(source, queue.name, partition), queue.config
-        )
+        page = await partition_state(source, queue.name, partition)
+        history = OptionHistory.read(page, queue.config)
         cancellations = Cancellations(source, queue.name, partition)
         await cancellations.find(offsets.start, offsets.stop)
         async for response in source.batches(queue, partition, offsets):
@@ -141,11 +143,15 @@ class Comparison:
             for stored in response:
                 for original in _messages(stored, history):
                     if (copy := copies.pop(original.offset, None)) is not None:
-                        states = {
-                            "is_withdrawn": original.offset in withdrawn,
-                            "has_ended": copy.offset in ended,
-                        }
-                        found[self._finding(original, copy, **states)] += 1
+                        is_withdrawn, has_ended = original.offset in withdrawn, copy.offset in ended
+                        is_withdrawn |= has_ended and original.offset < page.get("folded_below", 0)
+                        has_ended |= is_withdrawn and copy.offset < folded_below
+                        states = {"is_withdrawn": is_withdrawn, "has_ended": has_ended}
+                        finding = self._finding(original, copy, **states)
+                        is_assumed = is_withdrawn == has_ended and (
+                            original.offset in withdrawn
+                        ) != (copy.offset in ended)
+                        found["unverified" if is_assumed and finding == "matched" else finding] += 1
         if copies:
             end = (await source.bounds(queue))[partition].stop
             found.update("unverified" if offset < end else "foreign" for offset in copies)

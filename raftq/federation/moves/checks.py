@@ -22,6 +22,7 @@ from raftq.federation.copying.publish_options import OptionHistory, PublishOptio
 from raftq.federation.member import MemberClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.lineage import CURSOR_PREFIX
+from raftq.federation.moves.ending import find_queue
 from raftq.ids import Partition
 from raftq.queue_options import ENCODING_OPTIONS, ORDER_OPTIONS
 from raftq.wire import operations as ops
@@ -55,7 +56,7 @@ async def check_move(
     Raises: InvalidArgument if it would lose something; QueueExists.
     """
     config, load = None, Load()
-    if not is_merge and any(each.name == name for each in await target.run(target.list_queues())):
+    if not is_merge and await target.run(find_queue(target, name)) is not None:
         raise QueueExists(f"cluster {target.name!r} has a queue {name!r} of its own")
     if is_merge or (is_exact and len(sources) > 1):
         first = target if is_merge else sources[0]
@@ -90,9 +91,9 @@ async def check_move(
 
 async def _check_dependents(source: MemberClient, name: str) -> None:
     """Refuse a queue that another queue or a mirror depends on, even for an exact move."""
-    for other in await source.list_queues():
-        if other.config.get("dead_letter_queue") == name:
-            raise _LossError(f"it takes the dead letters of {other.name!r}; move that queue first")
+    [stats] = await source.queue_stats(name)
+    if others := stats.dead_letter_sources:
+        raise _LossError(f"it takes the dead letters of {others[0]!r}; move that queue first")
     for cursor in await source.cursors(name):
         if cursor.startswith(CURSOR_PREFIX):
             raise _LossError(

@@ -16,6 +16,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidQueueName, MessageTooLarge, QueueNotFound
 from raftq.gateway.federation import GatewayClient
+from raftq.gateway.listing import queue_names
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError, invalid
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MIB
@@ -198,8 +199,7 @@ class SqsCall:
 
     async def sources_of(self, queue: SqsQueue) -> list[str]:
         """The caller's queues that have `queue` as their dead-letter queue."""
-        queues = map(SqsQueue, await self.client.list_queues())
-        return [each.name for each in queues if each.dead_letter_queue == queue.name]
+        return await queue_names(self.client, dead_letter_queue=queue.name)
 
     def stored_body(self, queue: SqsQueue, body: bytes) -> bytes:
         """What to publish. For a queue with the option `encrypted`, the client encrypts."""

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Coroutine
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -108,26 +109,27 @@ class SqsEndpoint:
             read = partial(self._read, request, progress)
             user, body = await self._authenticator.verify(request, signature, read)
         base_url = self._settings.public_url or f"{scope['scheme']}://{headers['host']}"
-        call = progress.call = SqsCall(
-            self._settings,
-            self._cache,
-            self._keyring,
-            self._clients.for_user(user),
-            user,
-            base_url.rstrip("/"),
-            headers.get("amz-sdk-invocation-id", ""),
-            self._spawn,
-            partial(self._abandoned, request, signature),
-            partial(self._authenticator.is_valid, signature),
-            partial(self._clients.for_task, user),
-            headers.get("x-amzn-trace-id", ""),
-        )
-        if is_json:
-            fields = requests.decode_json(progress.operation, body or b"{}")
-        else:
-            progress.operation, form = requests.read_form(request, body)
-            fields = requests.decode_form(progress.operation, form)
-        return await OPERATIONS[progress.operation](call, fields) or {}
+        with self._clients.for_user(user) as client:
+            call = progress.call = SqsCall(
+                self._settings,
+                self._cache,
+                self._keyring,
+                client,
+                user,
+                base_url.rstrip("/"),
+                headers.get("amz-sdk-invocation-id", ""),
+                partial(self._spawn, user),
+                partial(self._abandoned, request, signature),
+                partial(self._authenticator.is_valid, signature),
+                partial(self._clients.for_task, user),
+                headers.get("x-amzn-trace-id", ""),
+            )
+            if is_json:
+                fields = requests.decode_json(progress.operation, body or b"{}")
+            else:
+                progress.operation, form = requests.read_form(request, body)
+                fields = requests.decode_form(progress.operation, form)
+            return await OPERATIONS[progress.operation](call, fields) or {}
 
     async def _read(self, request: Request, progress: _Progress) -> bytes:
         body = bytearray()
@@ -153,8 +155,11 @@ class SqsEndpoint:
             for event in events:
                 event.cancel()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
+    def _spawn(self, user: str | None, work: Coroutine[Any, Any, None]) -> None:
+        """The user's client stays open until the work ends."""
+        task, holding = asyncio.create_task(work), ExitStack()
+        holding.enter_context(self._clients.for_user(user))
+        task.add_done_callback(lambda _: holding.close())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -2,13 +2,14 @@
 
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
 from raftq.errors import QueueExists, QueueNotFound, UnsupportedVersion
+from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs import attributes, content, permissions, redrive, scopes, sse
 from raftq.gateway.sqs.call import (
     MANAGED_SSE,
@@ -216,28 +217,31 @@ class _ListSources(_Page):
     queue_url: str
 
 
-def _page(call: SqsCall, names: Iterable[str], request: _Page) -> tuple[list[str], Json]:
+async def _page(
+    call: SqsCall, request: _Page, *, prefix: str = "", target: str | None = None
+) -> tuple[list[str], Json]:
     """A page's URLs and its token, which is the last name in hexadecimal."""
     check_range("MaxResults", request.max_results, 1, MAX_RESULTS)
     try:
         after = bytes.fromhex(request.next_token).decode()
     except ValueError:
         raise invalid("Invalid NextToken value.") from None
-    rest = sorted(name for name in names if name > after)
-    page = rest[: request.max_results or MAX_RESULTS]
+    size = request.max_results or MAX_RESULTS
+    rest = await queue_names(
+        call.client, prefix=prefix, after=after, limit=size + 1, dead_letter_queue=target
+    )
+    page = rest[:size]
     token = page[-1].encode().hex() if len(rest) > len(page) else ""
     return [call.url(name) for name in page], _unless_empty("NextToken", token)
 
 
 async def list_queues(call: SqsCall, request: _List) -> Json:
-    queues = [each for each in await call.client.list_queues() if each.state != "deleting"]
-    names = [each.name for each in queues if each.name.startswith(request.queue_name_prefix)]
-    urls, token = _page(call, names, request)
+    urls, token = await _page(call, request, prefix=request.queue_name_prefix)
     return _unless_empty("QueueUrls", urls) | token
 
 
 async def list_dead_letter_source_queues(call: SqsCall, request: _ListSources) -> Json:
-    urls, token = _page(call, await call.sources_of(await call.queue(request.queue_url)), request)
+    urls, token = await _page(call, request, target=(await call.queue(request.queue_url)).name)
     return {"queueUrls": urls, **token}
 
 

@@ -6,10 +6,12 @@ neither holds. So on a queue without that option, the gateway encrypts and marks
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
 from raftq.errors import AccessDenied, QueueNotFound
+from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs.call import KMS_KEY, MANAGED_SSE, SqsCall, SqsQueue, fetch
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
 
@@ -55,8 +57,11 @@ async def waiting_sources(call: SqsCall, name: str) -> list[SqsQueue]:
     """The queues that still name a deleted dead-letter queue. Its successor must take their messages."""
     if not call.settings.has_key(name):
         return []
-    queues = map(SqsQueue, await call.client.list_queues())
-    return [each for each in queues if each.dead_letter_queue == name]
+    found = []
+    for source in await queue_names(call.client, dead_letter_queue=name):
+        with suppress(QueueNotFound):
+            found.append(SqsQueue(await call.client.get_queue(source)))
+    return found
 
 
 def is_native(call: SqsCall, name: str, linked: SqsQueue | None, *, is_wanted: bool) -> bool:

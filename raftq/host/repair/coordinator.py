@@ -10,14 +10,15 @@ from collections.abc import Callable
 from raftq.env import Environment
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.host.repair.fetch import RepairFetcher
+from raftq.host.repair.kept import KeptFetcher
 from raftq.host.repair.scrubber import Scrubber
 from raftq.host.repair.serve import RepairServer
 from raftq.host.view import ReplicaView
-from raftq.ids import GroupId, Micros
+from raftq.ids import GroupId, Index, Micros
 from raftq.raft import Message, Role
 from raftq.raft.messages import Append
 from raftq.storage.snapshots import SnapshotWriter
-from raftq.wire.repair_messages import EntriesRequest, RepairMessage, SnapshotRequest
+from raftq.wire.repair_messages import BatchesResponse, RepairMessage, RepairRequest
 
 
 class RepairCoordinator:
@@ -47,6 +48,7 @@ class RepairCoordinator:
             environment.entropy.below,
             finish_snapshot=finish_snapshot,
         )
+        self._kept = KeptFetcher(group, self._send)
         self._server = RepairServer(group, self._send, CatchUpShare(budget))
         self.allowance = CatchUpShare(budget)
         """The core's budget for sending old entries."""
@@ -65,8 +67,10 @@ class RepairCoordinator:
     def step(self, message: RepairMessage) -> None:
         """Process a repair request or response from a peer."""
         if not self._group.stopped:
-            if isinstance(message, EntriesRequest | SnapshotRequest):
+            if isinstance(message, RepairRequest):
                 self._server.step(message)
+            elif isinstance(message, BatchesResponse):
+                self._kept.step(message)
             else:
                 self.fetcher.step(message)
             self._group.wake_for_maintenance()
@@ -81,12 +85,13 @@ class RepairCoordinator:
     @property
     def is_active(self) -> bool:
         """Whether a repair is in progress, or the core has yet to be replaced after one."""
-        return self.fetcher.is_open or self._core_is_stale
+        return self.fetcher.is_open or self._core_is_stale or not self._group.log.kept.is_complete
 
     @property
     def deadline(self) -> Micros:
         return min(
             self.fetcher.deadline,
+            self._kept.deadline,
             self.scrubber.deadline,
             self._server.deadline,
             self.allowance.deadline,
@@ -100,11 +105,11 @@ class RepairCoordinator:
         if self._core_is_stale and not self.needs_snapshot:
             self._renew_core()
         core, log = self._group.raft, self._group.log
-        if is_open:
-            self.report_damage()
-        elif core.log.damaged and not self._core_is_stale:
-            # The read error was transient.
+        self._kept.tick(now)
+        if not is_open and core.log.damaged and not self._core_is_stale:
+            # The read error was transient, or only kept files were damaged.
             core.repaired()
+        self.report_damage()
         if log.needs_snapshot and not self.needs_snapshot:
             # The stored snapshot is lost but the state machine is intact, so take a new one.
             self._snapshot_soon()
@@ -117,6 +122,8 @@ class RepairCoordinator:
             core.log.note_damage(log.holes[0].first if log.holes else log.first_index)
             if self.needs_snapshot:
                 core.unreadable = core.apply_next
+        elif not log.kept.is_complete:
+            core.log.note_damage(Index(log.last_index + 1))
 
     @property
     def needs_snapshot(self) -> bool:
@@ -169,6 +176,12 @@ class RepairCoordinator:
             ranges = ", ".join(f"{hole.first} to {hole.last}" for hole in log.holes[:8])
             return (
                 f"entries {ranges} are lost here and are being fetched from the other replicas; "
+                "until then it can vote but cannot lead"
+            )
+        if not log.kept.is_complete:
+            detail = f" ({self._kept.lacks})" if self._kept.lacks else ""
+            return (
+                f"old messages are missing here and are being fetched from the other replicas{detail}; "
                 "until then it can vote but cannot lead"
             )
         return ""

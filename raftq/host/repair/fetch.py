@@ -144,7 +144,7 @@ class RepairFetcher:
         if now < self.deadline or self._is_writing:
             return
         if self._awaited_peer is not None:
-            if self._may_be_in_flight(self._awaited_peer, now):
+            if may_be_in_flight(self._group, self._awaited_peer, now - self._asked_at):
                 self.deadline = Micros(now + REPAIR_PAUSE_MICROS_MIN)
                 return
             self._lacking.add(self._awaited_peer)
@@ -153,14 +153,6 @@ class RepairFetcher:
             self._lacking.clear()
             self._stuck.clear()
         self._advance(now)
-
-    def _may_be_in_flight(self, peer: ReplicaId, now: Micros) -> bool:
-        """Whether the response may still be crossing a slow link. Asking again would only delay it."""
-        delays, node = self._group.delays, self._group.nodes[peer]
-        link = delays.link(node)
-        is_backlogged = link.rate > 0 or link.unanswered > SLOW_MICROS
-        is_early = now - self._asked_at < delays.stretch(REPAIR_TIMEOUT_MICROS, [node])
-        return link.is_up and (is_backlogged or is_early)
 
     @property
     def _lacks_only_history(self) -> bool:
@@ -460,6 +452,16 @@ class RepairFetcher:
         if is_enough:
             self._progress.snapshot_fetched()
         self._written(is_enough)
+
+
+def may_be_in_flight(group: ReplicaView, peer: ReplicaId, waited: int) -> bool:
+    """Whether a response may still be crossing a slow link. Asking again would only delay it."""
+    if (node := group.nodes.get(peer)) is None:
+        return False
+    link = group.delays.link(node)
+    is_backlogged = link.rate > 0 or link.unanswered > SLOW_MICROS
+    is_early = waited < group.delays.stretch(REPAIR_TIMEOUT_MICROS, [node])
+    return link.is_up and (is_backlogged or is_early)
 
 
 def _is_chain(entries: tuple[Entry, ...], previous: bytes) -> bool:

@@ -1,7 +1,7 @@
-"""Serves entries and snapshots to peers that have lost them. `fetch.py` is the requesting side.
+"""Serves entries, batches and snapshots to peers that lack them. `fetch.py` and `kept.py` are the requesting side.
 
 Requests are served whatever this replica's state, because the requester verifies the data. A response
-is bounded in size and waits for the node's catch-up budget. Only each peer's newest request is kept,
+is bounded in size and waits for the node's catch-up budget. Only each peer's newest request of a kind is kept,
 since a peer has one in flight at a time.
 """
 
@@ -13,11 +13,15 @@ from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros, ReplicaId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.raft.membership import encode
-from raftq.storage.group_log import suffix
+from raftq.storage.group_log import StoredBatch, suffix
+from raftq.storage.kept.writer import STEP_BYTES
 from raftq.wire.repair_messages import (
+    BatchesRequest,
+    BatchesResponse,
     EntriesRequest,
     EntriesResponse,
     RepairMessage,
+    RepairRequest,
     SnapshotRequest,
     SnapshotResponse,
 )
@@ -32,14 +36,14 @@ class RepairServer:
         self._group = group
         self._send = send
         self._share = share
-        self._requests: dict[ReplicaId, EntriesRequest | SnapshotRequest] = {}
+        self._requests: dict[tuple[ReplicaId, type], RepairRequest] = {}
 
     @property
     def deadline(self) -> Micros:
         return self._share.deadline
 
-    def step(self, request: EntriesRequest | SnapshotRequest) -> None:
-        self._requests[request.sender] = request
+    def step(self, request: RepairRequest) -> None:
+        self._requests[request.sender, type(request)] = request
 
     def tick(self, now: Micros) -> None:
         """Serve as many requests as the budget allows."""
@@ -49,6 +53,8 @@ class RepairServer:
             request = self._requests.pop(next(iter(self._requests)))
             if isinstance(request, EntriesRequest):
                 size = self._send_entries(request)
+            elif isinstance(request, BatchesRequest):
+                size = self._send_batches(request)
             else:
                 size = self._send_snapshot(request)
             self._share.spent(size)
@@ -63,6 +69,24 @@ class RepairServer:
             )
         )
         return sum(entry.size for entry in entries)
+
+    def _send_batches(self, request: BatchesRequest) -> int:
+        """Only applied ones, since no chain would reject those that are truncated later."""
+        group, log, key = self._group, self._group.log, request[3:6]
+        found: list[StoredBatch] = []
+        at = size = 0
+        is_whole = not log.holes
+        for start, stop in request.ranges:
+            while size < 2 * STEP_BYTES and (at := max(at, start)) < stop:
+                read = log.verified_batches(key, at, stop, STEP_BYTES)
+                is_whole &= not read or read[-1].index <= group.applied_index
+                read = [each for each in read if each.index <= group.applied_index]
+                found += read
+                size += sum([len(each.data) for each in read])
+                at = read[-1].base_offset + read[-1].count if read else stop
+        head = group.replica, request.sender, request.number
+        self._send(BatchesResponse(*head, *key, at, tuple(found), is_whole))
+        return size
 
     def _send_snapshot(self, message: SnapshotRequest) -> int:
         group = self._group

@@ -5,7 +5,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from raftq.ids import Index
-from raftq.machine import Bound
+from raftq.machine import PastBound
 
 BOUNDS_PER_COMMAND: Final = 500
 
@@ -20,21 +20,24 @@ class ReleasePlan:
 
     def __init__(self, after: Index, through: Index) -> None:
         self._after, self._through = after, through
-        self._stored: list[tuple[Index, Bound]] = []
-        self._others: list[Bound] = []
+        self._stored: list[tuple[Index, PastBound]] = []
+        self._others: list[PastBound] = []
 
-    def add(self, bound: Bound, first: Index | None) -> None:
+    def add(self, bound: PastBound, first: Index | None) -> None:
         """`first` is the entry of the partition's first stored batch after the last release."""
         if first is None or first > self._through:
             self._others.append(bound)
         else:
             heappush(self._stored, (first, bound))
 
-    def commands(self) -> Iterator[tuple[Index, tuple[Bound, ...]]]:
+    def commands(self) -> Iterator[tuple[Index, tuple[PastBound, ...]]]:
         """The last entry of each, and its bounds."""
         last, stored, others = self._after, self._stored, self._others
+        if last == self._through:  # Only kept batches are released.
+            for at in range(0, len(others), BOUNDS_PER_COMMAND):
+                yield last, tuple(others[at : at + BOUNDS_PER_COMMAND])
         while last < self._through:
-            last, bounds = Index(last + 1), list[Bound]()
+            last, bounds = Index(last + 1), list[PastBound]()
             if len(others) <= BOUNDS_PER_COMMAND:
                 while stored and len(bounds) < BOUNDS_PER_COMMAND:
                     first, bound = heappop(stored)

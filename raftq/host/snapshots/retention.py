@@ -1,12 +1,14 @@
 """Decides when a replica truncates its log and drops message bodies that are no longer needed.
 
 The state machine reports what it still needs (`raftq.machine.Retaining`), and the log reports where
-that is stored and how old it is (`raftq.storage.group_log.Extent`).
+that is stored and how old it is (`raftq.storage.extent`).
 
 Truncation    The leader finds the last entry R such that no body up to R is needed, and all of them
               are beyond their queue's audit retention, by age or by bytes. It proposes a *release*
               up to R, which every replica validates again when it applies it. Each replica then
               deletes its files up to R, once it has a later snapshot.
+Passing       If old messages hold R back, a release passes them (`passing.py`), and each replica
+              copies them to its kept files first (`keeper.py`).
 Dead bodies   Above R, each replica independently compacts bodies that are settled and old enough.
               Files may then differ between replicas; chain values do not.
 Expiry        Partitions of log queues expire messages by age and size. The leader proposes the bounds.
@@ -17,14 +19,18 @@ Rules:
 2. No compaction pass starts while the log has holes or lacks its snapshot.
 3. Work is throttled, and done in slices of a few milliseconds.
 4. On a nearly full disk, history is dropped whatever its age, before publishes have to be refused.
-5. The cut of a backup or a standby pauses all three on the leader, unless the disk is full.
+5. The cut of a backup or a standby pauses all of these on the leader, unless the disk is full.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Final
 
+from raftq import levels
 from raftq.env import Clock
+from raftq.host.history import History, log_time
 from raftq.host.proposals.acks import Propose
+from raftq.host.snapshots import passing
+from raftq.host.snapshots.keeper import CopyTurn, Keeper
 from raftq.host.snapshots.moved import Leftovers
 from raftq.host.snapshots.reclaim import SpaceReclaimer
 from raftq.host.snapshots.releases import ReleasePlan
@@ -33,7 +39,7 @@ from raftq.host.tuning import Tuning
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Index, Micros, Offset, Partition, QueueId, Term
 from raftq.limits import COMPACTION_BYTES_PER_SECOND, SECOND
-from raftq.machine import Bound, Kept, Retaining, SelfContained
+from raftq.machine import Bound, Kept, PastBound, Retaining, SelfContained
 from raftq.observability.logs import logger
 from raftq.raft import SnapshotMeta
 from raftq.storage.compaction import DeadRangeFinder
@@ -59,7 +65,10 @@ class Retention:
         tuning: Tuning,
         propose: Propose,
         reclaimer: SpaceReclaimer,
+        turn: CopyTurn,
+        node_level: Callable[[], int],
     ) -> None:
+        self._node_level = node_level
         self._reclaimer = reclaimer
         self._leftovers = Leftovers(group, tuning, reclaimer)
         self._submit = propose
@@ -68,7 +77,7 @@ class Retention:
         self._machine = group.machine if isinstance(group.machine, Retaining) else None
         self._self_contained = group.machine if isinstance(group.machine, SelfContained) else None
         now = clock.monotonic()
-        self.deadline = Micros(now) if self._machine is not None else NEVER
+        self._deadline = Micros(now) if self._machine is not None else NEVER
         self._next_pass = Micros(now + tuning.retention_micros)
         self._next_expiry = Micros(now + tuning.expire_micros)
         self._pass: Iterator[int] | None = None
@@ -77,29 +86,39 @@ class Retention:
         self._proposing: set[str] = set()
         self.paused_by: dict[object, None] = {}
         """Each must check that it is still listed: a full disk clears them."""
-        self._young: dict[Micros, Index | None] = {}
-        """Caches `_first_young` for this pass, because it reads from disk."""
+        self._keeper = Keeper(group, self._machine, turn) if self._machine is not None else None
+        self._weighed: tuple[int, int] | None = None
+        """The time and the log's written bytes when the log was last weighed."""
+        group.log.kept.machine = self._machine
+        group.log.below.is_replayed = lambda: group.applied_index >= group.log.state.commit_index
+
+    @property
+    def deadline(self) -> Micros:
+        if self._keeper is None or self.paused_by:
+            return self._deadline
+        return min(self._deadline, self._keeper.deadline)
 
     def tick(self, now: Micros) -> None:
         group, compaction = self._group, self._group.log.compaction
         if self._self_contained is not None:
             truncate(group, self._self_contained, self._tuning.snapshot_entries)
-        if self._machine is None:
+        if self._machine is None or self._keeper is None:
             return
         released, chain = self._machine.released
-        if compaction.base.index < released <= compaction.bound:
+        if self._machine.passing is None and compaction.base.index < released <= compaction.bound:
             compaction.release(released, chain)
         if self.paused_by and not group.log.is_full:
-            self.deadline = Micros(now + SECOND)
+            self._deadline = Micros(now + SECOND)
             return
         self.paused_by.clear()
+        self._keeper.tick(now)
         if group.log.is_pressed and self._pass is None:
             self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
-            self.deadline = min(self.deadline, self._next_pass)
-        if now < self.deadline and compaction.bound == self._bound:
+            self._deadline = min(self._deadline, self._next_pass)
+        if now < self._deadline and compaction.bound == self._bound:
             return
         if group.log.needs_snapshot:
-            self.deadline = Micros(now + SECOND)
+            self._deadline = Micros(now + SECOND)
             return
         self.extend_log_back()
         if now >= self._next_expiry:
@@ -116,13 +135,13 @@ class Retention:
             self._next_pass = min(self._next_pass, Micros(now + self._reclaimer.interval))
         next_pass = self._next_pass if self._pass is None else NEVER
         next_expiry = self._next_expiry if self._expiry is None else Micros(now + _WAIT_MICROS)
-        self.deadline = min(next_pass, next_expiry, Micros(now + pause))
+        self._deadline = min(next_pass, next_expiry, Micros(now + pause))
 
     def resume(self, owner: object) -> None:
         """Run at the next tick: a standby's next pause may begin before a later deadline."""
         if owner in self.paused_by:
             del self.paused_by[owner]
-            self.deadline = Micros(0)
+            self._deadline = Micros(0)
 
     def extend_log_back(self) -> None:
         """Extend a log that began with a peer's snapshot back to the last release; repair fills it."""
@@ -142,32 +161,46 @@ class Retention:
         every = self._reclaimer.interval if log.is_pressed else self._tuning.retention_micros
         self._next_pass = Micros(now + every)
         self._leftovers.refresh()
+        if self._keeper is not None:
+            self._keeper.should_merge = True
         if log.holes or not (self._bound or log.is_pressed or self._leftovers.moved):
             return
         log.snapshots.forget_before(self._bound if log.is_pressed else Index(log.first_index - 1))
-        self._young.clear()
         self._pass = self._steps(now)
 
     def _steps(self, now: Micros) -> Iterator[int]:
         """Yields the bytes that each step has rewritten."""
         machine, group, log = self._machine, self._group, self._group.log
         assert machine is not None
+        assert self._keeper is not None
+        log.compaction.forget_arrivals(lambda *key: machine.kept_of(*key) is None)
         kept: dict[_Key, tuple[Kept, Offset]] = {}
+        history, old = History(group, machine), set[Index]()
         releasable, listed_at = self._bound, group.applied_index
         for each in machine.kept():
             newest = log.extent.begin_of_newest(each.queue, each.partition, each.audit_bytes)
             kept[each.queue, each.partition] = each, newest
-            releasable = min(releasable, self._releasable_of(each, newest))
+            old.add(self._old_through(each, newest, history))
+            first = max(each.needed_from, each.passed)
+            if (needed := log.extent.index_of(each.queue, each.partition, first)) is not None:
+                releasable = min(releasable, Index(needed - 1))
             if not len(kept) % _PARTITIONS_PER_STEP:
                 yield 0
                 if log.holes:
                     return
+        releasable = max(min([releasable, *old]), machine.released[0])
         if group.leading:
-            yield from self._release(releasable, (each for each, _ in kept.values()))
-        # Skip entries that are about to be released, except on a follower that is short of space:
-        # the leader's disk may have room, so the release may not come.
-        will_go = releasable if group.leading or not log.is_pressed else Index(0)
-        finder = self._dead_range_finder(kept, listed_at)
+            past = yield from self._passable(releasable, old, history, now)
+            is_past = past > releasable or machine.passing is not None
+            partitions = (each for each, _ in kept.values())
+            yield from self._release(
+                max(past, releasable), partitions, history if is_past else None
+            )
+        # Skip entries that are about to be released, except on a replica that is short of space:
+        # the leader's disk may have room, so the release may not come, and a copy needs room too.
+        is_short = (log.is_pressed and not group.leading) or self._keeper.is_stalled
+        will_go = Index(0) if is_short else max(releasable, machine.released[0])
+        finder = self._dead_range_finder(kept, listed_at, history)
         if not log.holes:
             yield from self._reclaimer.unblock(finder, now)
             yield from self._leftovers.unblock(finder, now)
@@ -183,7 +216,7 @@ class Retention:
         return Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_MICROS))
 
     def _dead_range_finder(
-        self, kept: dict[_Key, tuple[Kept, Offset]], listed_at: Index
+        self, kept: dict[_Key, tuple[Kept, Offset]], listed_at: Index, history: History
     ) -> DeadRangeFinder:
         """A function that returns the offset ranges whose bodies can be dropped now.
 
@@ -199,7 +232,7 @@ class Retention:
             if found is None and last > listed_at and not is_pressed:
                 return []  # Its audit retention is not known.
             if found is not None and not is_pressed:
-                young = self._first_young(found[0].audit_micros)
+                young = history.first_young(found[0].audit_micros)
                 if young is None or last >= young:
                     # Before asking the state machine: only parts that are returned count towards a step.
                     stop = Offset(min(stop, found[1]))
@@ -207,65 +240,88 @@ class Retention:
 
         return dead
 
-    def _first_young(self, audit_micros: Micros) -> Index | None:
-        """The first entry no older than `audit_micros`, or None if unknown. Fixed during a pass."""
-        if audit_micros not in self._young:
-            timestamp = Micros(self._log_time() - audit_micros + 1)
-            self._young[audit_micros] = self._group.log.extent.first_index_since(timestamp)
-        return self._young[audit_micros]
-
-    def _log_time(self) -> Micros:
-        group = self._group
-        return group.raft.log_time() if group.leading else group.raft.log.last_log_time
+    def _old_through(self, kept: Kept, newest: Offset, history: History) -> Index:
+        """The last entry that is beyond a partition's audit retention, by age or by bytes."""
+        log = self._group.log
+        if log.is_pressed:
+            return self._bound
+        old = history.first_young(kept.audit_micros)
+        is_over = newest > kept.passed
+        many = log.extent.index_of(kept.queue, kept.partition, newest) if is_over else None
+        return Index(max(old or 1, many or 1) - 1)
 
     # --- The leader's proposals -----------------------------------------------------------------
 
-    def _release(self, through: Index, kept: Iterable[Kept]) -> Iterator[int]:
+    def _passable(
+        self, after: Index, old: set[Index], history: History, now: Micros
+    ) -> Generator[int, None, Index]:
+        """How far to release past live messages, or 0. Activates the feature level for that."""
+        machine, log, tuning = self._machine, self._group.log, self._tuning
+        assert machine is not None
+        if after >= self._bound or not old or not levels.KEPT_FILES.at(self._node_level()):
+            return Index(0)
+        if self._weighed is not None and not log.is_pressed:
+            has_grown = 2 * (log.bytes_written - self._weighed[1]) >= passing.worthwhile_bytes(
+                tuning
+            )
+            if not has_grown and now - self._weighed[0] < tuning.retention_micros:
+                return Index(0)
+        self._weighed = now, log.bytes_written
+        weights = yield from passing.weigh(
+            log, machine, history, after=after, old_for_all=min(old), old_for_some=max(old)
+        )
+        through = passing.choose(weights, tuning, has_room=not log.is_pressed)
+        if through and (command := machine.enable_passing_command()) is not None:
+            yield from self._propose_and_wait(command, "activation")
+        return through if machine.enable_passing_command() is None else Index(0)
+
+    def _release(self, through: Index, kept: Iterable[Kept], past: History | None) -> Iterator[int]:
         """Propose to release the entries up to `through`. Applying it checks that nothing has become needed."""
         machine, group, log = self._machine, self._group, self._group.log
         assert machine is not None
         previous, term = machine.released[0], group.raft.term
         after = max(log.compaction.base.index, previous)
-        if through <= after or "release" in self._proposing:
+        if through < after or (through == after and past is None):
             return
         plan, extent = ReleasePlan(after, through), log.extent
         for visited, each in enumerate(kept, 1):
             key = each.queue, each.partition
             first = extent.first_offset_after(*key, through)
             lowest = each.needed_from if first is None else min(first, each.needed_from)
+            passed = each.passed
+            if past is not None:
+                passed = each.end if first is None else first
+                lowest = max(min(lowest, passed, past.start(each)), each.released)
             # Naming an empty partition lets it rest.
-            if lowest > each.released or (first is None and lowest == each.released):
+            is_empty = first is None and lowest == each.released
+            if lowest > each.released or (through > after and (is_empty or passed > each.passed)):
                 oldest = extent.first_offset_after(*key, after)
                 index = None if oldest is None else extent.index_of(*key, oldest)
-                plan.add(Bound(*key, lowest), index)
+                plan.add(PastBound(*key, lowest, passed, each.arrival), index)
             if not visited % _PARTITIONS_PER_STEP:
                 yield 0
                 if log.holes:
                     return
         for last, bounds in plan.commands():
-            while "release" in self._proposing:
-                yield 0
             is_current = group.leading and (group.raft.term, machine.released[0]) == (
                 term,
                 previous,
             )
             if not is_current or log.holes or (chain := log.chain(last)) is None:
                 return
-            self._propose(machine.release_command(last, chain, bounds), "release")
+            if past is None:
+                command = machine.release_command(
+                    last, chain, tuple(Bound(*each[:3]) for each in bounds)
+                )
+            else:
+                command = machine.release_past_command(last, chain, bounds)
+            yield from self._propose_and_wait(command, "release")
             previous = last
 
-    def _releasable_of(self, kept: Kept, newest: Offset) -> Index:
-        """The last entry up to which a partition needs nothing and has kept enough."""
-        extent, log = self._group.log.extent, self._group.log
-        nothing = Index(0)
-        needed = extent.index_of(kept.queue, kept.partition, kept.needed_from)
-        free = self._bound if needed is None else Index(needed - 1)
-        if log.is_pressed or free <= log.compaction.base.index:
-            return free
-        old = self._first_young(kept.audit_micros)
-        many = extent.index_of(kept.queue, kept.partition, newest) if newest else None
-        limits = [Index(index - 1) for index in (old, many) if index is not None]
-        return min(free, max(limits, default=nothing))
+    def _propose_and_wait(self, command: bytes, what: str) -> Iterator[int]:
+        self._propose(command, what)
+        while what in self._proposing and not self._group.log.shortage:
+            yield 0
 
     def _expire(self) -> Iterator[bool]:
         """Propose new lower bounds for log queues' partitions that exceed their age or size limit."""
@@ -275,7 +331,7 @@ class Retention:
         for visited, each in enumerate(machine.expiring(), 1):
             lowest = Offset(0)
             if each.expire_micros is not None:
-                timestamp = Micros(self._log_time() - each.expire_micros)
+                timestamp = Micros(log_time(self._group) - each.expire_micros)
                 since = log.extent.first_offset_since(each.queue, each.partition, timestamp)
                 if since is not None:
                     end = _end(log.offsets(each.queue, each.partition))

@@ -63,6 +63,7 @@ from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import DELETED_QUEUES, State
 from raftq.queue.state.origins import CANCELLED
 from raftq.queue.state.partition import PURGED, Partition
+from raftq.queue.state.producers import EPOCH_MAX
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
 from raftq.queue.state.tenants import displaces, make_room_for_producer
 from raftq.queue.state.transit import GONE
@@ -435,13 +436,13 @@ def open_producer(state: State, meta: Meta, command: OpenProducer) -> Result[Pro
         producer = None
     opened = producer is None or producer.epoch == command.epoch
     if producer is None:
-        partition.epoch += 1
+        _advance_epoch(state, partition, 0)
         producer = state.open_producer(
             partition, command.producer, partition.epoch, meta.log_time, unnamed=unnamed
         )
         producer.opener = command.opener
     elif opened:
-        partition.epoch += 1
+        _advance_epoch(state, partition, producer.epoch)
         producer.epoch, producer.opener = partition.epoch, command.opener
     if producer.opener == command.opener:
         producer.next_sequence = max(producer.next_sequence, command.min_sequence)
@@ -458,6 +459,15 @@ def open_producer(state: State, meta: Meta, command: OpenProducer) -> Result[Pro
             partition.evicted.max_time(meta.log_time) if unnamed else -1,
         )
     )
+
+
+def _advance_epoch(state: State, partition: Partition, fenced: int) -> None:
+    if not state.has(levels.CLEANUP):
+        partition.epoch += 1
+        state.lacks_epochs |= partition.epoch > EPOCH_MAX // 2
+        return
+    following = partition.epoch % EPOCH_MAX + 1
+    partition.epoch = following % EPOCH_MAX + 1 if following == fenced else following
 
 
 def find_subscription(

@@ -253,7 +253,7 @@ def _standings(
 def _recorded_standings(
     partition: Partition, subscription: Subscription, start: int, stop: int
 ) -> Iterator[Standing]:
-    """The messages with a record of their own: in flight, requeued, delayed, dead or discarded.
+    """The messages with a record of their own: in flight, requeued, delayed, dead, discarded or folded.
 
     It includes at least those in [start, stop).
     """
@@ -277,6 +277,8 @@ def _recorded_standings(
     for reason, gone in subscription.discarded_ranges.items():
         for low, high in gone.covered(start, stop):
             yield Standing(low, high, DISCARDED, reason=reason)
+    for low, high in subscription.folded.covered(start, stop):
+        yield Standing(low, high, RELEASED)
 
 
 def _implied_standings(

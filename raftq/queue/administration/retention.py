@@ -1,4 +1,4 @@
-"""Retention: what the log must keep, and the commands RELEASE_HISTORY, EXPIRE and SET_HOLD.
+"""Retention: what the log must keep, and the commands RELEASE_HISTORY, RELEASE_PAST, EXPIRE and SET_HOLD.
 
 Rules:
 1. Only unneeded messages are released, and they are never needed again: a later subscription counts them as
@@ -14,6 +14,8 @@ Rules:
    A standby keeps what its oldest saved state needs.
 5. A hold keeps the stored messages from its offset on, except those below a log's floor. It only
    postpones their removal from disk: delivery, limits and new subscriptions do not see it.
+6. RELEASE_PAST also takes needed messages out of the log, up to each partition's `passed`. Replicas keep
+   those in files. After the first one, RELEASE_HISTORY is refused.
 """
 
 import itertools
@@ -25,7 +27,8 @@ from raftq.errors import InvalidArgument
 from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import AUDIT_BYTES_PER_PARTITION
-from raftq.machine import Applied, Bound, Kept, Meta, Moved
+from raftq.machine import Applied, Bound, Kept, Meta, Moved, Passing, PastBound
+from raftq.queue.administration import folding
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.commands.retention import Expire, OutcomeCount, ReleasedRange, ReleaseHistory
@@ -35,6 +38,7 @@ from raftq.queue.replies import HistoryReleased, HoldSet, LogsExpired, no_partit
 from raftq.queue.state import sweeps
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.standby import FAILOVER
 from raftq.queue.state.transit import FENCED, GONE, Transit
 
 CHAIN_BYTES: Final = 16
@@ -53,12 +57,6 @@ def set_hold(state: State, _: Meta, command: SetHold) -> Result[HoldSet]:
     else:
         return Applied(InvalidArgument(f"a queue has at most {MAX_HOLDS} mirrors; remove one"))
     return Applied(HoldSet())
-
-
-def _held_from(partition: Partition, limit: int) -> int:
-    """The first offset that a hold keeps, or `limit` if that is lower."""
-    lowest = min((offset for offset, _ in partition.holds.values()), default=limit)
-    return min(max(lowest, partition.floor, partition.released), limit)
 
 
 def kept(state: State) -> Iterator[Kept]:
@@ -83,13 +81,59 @@ def _oldest_saved(state: State, key: tuple[int, int]) -> Partition | None:
     return saved[0].partition if saved else None
 
 
+def kept_of(state: State, queue: QueueId, number: PartitionNumber) -> Kept | None:
+    if (partition := state.partitions.get((queue, number))) is not None:
+        return _kept(partition)
+    transit = state.transits.get((queue, number))
+    return None if transit is None else _kept_in_transit(state, transit)
+
+
 def _kept_in_transit(state: State, transit: Transit) -> Kept:
+    released, end, audit_us = transit.released, transit.copied, transit.audit_us
+    needed_from = released
     if (saved := _oldest_saved(state, (transit.queue, transit.number))) is not None:
-        audit = (Micros(saved.config.audit_retention_us), AUDIT_BYTES_PER_PARTITION)
-        return Kept(transit.queue, transit.number, Offset(saved.needed_from), *audit, None, None)
-    needed_from = Offset(OFFSET_MAX if transit.phase == GONE else 0)
-    audit = (Micros(transit.audit_us), AUDIT_BYTES_PER_PARTITION)
-    return Kept(transit.queue, transit.number, needed_from, *audit, None, None)
+        needed_from, audit_us = saved.needed_from, saved.config.audit_retention_us
+    elif transit.export is not None:
+        released, end = transit.export.partition.released, transit.export.partition.next_offset
+        needed_from = released
+    elif transit.phase == GONE:
+        needed_from, end = OFFSET_MAX, transit.passed
+    return Kept(
+        transit.queue,
+        transit.number,
+        Offset(needed_from),
+        Micros(audit_us),
+        AUDIT_BYTES_PER_PARTITION,
+        None,
+        None,
+        Offset(released),
+        Offset(max(transit.passed, released)),
+        Offset(end),
+        transit.arrival,
+    )
+
+
+def first_needed(state: State, key: tuple[int, int], start: int, stop: int) -> Offset | None:
+    transit = state.transits.get(key)
+    export = transit.export if transit else None
+    if partition := export.partition if export else state.partitions.get(key):
+        first = _first_stored(partition, start)
+        return Offset(first) if first < min(stop, partition.next_offset) else None
+    saved = _oldest_saved(state, key)
+    while transit and (part := next(transit.offsets.covered(start, stop), None)):
+        start = max(saved.first_needed(part[0]) if saved else part[0], transit.released)
+        if start < part[1]:
+            return Offset(start)
+    return None
+
+
+def _first_stored(partition: Partition, start: int) -> int:
+    """Skips what a promotion discarded, because a log may never have had all of that."""
+    first = partition.first_needed(start)
+    for each in partition.subscriptions.values():
+        if skipped := each.discarded_ranges.get(FAILOVER):
+            first = partition.first_needed(skipped.first_missing(first))
+    return first
 
 
 def moved(state: State) -> tuple[Moved, ...]:
@@ -114,12 +158,15 @@ def _kept(partition: Partition) -> Kept:
     return Kept(
         partition.queue,
         partition.number,
-        Offset(_held_from(partition, partition.needed_from)),
+        Offset(partition.held_from(partition.needed_from)),
         Micros(config.audit_retention_us),
         AUDIT_BYTES_PER_PARTITION,
         Micros(config.retain_seconds_us) or None,
         config.retained_bytes_share(partition.number) or None,
         Offset(partition.released),
+        Offset(max(partition.passed, partition.released)),
+        Offset(partition.next_offset),
+        partition.arrival,
     )
 
 
@@ -131,7 +178,7 @@ def settled(
         return list(saved.gone(start, stop))
     if partition is None:
         return [(start, stop)] if _is_gone(state, queue, number) else []
-    return list(partition.gone(start, _held_from(partition, stop)))
+    return list(partition.gone(start, partition.held_from(stop)))
 
 
 def is_settled(
@@ -154,6 +201,24 @@ def summary(
     return ReleaseHistory(*state.shared.released, through, chain, ranges)
 
 
+def past_summary(
+    state: State, through: Index, chain: bytes, bounds: tuple[PastBound, ...]
+) -> ReleaseHistory:
+    """`summary` for RELEASE_PAST. A partition in transit is listed too, without outcomes."""
+    ranges = []
+    for queue, number, offset, passed, arrival in sorted(bounds):
+        now = kept_of(state, queue, number)
+        if now is None or now.arrival != arrival:
+            continue
+        released = max(min(offset, now.needed_from, passed), now.released)
+        partition = state.partitions.get((queue, number))
+        outcomes = _outcomes(partition, released) if partition else ()
+        ranges.append(
+            ReleasedRange(queue, number, now.released, released, outcomes, passed, arrival)
+        )
+    return summary(state, through, chain, ())._replace(ranges=tuple(ranges), passes=True)
+
+
 def _range(state: State, bound: Bound) -> ReleasedRange:
     """For a dropped partition, only the bound is recorded."""
     partition = state.partitions.get((bound.queue, bound.partition))
@@ -174,46 +239,82 @@ def _outcomes(partition: Partition, bound: int) -> tuple[OutcomeCount, ...]:
 
 def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result[HistoryReleased]:
     """Truncate history, unless a message in it is still needed."""
-    if state.shared.released != (command.after, command.chain_after):
-        return Applied(
-            InvalidArgument(
-                f"the previous release ended at index {state.shared.released[0]}, not at "
-                f"{command.after}"
-            )
-        )
-    if not command.after < command.through < meta.index:
-        return Applied(
-            InvalidArgument(
-                f"index {meta.index} cannot release the entries after {command.after} through "
-                f"{command.through}"
-            )
-        )
-    if any(each.phase == FENCED for each in state.transits.values()):
-        return Applied(InvalidArgument("a fenced partition cannot record a release"))
-    for found in command.ranges:
-        refused = _refused(state, found)
-        if refused is not None:
+    if refused := _out_of_order(state, meta, command):
+        return Applied(refused)
+    ranges = [each for each in command.ranges if not command.passes or _is_current(state, each)]
+    for found in ranges:
+        if refused := _refused(state, found, passes=command.passes):
             return Applied(refused)
-    state.touch(state.shared)
-    state.shared.released = (command.through, command.chain)
+    shared = state.shared
+    state.touch(shared)
+    shared.released = (command.through, command.chain)
+    if command.passes:
+        shared.passing = shared.passing or Passing(command.after, meta.index)
     messages = 0
-    for queue, number, before, offset, _ in command.ranges:
-        partition = state.partitions.get((queue, number))
-        if partition is not None and offset > before:
+    for found in ranges:
+        if command.passes:
+            _pass(state, found, meta.log_time)
+        partition = state.partitions.get(found[:2])
+        if partition is not None and found.offset > found.before:
             state.touch(partition)
-            partition.release_below(offset)
-            messages += offset - before
+            partition.release_below(found.offset)
+            messages += found.offset - found.before
         if partition is not None:
             state.rest(partition)
     return Applied(HistoryReleased(command.through, messages))
 
 
-def _refused(state: State, found: ReleasedRange) -> InvalidArgument | None:
-    queue, number, before, offset, outcomes = found
+def _out_of_order(state: State, meta: Meta, command: ReleaseHistory) -> InvalidArgument | None:
+    previous = state.shared.released
+    if previous != (command.after, command.chain_after):
+        return InvalidArgument(
+            f"the previous release ended at index {previous[0]}, not at {command.after}"
+        )
+    stays = command.passes and previous == (command.through, command.chain)
+    if not stays and not command.after < command.through < meta.index:
+        return InvalidArgument(
+            f"index {meta.index} cannot release the entries after {command.after} through "
+            f"{command.through}"
+        )
+    if command.passes:
+        return None
+    if state.shared.passing:
+        return InvalidArgument("this log has passed messages, so it needs RELEASE_PAST")
+    if any(each.phase == FENCED for each in state.transits.values()):
+        return InvalidArgument("a fenced partition cannot record a release")
+    return None
+
+
+def _is_current(state: State, found: ReleasedRange) -> bool:
+    item = state.partitions.get(found[:2]) or state.transits.get(found[:2])
+    return item is not None and item.arrival == found.arrival
+
+
+def _pass(state: State, found: ReleasedRange, now: int) -> None:
+    if (transit := state.transits.get(found[:2])) is not None:
+        end = OFFSET_MAX if transit.phase == GONE else _kept_in_transit(state, transit).end
+        state.touch(transit)
+        transit.released = min(found.offset, end)
+        transit.passed = max(transit.passed, transit.released, min(found.passed, end))
+        return
+    partition = state.partitions[found[:2]]
+    passed = max(found.offset, min(found.passed, partition.next_offset))
+    if passed > partition.passed:
+        state.touch(partition)
+        partition.passed = passed
+    folding.begin(state, partition, now)
+
+
+def _refused(state: State, found: ReleasedRange, *, passes: bool) -> InvalidArgument | None:
+    queue, number, before, offset, outcomes, _, _ = found
+    if passes and (transit := state.transits.get((queue, number))):
+        now = _kept_in_transit(state, transit)
+        if outcomes or not now.released == before <= offset <= max(now.needed_from, before):
+            return InvalidArgument(f"queue {queue}, partition {number} has begun to move")
     partition = state.partitions.get((queue, number))
     if partition is None:
         return None
-    needed_from = _held_from(partition, partition.needed_from)
+    needed_from = partition.held_from(partition.needed_from)
     if not partition.released == before <= offset <= needed_from:
         return InvalidArgument(
             f"queue {queue}, partition {number} has released offsets below {partition.released} and "

@@ -227,7 +227,8 @@ class _Step:
         ):
             stop, _ = next(islice(ranges.covered(start, stop), most, None), (stop, stop))
         if partition.traits.size:
-            stop = min(stop, start + self._most)
+            levels = partition.traits.levels
+            stop = min(stop, (levels.skip_folded(start, stop) if levels else start) + self._most)
         progress.cursor = stop
         kept = partition.gone(start, stop).missing(start, stop)
         for low, high in [alive for part in kept for alive in partition.void.missing(*part)]:

@@ -19,6 +19,7 @@ from raftq import levels
 from raftq.ids import Micros
 from raftq.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS, VISIBILITY_MICROS_MAX
 from raftq.machine import Applied, Meta
+from raftq.queue.administration import folding
 from raftq.queue.administration.expiry import end_lifetimes
 from raftq.queue.administration.operations import has_other_subscription, remove_subscription
 from raftq.queue.administration.sweeps import continue_sweep
@@ -40,6 +41,7 @@ from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.deadlines import (
     DELAYED,
     DELIVERY,
+    FOLDING,
     LIFETIME,
     PRODUCER,
     REFILL,
@@ -183,6 +185,10 @@ def _release(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, l
     effects: list[Effect] = []
     _, work = continue_release(state, meta, state.sessions[due.number], most, effects)
     return work, effects
+
+
+def _fold(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
+    return folding.step(state, state.partitions[due.queue, due.partition], meta.log_time, most), []
 
 
 def _sort_backlog(state: State, _: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
@@ -336,6 +342,7 @@ IN_STEPS: Final[dict[int, Callable[[State, Meta, Deadline, int], tuple[int, list
     SCHEDULED: _wake_scheduled,
     RELEASING: _release,
     UNSORTED: _sort_backlog,
+    FOLDING: _fold,
     DELAYED: _wake_failed,
 }
 """Each does about the given amount of work, and returns the work done and the effects."""

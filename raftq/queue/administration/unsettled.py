@@ -31,7 +31,8 @@ def _recorded_from(partition: Partition, level: int) -> int:
         max([each.start, *(stop for _, stop in each.discarded_ranges.get(SETTLED_BEFORE, ()))])
         for each in partition.subscriptions.values()
     ]
-    return min([*starts, partition.origins.since] if levels.ORIGINS.at(level) else starts)
+    first = min([*starts, partition.origins.since] if levels.ORIGINS.at(level) else starts)
+    return max(first, partition.origins.folded_below)
 
 
 def _void_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
@@ -102,7 +103,13 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": [[each.lowest_needed(), *each.spec] for each in subscriptions],
-    }
+    } | _folded(partition, start)
+
+
+def _folded(partition: Partition, start: int) -> dict[str, Any]:
+    stop = partition.origins.folded_below
+    ranges = list(islice(partition.folded.covered(start, stop), _PAGE_RANGES))
+    return {"folded": ranges, "folded_below": stop} if ranges else {}
 
 
 def undelivered(partition: Partition, start: int) -> dict[str, Any]:

@@ -61,6 +61,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     RENEW_SUBSCRIPTION  kind, version, two zeros | queue u32 | subscription (a name)
     EXPIRE         kind, version, two zeros | count u32 | bounds
       a bound:     queue u32 | partition u32 | offset u64
+    CLEAN_UP       kind, version, two zeros | count u32 | count x (first queue u32 | last queue u32)
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
 
@@ -71,6 +72,7 @@ The command that remains in the log as the summary of released entries:
       a range:       queue u32 | partition u32 | before u64 | offset u64 | outcomes u32
       an outcome:    subscription (a name) u32 | outcome (a name) u32 | messages u64
       the outcomes are those of the first range, then those of the second, and so on
+    RELEASE_PAST     the same, and each range ends with | passed u64 | arrival u32
 """
 
 from struct import Struct
@@ -117,6 +119,8 @@ MOVE: Final = 61
 OPEN_GUEST: Final = 62
 RENEW_SUBSCRIPTION: Final = 63
 EXPIRE_SUBSCRIPTION: Final = 64
+RELEASE_PAST: Final = 65
+CLEAN_UP: Final = 66
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -135,6 +139,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     OPEN_GUEST: levels.PARTITION_MOVES,
     RENEW_SUBSCRIPTION: levels.QUEUE_WIDE_SUBSCRIPTIONS,
     EXPIRE_SUBSCRIPTION: levels.QUEUE_WIDE_SUBSCRIPTIONS,
+    RELEASE_PAST: levels.KEPT_FILES,
+    CLEAN_UP: levels.CLEANUP,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 
@@ -156,12 +162,15 @@ CONFIGURE_STRUCT: Final = Struct("<BBBxIIQ")
 RESTART_STRUCT: Final = Struct("<BB2xI")
 DROP_STRUCT: Final = Struct("<BBBxII")
 ATTACH_STRUCT: Final = Struct("<BB2xIQQ")
+CLEAN_UP_STRUCT: Final = Struct("<BB2xI")
+QUEUES_STRUCT: Final = Struct("<II")
 RELEASE_STRUCT: Final = Struct("<BBBxIQ")
 OPEN_PRODUCER_STRUCT: Final = Struct("<BB2xIIIQQ")
 OPEN_PRODUCER_AT_STRUCT: Final = Struct("<BB2xIIIQQQ")
 OPEN_AS_STRUCT: Final = Struct("<BBHIQ")
 RELEASE_HISTORY_STRUCT: Final = Struct("<BBHIQ16sQ16s")
 RELEASED_STRUCT: Final = Struct("<IIQQI")
+PASSED_STRUCT: Final = Struct("<IIQQIQI")
 OUTCOME_STRUCT: Final = Struct("<IIQ")
 EXPIRE_STRUCT: Final = Struct("<BB2xI")
 LEASE_STRUCT: Final = Struct("<BB2xIIq16s16s")

@@ -34,6 +34,7 @@ from raftq.limits import (
 from raftq.queue.commands import core, layout, leases
 from raftq.queue.commands.activate import ActivateLevel, read_activate_level
 from raftq.queue.commands.claim import Claim, read_claim
+from raftq.queue.commands.cleanup import CleanUp, read_clean_up
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.core import Item, Taker
 from raftq.queue.commands.forward import Forward, SetMissingTarget, Shipment, read_missing_target
@@ -77,6 +78,7 @@ Command = (
     | SetMissingTarget
     | ReleaseHistory
     | Expire
+    | CleanUp
     | Forward
     | ActivateLevel
     | Claim
@@ -422,6 +424,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.CANCEL: _read_cancel,
     layout.SET_CURSOR: _read_set_cursor,
     layout.RELEASE_HISTORY: read_release_history,
+    layout.RELEASE_PAST: read_release_history,
+    layout.CLEAN_UP: read_clean_up,
     layout.EXPIRE: read_expire,
     layout.LEASE: leases.read_take,
     layout.SETTLE_LEASES: leases.read_settle,

@@ -1,4 +1,4 @@
-"""RELEASE_HISTORY and EXPIRE: the retention commands, which the leader's host proposes without a session."""
+"""RELEASE_HISTORY, RELEASE_PAST and EXPIRE, which the leader's host proposes without a session."""
 
 from collections.abc import Iterable, Sequence
 from itertools import islice, pairwise
@@ -29,6 +29,9 @@ class ReleasedRange(NamedTuple):
     before: Offset
     offset: Offset
     outcomes: tuple[OutcomeCount, ...]
+    passed: Offset = Offset(0)
+    arrival: int = 0
+    """Only RELEASE_PAST has these two; see `PastBound`."""
 
 
 class ReleaseHistory(NamedTuple):
@@ -41,6 +44,8 @@ class ReleaseHistory(NamedTuple):
     chain: bytes
     ranges: tuple[ReleasedRange, ...]
     """Ascending by queue and partition."""
+    passes: bool = False
+    """Whether it is a RELEASE_PAST."""
 
 
 class Expire(NamedTuple):
@@ -53,16 +58,20 @@ class Expire(NamedTuple):
 def encode_release_history(command: ReleaseHistory) -> bytes:
     names = Names()
     rows, outcomes = [], []
-    for queue, partition, before, offset, found in command.ranges:
-        where = (queue, partition, before, offset)
-        rows.append(packed(layout.RELEASED_STRUCT, *where, len(found)))
+    for queue, partition, before, offset, found, passed, arrival in command.ranges:
+        values = (queue, partition, before, offset, len(found))
+        rows.append(
+            packed(layout.PASSED_STRUCT, *values, passed, arrival)
+            if command.passes
+            else packed(layout.RELEASED_STRUCT, *values)
+        )
         outcomes += [
             packed(layout.OUTCOME_STRUCT, names.number(row[0]), names.number(row[1]), row[2])
             for row in found
         ]
     head = packed(
         layout.RELEASE_HISTORY_STRUCT,
-        layout.RELEASE_HISTORY,
+        layout.RELEASE_PAST if command.passes else layout.RELEASE_HISTORY,
         FORMAT_VERSION,
         len(names),
         len(rows),
@@ -81,11 +90,13 @@ def encode_expire(bounds: Iterable[Bound]) -> bytes:
 
 def read_release_history(header: bytes) -> ReleaseHistory:
     head = layout.RELEASE_HISTORY_STRUCT
-    _, _, name_count, count, after, chain_after, through, chain = unpacked(head, header)
-    outcomes_at = head.size + count * layout.RELEASED_STRUCT.size
+    kind, _, name_count, count, after, chain_after, through, chain = unpacked(head, header)
+    passes = kind == layout.RELEASE_PAST
+    row_struct = layout.PASSED_STRUCT if passes else layout.RELEASED_STRUCT
+    outcomes_at = head.size + count * row_struct.size
     if outcomes_at > len(header):
         raise ProtocolError(f"a release claims {count} ranges in {len(header)} bytes")
-    rows = list(layout.RELEASED_STRUCT.iter_unpack(header[head.size : outcomes_at]))
+    rows = list(row_struct.iter_unpack(header[head.size : outcomes_at]))
     end = outcomes_at + sum([row[4] for row in rows]) * layout.OUTCOME_STRUCT.size
     if end > len(header):
         raise ProtocolError(f"a release claims more outcomes than there are in {len(header)} bytes")
@@ -93,7 +104,7 @@ def read_release_history(header: bytes) -> ReleaseHistory:
     check_end(header, after_names)
     found = layout.OUTCOME_STRUCT.iter_unpack(header[outcomes_at:end])
     ranges = []
-    for queue, partition, before, offset, outcome_count in rows:
+    for queue, partition, before, offset, outcome_count, *past in rows:
         numbered = list(islice(found, outcome_count))
         if any(
             subscription >= len(names) or name >= len(names) for subscription, name, _ in numbered
@@ -101,9 +112,9 @@ def read_release_history(header: bytes) -> ReleaseHistory:
             raise InvalidArgument("an outcome of a release has no name")
         outcomes = [OutcomeCount(names[row[0]], names[row[1]], row[2]) for row in numbered]
         where = (QueueId(queue), Partition(partition), Offset(before), Offset(offset))
-        ranges.append(ReleasedRange(*where, tuple(outcomes)))
+        ranges.append(ReleasedRange(*where, tuple(outcomes), *past))
     _ascending([(row.queue, row.partition, row.offset) for row in ranges])
-    return ReleaseHistory(Index(after), chain_after, Index(through), chain, tuple(ranges))
+    return ReleaseHistory(Index(after), chain_after, Index(through), chain, tuple(ranges), passes)
 
 
 def read_expire(header: bytes) -> Expire:

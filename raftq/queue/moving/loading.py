@@ -125,6 +125,7 @@ def install(state: State, transit: Transit, now: int) -> tuple[Effect, ...]:
     keys = dict.fromkeys(filter(None, (*partition.lease_keys, export.lease_key)))
     partition.lease_keys = list(keys)[-_LEASE_KEYS_MAX:]
     partition.arrival, partition.last_move = transit.arrival, transit.move
+    partition.passed = transit.passed
     if transit.replaced:
         partition.configure(*transit.replaced, sealed=False)
         adapt(partition)

@@ -1,7 +1,6 @@
 """Puts a standby partition into service, as it was in the generation that the metadata has chosen."""
 
 from itertools import repeat
-from typing import Final
 
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import configure
@@ -13,12 +12,9 @@ from raftq.queue.moving import backups, loading, target
 from raftq.queue.replies import MoveStep
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.standby import Generation
+from raftq.queue.state.standby import FAILOVER, Generation
 from raftq.queue.state.transit import OPEN, VERIFIED, Export, Transit
 from raftq.queue.structures.ranges import RangeSet
-
-FAILOVER: Final = "failover"
-"""Why messages are discarded that were copied after the promoted generation's cut."""
 
 
 def activate(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
@@ -52,6 +48,7 @@ def _install(
     transit = Transit(standby.queue, standby.number, 0, VERIFIED, standby.arrival)
     transit.replaced = (0, chosen.partition.config)
     transit.shift, transit.loaded_at = chosen.shift, meta.index
+    transit.passed = standby.passed
     transit.offsets = verified = RangeSet()
     verified.add(0, OFFSET_MAX)
     source = (source_queue, standby.number)

@@ -84,12 +84,13 @@ class Shift:
         return row[0][:8] + numbers, text
 
     def _timestamps(self, column: Column) -> Steps:
-        values, micros = column._values, self._micros
-        for start in range(0, len(values), BATCH_ROWS):
-            part = slice(start, start + BATCH_ROWS)
-            shifted = [max(time + micros, -_SIGNED_MAX - 1) for time in values[part]]
-            values[part] = array("q", shifted)
-            yield
+        micros = self._micros
+        for values in column.arrays():
+            for start in range(0, len(values), BATCH_ROWS):
+                part = slice(start, start + BATCH_ROWS)
+                shifted = [max(time + micros, -_SIGNED_MAX - 1) for time in values[part]]
+                values[part] = array("q", shifted)
+                yield
 
     def _dedup(self, index: DedupIndex) -> Steps:
         assert not index._first_batch, "a decoded index has no expired batches"

@@ -33,7 +33,7 @@ def fence(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         text = f"queue {command.queue} is forwarding dead letters; retry"
         return Applied(Busy(text, retry_after=RETRY_SOON_SECONDS))
     transit = Transit(*key, command.move, FENCED, partition.arrival)
-    transit.since = meta.log_time
+    transit.since, transit.passed = meta.log_time, partition.passed
     transit.export = detach(state, partition, command.origin, meta.log_time)
     state.put_transit(transit)
     return Applied(MoveStep(FENCED), (Fenced(*key),))
@@ -100,6 +100,7 @@ def depart(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         record = Transit(*key, command.move, GONE, transit.arrival)
         record.since, record.destination = meta.log_time, command.destination
         assert transit.export is not None, "a fenced partition has its export"
+        record.passed = transit.passed
         record.audit_us = transit.export.partition.config.audit_retention_us
         state.put_transit(record)
     return Applied(MoveStep(GONE))

@@ -16,7 +16,7 @@ from raftq.machine import Applied, Meta
 from raftq.queue.commands.move import Move
 from raftq.queue.effects import Fenced, Result
 from raftq.queue.moving import delta, loading, state_stream
-from raftq.queue.moving.target import progress
+from raftq.queue.moving.target import lacks_level, progress
 from raftq.queue.replies import MoveStep, no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -118,6 +118,8 @@ def save(state: State, meta: Meta, command: Move, arrived: Buffer) -> Result[Mov
     run(steps(incoming, transit.queue))
     if isinstance(incoming.loaded, RaftqError):
         return Applied(incoming.loaded)
+    if refusal := lacks_level(state, incoming.partition):
+        return Applied(refusal)
     if problem := _problem(transit, standby, incoming.partition, compares=bool(command.position)):
         return Applied(Corrupted(problem))
     _note_committed(state, transit, standby, command.origin)

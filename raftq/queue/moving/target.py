@@ -4,8 +4,9 @@ from itertools import islice
 from struct import Struct
 from typing import Final
 
+from raftq import levels
 from raftq.batch import MAX_ARRIVAL, Buffer, read_stamp
-from raftq.errors import InvalidArgument, QueueFull, QueueNotEmpty, RaftqError
+from raftq.errors import InvalidArgument, QueueFull, QueueNotEmpty, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS, MAX_SESSIONS
 from raftq.machine import Applied, Commands, Meta
 from raftq.queue.administration.operations import configure
@@ -16,6 +17,7 @@ from raftq.queue.moving import loading
 from raftq.queue.moving.source import has_ended
 from raftq.queue.replies import MoveStep, no_partition
 from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
 from raftq.queue.state.transit import COPYING, GONE, OPEN, VERIFIED, Export, Transit
 
 _RANGE: Final = Struct("<IQ")
@@ -140,11 +142,19 @@ def verify(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         return Applied(has_ended(command))
     if transit.phase == COPYING and begin_loading(state, meta, command, transit):
         export = loading.result(transit)
-        if refusal := export if isinstance(export, RaftqError) else _no_room(state, export):
+        if isinstance(export, RaftqError):
+            return Applied(export)
+        if refusal := lacks_level(state, export.partition) or _no_room(state, export):
             return Applied(refusal)
         state.touch(transit)
         transit.phase = VERIFIED
     return Applied(progress(transit))
+
+
+def lacks_level(state: State, partition: Partition) -> UnsupportedVersion | None:
+    if partition.is_folded and not state.has(levels.KEPT_FILES):
+        return UnsupportedVersion(f"{levels.KEPT_FILES.requirement}; upgrade the target cluster")
+    return None
 
 
 def _no_room(state: State, export: Export) -> QueueFull | None:

@@ -46,6 +46,10 @@ class ByTime:
         self.messages = 0
 
     @property
+    def stored_bytes(self) -> int:
+        return self._by_offset.stored_bytes + self._by_time.stored_bytes
+
+    @property
     def encoding_cost(self) -> int:
         return len(self._by_time) // ROWS_PER_SPAN
 

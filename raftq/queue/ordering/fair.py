@@ -143,6 +143,11 @@ class FairQueue:
         return self.messages if self._is_only_fair and self._eligible else self._eligible
 
     @property
+    def stored_bytes(self) -> int:
+        pairs = len(self._keys) + len(self.rates or ()) + len(self.ready.new) + len(self.postponed)
+        return self.ready.waiting.stored_bytes + 16 * pairs
+
+    @property
     def encoding_cost(self) -> int:
         rows = len(self._keys) + len(self.ready.waiting) + len(self.rates or ())
         return 2 + rows // ROWS_PER_SPAN

@@ -99,7 +99,8 @@ class MessageGroups(PerKeyQueue):
     def _look_ahead(self) -> bool:
         if self.first >= self.last or self.in_fifos >= SEARCH_WINDOW:
             return False
-        start, self.first = self.first, min(self.last, self.first + _SCAN_MESSAGES)
+        start = self._key_of.skip_folded(self.first, self.last, _SCAN_MESSAGES)
+        self.first = min(self.last, start + _SCAN_MESSAGES)
         for low, high in self._finished.missing(start, self.first):
             self._enqueue_new(low, high)
         return True

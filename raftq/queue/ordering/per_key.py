@@ -130,6 +130,10 @@ class PerKeyQueue:
     # --- Picking messages ---------------------------------------------------------------------
 
     @property
+    def stored_bytes(self) -> int:
+        return self._stored.rows.stored_bytes + 16 * self._loose
+
+    @property
     def encoding_cost(self) -> int:
         return self.in_fifos
 
@@ -359,7 +363,8 @@ class PerKeyQueue:
         """Scan more new messages; False if there are none or the window is full."""
         if self.first >= self.last or self.in_fifos >= WINDOW:
             return False
-        start, stop = self.first, min(self.last, self.first + _LOOK_AHEAD)
+        start = self._key_of.skip_folded(self.first, self.last, _LOOK_AHEAD)
+        stop = min(self.last, start + _LOOK_AHEAD)
         has_gaps = self._finished.overlaps(start, stop) or self._scheduled.overlaps(start, stop)
         if has_gaps or self._traits.levels is not None:
             for low, high in self._finished.missing(start, stop):

@@ -250,6 +250,10 @@ class PriorityQueue:
         return sum([fifo.messages for fifo in self._fifos])
 
     @property
+    def stored_bytes(self) -> int:
+        return sum([fifo.stored_bytes for fifo in self._fifos])
+
+    @property
     def encoding_cost(self) -> int:
         return sum([fifo.encoding_cost for fifo in self._fifos])
 

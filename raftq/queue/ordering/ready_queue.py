@@ -59,6 +59,11 @@ class ReadyQueue(SpanSource, Protocol):
         ...
 
     @property
+    def stored_bytes(self) -> int:
+        """Roughly its size in a snapshot."""
+        ...
+
+    @property
     def encoding_cost(self) -> int:
         """Roughly the work of `encoded`, in spans."""
         ...
@@ -184,6 +189,10 @@ class FifoQueue:
     @property
     def deliverable(self) -> int:
         return self.messages
+
+    @property
+    def stored_bytes(self) -> int:
+        return self.waiting.stored_bytes
 
     @property
     def encoding_cost(self) -> int:

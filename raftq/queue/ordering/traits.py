@@ -1,6 +1,9 @@
 """The per-message values that a partition's ordering needs: key hash, priority or timestamp.
 
 Most queues need none and pay nothing. A column holds one integer for each message from `needed_from` on.
+
+Behind an old message that would grow for ever, so `fold` drops the values of messages that are gone. Those then
+read as 0, and searches skip them at no cost. The others before them move from the array to `SparseValues`.
 """
 
 import re
@@ -12,11 +15,15 @@ from itertools import accumulate, compress, groupby, repeat
 from operator import ne
 from typing import Any, Final, Literal
 
+from raftq.queue.ordering.sparse_values import Run, SparseValues
 from raftq.queue.structures.chunks import Chunks, Steps
 from raftq.queue.structures.deferred import array_chunks, read_bytes
 from raftq.queue.structures.offset_index import OffsetIndex
-from raftq.queue.structures.spans import Span, SpanFields, as_spans
+from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.spans import Span, SpanFields, as_spans, joined
 
+MOVED_VALUES = 1 << 20
+"""The most values that one `fold` moves out of the array."""
 _PIECE: Final = 4_096
 _MARK: Final = b"\xff"
 """Higher than any priority."""
@@ -37,7 +44,7 @@ def _short_run_of(value: int) -> re.Pattern[bytes]:
 class Column:
     """One number for each message from a first offset on."""
 
-    __slots__ = ("_base", "_first", "_values")
+    __slots__ = ("_base", "_dense", "_first", "_sparse", "_values")
 
     def __init__(self, code: Literal["B", "Q", "q"], first: int = 0) -> None:
         self._values: array[int] = array(code)
@@ -45,6 +52,10 @@ class Column:
         self._base = first
         """The offset of the first value that is still in memory."""
         self._first = first
+        self._dense = first
+        """The array is read from this offset on."""
+        self._sparse: SparseValues | None = None
+        """The values in [_first, _dense), unless that is empty."""
 
     @property
     def first(self) -> int:
@@ -54,14 +65,22 @@ class Column:
     @property
     def size(self) -> int:
         """Its size in a snapshot, in bytes."""
-        return (len(self._values) - (self._first - self._base)) * self._values.itemsize
+        size = (len(self._values) - (self._dense - self._base)) * self._values.itemsize
+        return size + (self._sparse.size if self._sparse else 0)
 
-    def encoded(self) -> tuple[int, Chunks]:
-        return self._first, array_chunks(self._values, self._first - self._base)
+    def encoded(self) -> tuple[Any, ...]:
+        folded = [(self._dense, self._sparse.encoded())] if self._sparse else []
+        return self._first, array_chunks(self._values, self._dense - self._base), *folded
 
-    def restore(self, first: int, values: Chunks | bytes) -> Steps:
+    def restore(
+        self, first: int, values: Chunks | bytes, folded: tuple[int, Chunks] | None = None
+    ) -> Steps:
         """Load the result of `encoded` into an empty column."""
-        self._base = self._first = first
+        self._first = first
+        self._base = self._dense = folded[0] if folded else first
+        if folded:
+            self._sparse = SparseValues()
+            yield from self._sparse.restore(self._values.typecode, folded[1])
         for part in read_bytes(values):
             self._values.frombytes(part)
             yield
@@ -69,21 +88,59 @@ class Column:
     def append(self, values: Iterable[int]) -> None:
         self._values.extend(values)
 
-    def __getitem__(self, offset: int) -> int:
-        return self._values[offset - self._base]
-
     def get(self, offset: int) -> int:
         """The value, or 0 below `first`."""
-        return self._values[offset - self._base] if offset >= self._first else 0
+        if offset >= self._dense:
+            return self._values[offset - self._base]
+        return self._sparse.get(offset) if self._sparse and offset >= self._first else 0
+
+    __getitem__ = get
 
     def values(self, start: int, stop: int) -> list[int]:
-        return self._values[start - self._base : stop - self._base].tolist()
+        if start >= self._dense:
+            return self._values[start - self._base : stop - self._base].tolist()
+        found = [0] * (stop - start)
+        for values, base, low, high in self._stored(start, stop):
+            found[low - start : high - start] = values[low - base : high - base]
+        return found
+
+    def arrays(self) -> list["array[int]"]:
+        """All values, to be changed in place before any snapshot shares them."""
+        return [self._values, *(page.values for page in (self._sparse or SparseValues()).pages)]
+
+    def _stored(self, start: int, stop: int) -> Iterator[Run]:
+        """The parts of [start, stop) that have values, ascending."""
+        if self._sparse:
+            yield from self._sparse.runs(max(start, self._first), stop)
+        if (start := max(start, self._dense)) < stop:
+            yield self._values, self._base, start, stop
+
+    def _backwards(self, start: int, stop: int) -> Iterator[tuple[int, bytes]]:
+        """The first offset and the bytes of those parts, in short pieces and descending."""
+        dense = max(start, self._dense)
+        for high in range(stop, dense, -_PIECE):
+            low = max(high - _PIECE, dense)
+            yield low, self._bytes(low, high)
+        if self._sparse:
+            for values, base, low, high in self._sparse.runs_backwards(
+                max(start, self._first), stop
+            ):
+                yield low, values[low - base : high - base].tobytes()
+
+    def skip_folded(self, start: int, stop: int, step: int = 1) -> int:
+        """Advance `start` by whole steps over dropped values, staying below `stop`."""
+        if not self._sparse or start >= min(self._dense, stop):
+            return start
+        kept = next((low for _, _, low, _ in self._stored(start, stop)), stop - 1)
+        return kept - (kept - start) % step
 
     def new_index(self) -> OffsetIndex:
         """An empty index of offsets by their values, which must not be negative."""
         return OffsetIndex(self.__getitem__, self._search)
 
     def _search(self, offsets: "array[int]", value: int, offset: int) -> int:
+        if self._sparse:
+            return bisect_left(offsets, (value, offset), key=lambda each: (self.get(each), each))
         values, base = self._values, self._base
         at = bisect_left(offsets, value, key=lambda each: values[each - base])
         if at == len(offsets) or offsets[at] >= offset or values[offsets[at] - base] != value:
@@ -96,17 +153,19 @@ class Column:
         """The last `most` offsets below `stop` that have this value, descending."""
         size, wanted = self._values.itemsize, array(self._values.typecode, (value,)).tobytes()
         found: list[int] = []
-        while stop > self._first and len(found) < most:
-            start = max(stop - _PIECE, self._first)
-            piece, end = self._bytes(start, stop), (stop - start) * size
+        for start, piece in self._backwards(0, stop):
+            end = len(piece)
             while (at := piece.rfind(wanted, 0, end)) >= 0:
                 found += () if at % size else (start + at // size,)
                 end = at + size - 1
-            stop = start
+            if len(found) >= most:
+                break
         return found[:most]
 
     def run_end(self, start: int, stop: int) -> int:
         """The first offset in (start, stop) whose value differs from that at `start`, or `stop`."""
+        if start < self._dense:
+            return next((at for at in range(start, stop) if self[at] != self[start]), stop)
         values, base = self._values, self._base
         value = values[start - base]
         while start < stop and values[start - base] == value:
@@ -118,6 +177,8 @@ class Column:
 
         Returns the offset of the next such message, or `stop`.
         """
+        if start < self._dense:
+            return self._take_folded(value, start, stop, count, taken)
         base = self._base
         for run in _short_run_of(value).finditer(self._values, start - base, stop - base):
             low, high = run.span()
@@ -129,11 +190,26 @@ class Column:
             count -= high - low
         return stop
 
+    def _take_folded(
+        self, value: int, start: int, stop: int, count: int, taken: list[SpanFields]
+    ) -> int:
+        for low, high in self.where(value, start, stop):
+            if count:
+                taken.append((low, min(high, low + count), 0, 0, ()))
+            if high - low > count:
+                return low + count
+            count -= high - low
+        return stop
+
     def edges(self, value: int, start: int, stop: int, count: int) -> list[int]:
         """The runs of the first `count` messages of [start, stop) with this byte value, which must exist.
 
         Returns start, stop, start, stop and so on.
         """
+        if start < self._dense:
+            taken: list[SpanFields] = []
+            self._take_folded(value, start, stop, count, taken)
+            return [edge for part in joined(as_spans(taken)) for edge in part]
         byte, size = bytes([value]), 8 * count
         edges: list[int] = []
         while count:
@@ -151,30 +227,29 @@ class Column:
 
     def find(self, value: int, start: int, stop: int) -> int:
         """The first offset in [start, stop) with this byte value, or `stop`."""
+        if start < self._dense:
+            return next(self.where(value, start, stop), (stop,))[0]
         base = self._base
-        found = _short_run_of(value).search(
-            self._values, max(start, self._first) - base, stop - base
-        )
+        found = _short_run_of(value).search(self._values, start - base, stop - base)
         return stop if found is None else base + found.start()
 
     def end_of_last(self, value: int, start: int, stop: int) -> int:
         """The offset after the last one in [start, stop) with this byte value, or `start`."""
-        while start < stop:
-            begin = max(stop - _PIECE, start)
-            if (at := self._bytes(begin, stop).rfind(value)) >= 0:
+        for begin, piece in self._backwards(start, stop):
+            if (at := piece.rfind(value)) >= 0:
                 return begin + at + 1
-            stop = begin
         return start
 
     def grouped(self, spans: list[Span], groups: int) -> list[list[Span]]:
         """The spans by value, split where it changes. Values are below `groups`."""
         found: list[list[Span]] = [[] for _ in range(groups)]
-        values, base = self._values, self._base
+        values, base, dense = self._values, self._base, self._dense - self._base
         for span in spans:
             low, high = span.start - base, span.stop - base
-            value = values[low]
-            if high - low == 1 or values[low:high].count(value) == high - low:
-                found[value].append(span)
+            if low >= dense and (
+                high - low == 1 or values[low:high].count(values[low]) == high - low
+            ):
+                found[values[low]].append(span)
             else:
                 for start, stop, value in self.runs(span.start, span.stop):
                     found[value].append(Span(start, stop, *span[2:]))
@@ -182,13 +257,26 @@ class Column:
 
     def runs(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
         """Split [start, stop) into runs of equal value: (start, stop, value)."""
+        if start < self._dense:
+            yield from self._folded_runs(start, stop)
+            return
         if stop - start == 1:
-            yield start, stop, self[start]
+            yield start, stop, self._values[start - self._base]
             return
         for value, equal in groupby(self._values[start - self._base : stop - self._base]):
             end = start + len(list(equal))
             yield start, end, value
             start = end
+
+    def _folded_runs(self, start: int, stop: int) -> list[tuple[int, int, int]]:
+        found: list[tuple[int, int, int]] = []
+        for values, base, low, high in self._stored(start, stop):
+            end = low
+            for value, equal in groupby(values[low - base : high - base]):
+                begin = found.pop()[0] if found and found[-1][1:] == (end, value) else end
+                end += len(list(equal))
+                found.append((begin, end, value))
+        return found
 
     def new_spans(self, start: int, stop: int) -> Iterator[tuple[int, Span]]:
         """The value and span of each run of messages that were never delivered, without a Python call for each."""
@@ -202,27 +290,54 @@ class Column:
 
     def count(self, value: int, start: int, stop: int) -> int:
         """The number of messages in [start, stop) with this value. For byte columns only."""
-        return self._bytes(start, stop).count(value)
+        if start >= self._dense:
+            return self._bytes(start, stop).count(value)
+        return sum([piece.count(value) for _, piece in self._backwards(start, stop)])
 
     def where(self, value: int, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The runs in [start, stop) with this value, ascending; long ones are split. For byte columns only."""
         pattern = _run_of(value)
-        for begin in range(max(start, self._first), stop, _PIECE):
-            for found in pattern.finditer(self._bytes(begin, min(begin + _PIECE, stop))):
-                yield begin + found.start(), begin + found.end()
+        for values, base, low, high in self._stored(start, stop):
+            for begin in range(low, high, _PIECE):
+                piece = values[begin - base : min(begin + _PIECE, high) - base]
+                for found in pattern.finditer(piece):
+                    yield begin + found.start(), begin + found.end()
 
     def _bytes(self, start: int, stop: int) -> bytes:
-        """Forgotten offsets are skipped."""
-        low = max(start, self._first) - self._base
-        return self._values[low : max(stop - self._base, low)].tobytes()
+        """`start` is in the array."""
+        return self._values[start - self._base : max(stop, start) - self._base].tobytes()
 
     def forget_below(self, offset: int) -> None:
         """Drop the values below `offset`."""
-        self._first = max(self._first, offset)
+        if offset >= self._dense:
+            self._first, self._sparse = offset, None
+            self._begin_array(offset)
+        elif self._sparse and offset > self._first:
+            self._first = offset
+            self._sparse.forget_below(offset)
+
+    def fold(self, gone: RangeSet) -> None:
+        """Drop the values of these offsets. Those behind `MOVED_VALUES` others need another call."""
+        if self._sparse:
+            self._sparse.remove(gone)
+        end, left, kept = self._dense, MOVED_VALUES, list[Run]()
+        for start, stop in gone.covered(end, self._base + len(self._values)):
+            kept.append((self._values, self._base, end, min(start, end + left)))
+            if start - end > left:
+                end += left
+                break
+            left, end = left - (start - end), stop
+        if kept:
+            self._sparse = self._sparse or SparseValues()
+            self._sparse.extend(kept)
+            self._begin_array(end)
+
+    def _begin_array(self, offset: int) -> None:
+        self._dense = offset
         # Compact once half is unused, so that each value is moved once on average.
-        if 2 * (self._first - self._base) > len(self._values):
-            self._values = self._values[self._first - self._base :]
-            self._base = self._first
+        if 2 * (offset - self._base) > len(self._values):
+            self._values = self._values[offset - self._base :]
+            self._base = offset
 
 
 class Traits:
@@ -243,6 +358,12 @@ class Traits:
     @property
     def size(self) -> int:
         return sum(column.size for column in (self.keys, self.levels, self.times) if column)
+
+    def fold(self, gone: RangeSet) -> None:
+        """Drop the values of messages that no subscription, even a later one, can receive again."""
+        for column in (self.keys, self.levels, self.times):
+            if column is not None:
+                column.fold(gone)
 
     def requeue_work(self, spans: list[Span]) -> int:
         """With keys, each message may go to a FIFO of its own."""

@@ -91,6 +91,10 @@ class WaitingSpans:
         """Remove and return the messages in [start, stop)."""
         return list(_spans(self._rows.cut(start, stop)[1])) if self._rows else []
 
+    @property
+    def stored_bytes(self) -> int:
+        return self._rows.stored_bytes
+
     def encoded(self) -> Chunks:
         return self._rows.encoded(_spans)
 

@@ -16,6 +16,7 @@ Rules:
 5. Everything waits behind a feature level activation, so a command is admitted and applied at one level, and
    behind a move's FENCE, so nothing is admitted to a partition that has left by the time it is applied.
 6. While the unapplied commands would take long to apply, all but cheap publishes wait (`apply_budget`).
+7. Publishes are refused well before the state outgrows a snapshot (`state_budget`).
 """
 
 from collections import deque
@@ -74,6 +75,7 @@ from raftq.queue.producing.apply_budget import (
     takers_micros,
 )
 from raftq.queue.producing.publish import check_batch, message_sizes
+from raftq.queue.producing.state_budget import StateBudget
 from raftq.queue.replies import Published, no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -129,6 +131,7 @@ class QueueAdmission:
         "_log_time",
         "_new_producers",
         "_state",
+        "_state_budget",
         "_tails",
         "_transactions",
         "expiring",
@@ -145,6 +148,7 @@ class QueueAdmission:
         self._imported: dict[_Key, int] = {}
         """For each import, the offset after its last admitted batch."""
         self._budget = ApplyBudget()
+        self._state_budget = StateBudget(state)
         self._log_time = Micros(0)
         self._new_producers = 0
         self._transactions = Transactions(state)
@@ -248,7 +252,7 @@ class QueueAdmission:
         before = len(self._in_flight)
         stamps: list[bytes] = []
         for _, body in publishes:
-            verdict = self._admit_publish(read_header(body), body, index)
+            verdict = self._admit_publish(read_header(body), body, index, acks=bool(command.items))
             if not isinstance(verdict, Admitted):
                 while len(self._in_flight) > before:
                     taken = self._in_flight.pop()
@@ -269,6 +273,10 @@ class QueueAdmission:
         """Storage indexes imported batches whatever apply does, so they must continue their import."""
         key = (command.queue, command.partition)
         stamps = tuple([stamp for stamp, _ in batches])
+        # The first part replaces what an earlier attempt has left.
+        adds_state = command.action in {move.STATE, move.STAGE} and command.position
+        if adds_state and (full := self._state_budget.refuse_import(key, index)):
+            return full
         if command.action != move.BATCHES:
             if command.action == move.FENCE:
                 self._activation = index
@@ -308,7 +316,9 @@ class QueueAdmission:
             self._budget.charge(micros, index)
         return verdict
 
-    def _admit_publish(self, batch: Header, body: Buffer, index: Index) -> Verdict:
+    def _admit_publish(
+        self, batch: Header, body: Buffer, index: Index, *, acks: bool = False
+    ) -> Verdict:
         key = (batch.queue, batch.partition)
         tail = self._tails.get(key)
         if tail is not None and tail.fence:
@@ -334,7 +344,10 @@ class QueueAdmission:
             verdict = self._check_producer(batch, body, partition, tail)
             if verdict is not None:
                 return verdict
-        if failed := _too_many_spans(partition):
+        failed = _too_many_spans(partition)
+        if not failed and not self._state_budget.has_room(key, batch.count, index):
+            failed = self._state_budget.refuse_send(partition, self._log_time, acks=acks)
+        if failed:
             return failed
         if config.max_messages or config.max_bytes:
             full = _full(batch, partition, tail, size)
@@ -363,6 +376,8 @@ class QueueAdmission:
         if config.max_messages or config.max_bytes or batch.body_bytes > config.max_message_bytes:
             return None
         if not batch.producer or self._activation or _too_many_spans(partition):
+            return None
+        if not self._state_budget.has_room(key, batch.count, index):
             return None
         if self._check_producer(batch, b"", partition, tail) is not None:
             return None

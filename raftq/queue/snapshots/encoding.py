@@ -105,7 +105,7 @@ def tail(items: int) -> bytes:
 def capture(item: Item, level: int) -> Captured:
     """The item as it is now, in the format of this feature level."""
     if isinstance(item, Partition):
-        return Captured(_PARTITION, _partition(item), level)
+        return Captured(_PARTITION, _partition(item, extensions.PARTITION), level)
     if isinstance(item, Session):
         return Captured(_SESSION, _session(item), level)
     if isinstance(item, Transit):
@@ -156,7 +156,7 @@ def _session(session: Session) -> list[Any]:
     return [*numbers, replies, *extensions.encode(extensions.SESSION, session)]
 
 
-def _partition(partition: Partition) -> list[Any]:
+def _partition(partition: Partition, added: dict[str, extensions.SnapshotField]) -> list[Any]:
     return [
         partition.queue,
         partition.number,
@@ -179,7 +179,7 @@ def _partition(partition: Partition) -> list[Any]:
         list(partition.cursors.items()),
         partition.producers.encoded(),
         [_subscription(subscription) for subscription in partition.subscriptions.values()],
-        *extensions.encode(extensions.PARTITION, partition),
+        *extensions.encode(added, partition),
     ]
 
 
@@ -207,7 +207,7 @@ def _subscription(subscription: Subscription) -> list[Any]:
 
 def export_values(export: Export) -> list[Any]:
     partition, guests, holders, next_delivery, lease_key, deleted, *times = export
-    items = [_partition(partition), list(map(_session, guests))]
+    items = [_partition(partition, extensions.EXPORTED_PARTITION), list(map(_session, guests))]
     return [
         *items,
         list(holders.items()),
@@ -228,6 +228,7 @@ def _transit(transit: Transit) -> list[Any]:
         Chunks(transit.parts.copy()),
         replaced and [replaced[0], replaced[1].to_map()],
         *([_standby(transit.standby)] if transit.standby else []),
+        *extensions.encode(extensions.TRANSIT, transit),
     ]
 
 
@@ -310,6 +311,7 @@ def read_export(values: Any) -> Generator[None, None, Export]:
 
 
 def _read_transit(values: Any) -> Generator[None, None, Transit]:
+    added = extensions.take(values)
     head, numbers, export, offsets, stream, replaced, *standby = values
     transit = Transit(*head)
     for name, value in zip(_TRANSIT_NUMBERS, numbers, strict=True):
@@ -320,6 +322,7 @@ def _read_transit(values: Any) -> Generator[None, None, Transit]:
     transit.parts = list(stream.parts)
     transit.replaced = replaced and (replaced[0], QueueConfig.from_map(replaced[1]))
     transit.standby = _read_standby(*standby) if standby else None
+    yield from extensions.restore(extensions.TRANSIT, transit, added)
     return transit
 
 

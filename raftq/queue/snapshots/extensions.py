@@ -9,11 +9,12 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import UnsupportedVersion
-from raftq.machine import NO_LEAD, Lead
+from raftq.machine import NO_LEAD, Lead, Passing
 from raftq.queue.state.sessions import Guest, Releasing
 from raftq.queue.state.sweeps import SweepProgress
 from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.chunks import Steps
+from raftq.queue.structures.ranges import RangeSet
 
 
 class SnapshotField(NamedTuple):
@@ -33,6 +34,15 @@ def attribute(name: str, default: object = 0) -> SnapshotField:
     return SnapshotField(encode, lambda owner, value: setattr(owner, name, value))
 
 
+def _restore_folded(owner: Any, values: Any) -> Steps:
+    owner.folded = RangeSet()
+    yield from owner.folded.restore(*values)
+
+
+_FOLDED: Final = SnapshotField(
+    lambda owner: owner.folded and owner.folded.chunks(), _restore_folded
+)
+
 SHARED: Final[dict[str, SnapshotField]] = {
     "deleted": SnapshotField(
         lambda shared: [[queue, list(counts.items())] for queue, counts in shared.deleted.items()],
@@ -44,10 +54,14 @@ SHARED: Final[dict[str, SnapshotField]] = {
     ),
     "lease_key": attribute("lease_key", default=b""),
     "level": attribute("level", default=1),
+    "passing": SnapshotField(
+        lambda shared: shared.passing,
+        lambda shared, values: setattr(shared, "passing", Passing(*values)),
+    ),
     "unfinished_tick": attribute("unfinished_tick"),
 }
 
-PARTITION: Final[dict[str, SnapshotField]] = {
+EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     "owners": SnapshotField(
         lambda partition: partition.producers.encoded_owners(),
         lambda partition, rows: partition.producers.restore_owners(rows),
@@ -66,6 +80,8 @@ PARTITION: Final[dict[str, SnapshotField]] = {
     ),
     "arrival": attribute("arrival"),
     "fair": attribute("is_fair"),
+    "is_folded": attribute("is_folded"),
+    "folded": _FOLDED,
     "last_move": attribute("last_move"),
     "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
@@ -76,7 +92,15 @@ PARTITION: Final[dict[str, SnapshotField]] = {
     ),
 }
 
+PARTITION: Final = EXPORTED_PARTITION | {
+    name: attribute(name) for name in ("passed", "is_folding", "fold_from", "refold_from")
+}
+"""The added fields refer to one group's log, so they stay there."""
+
+TRANSIT: Final = {"passed": attribute("passed"), "released": attribute("released")}
+
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
+    "folded": _FOLDED,
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(
         lambda owner: owner.throttle and owner.throttle.encoded(),

@@ -155,6 +155,10 @@ class DeadLetters:
         """At most `limit` dead letters with an offset above `after`, lowest first."""
         return list(islice(_letters(self.overlapping(max(after + 1, 0), _END), after), limit))
 
+    @property
+    def stored_bytes(self) -> int:
+        return self._rows.stored_bytes
+
     def encoded(self) -> Chunks:
         return self._rows.encoded(_spans)
 

@@ -121,6 +121,15 @@ class DedupIndex:
     def __len__(self) -> int:
         return self._ids.end - self._first
 
+    def stored_bytes(self, after: int = -1) -> int:
+        """Roughly the size in a snapshot of the ids that arrived after this log time."""
+        end = self._batches.end
+        batch = bisect_right(range(end), after, self._first_batch, key=self._time_of)
+        ids = self._ids.end - (
+            self._end_of(batch - 1) if batch > self._first_batch else self._first
+        )
+        return ids * (_ID_BYTES + _OFFSET.size + _SLOT.size) + (end - batch) * _BATCH.size
+
     def publish(
         self, ids: memoryview, base_offset: int, *, now: int, window: int
     ) -> tuple[tuple[int, int], ...]:

@@ -18,7 +18,7 @@ from raftq import levels
 from raftq.ids import Index, QueueId, SessionId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_MICROS
-from raftq.machine import NO_LEAD
+from raftq.machine import NO_LEAD, Passing
 from raftq.queue.journal import Change
 from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
@@ -33,6 +33,7 @@ from raftq.queue.structures.chunks import Steps, batches, run
 from raftq.queue.structures.deadlines import (
     DELAYED,
     DELIVERY,
+    FOLDING,
     LIFETIME,
     PRODUCER,
     REFILL,
@@ -67,6 +68,7 @@ class Shared:
         "lease_key",
         "level",
         "next_delivery",
+        "passing",
         "released",
         "rotation",
         "unfinished_tick",
@@ -87,6 +89,7 @@ class Shared:
         """The `partition_key` of each deleted partition. Queue ids are never reused."""
         self.released = (Index(0), bytes(16))
         """The index and chain hash of the last released entry."""
+        self.passing: Passing | None = None
         self.digest = b""
 
 
@@ -113,12 +116,14 @@ class State:
         "deadlines",
         "guests",
         "journal",
+        "lacks_epochs",
         "open_snapshots",
         "partitions",
         "producer_holdings",
         "producers",
         "queues",
         "releasing",
+        "rows_checked",
         "session_holdings",
         "session_order",
         "sessions",
@@ -131,6 +136,9 @@ class State:
         self.shared = Shared()
         self.apply_cost = 0
         """Work done since the last `take_apply_cost`; see `Costed`. Not replicated."""
+        self.lacks_epochs = False
+        self.rows_checked = 0
+        """These two tell the leader when to propose a cleanup. Not replicated."""
         self.journal: list[Change] | None = None
         self.partitions: dict[tuple[int, int], Partition] = {}
         self.queues: dict[int, list[Partition]] = {}
@@ -258,7 +266,7 @@ class State:
     def note_dropped(self, queue: QueueId, partition: PartitionNumber) -> None:
         self.touch(self.shared)
         number = partition_key(queue, partition)
-        self.shared.dropped.add(number, number + 1)
+        self.shared.dropped.include(number, number + 1)
 
     def was_dropped(self, queue: QueueId, partition: PartitionNumber) -> bool:
         number = partition_key(queue, partition)
@@ -469,9 +477,14 @@ class State:
 
     def watch_unsorted(self, partition: Partition, subscription: Subscription) -> None:
         """Schedule the next step of sorting a new subscription's backlog, if there is one."""
-        if _is_unsorted(subscription):
+        if is_unsorted(subscription):
             where = (partition.queue, partition.number, subscription.name)
             self.deadlines.push(Deadline(0, UNSORTED, 0, *where))
+
+    def watch_folding(self, partition: Partition) -> None:
+        """Schedule the next step of folding, if there is one."""
+        if partition.is_folding:
+            self.deadlines.push(Deadline(0, FOLDING, 0, partition.queue, partition.number))
 
     def watch_limits(self, partition: Partition, subscription: Subscription) -> None:
         """Schedule the refill of the subscription's empty token buckets, if it has any."""
@@ -528,8 +541,8 @@ class State:
             session = self.sessions.get(entry.number)
             return session is not None and session.check_at == entry.time
         partition = self.partitions.get((entry.queue, entry.partition))
-        if partition is None:
-            return False
+        if partition is None or entry.kind == FOLDING:
+            return partition is not None and partition.is_folding
         if entry.kind == PRODUCER:
             producer = partition.producers.get(entry.number)
             return producer is not None and producer.check_at == entry.time
@@ -546,7 +559,7 @@ class State:
         if entry.kind in {UNSORTED, REFILL}:
             is_refill = entry.kind == REFILL
             return (
-                entry.time == subscription.refill_at() if is_refill else _is_unsorted(subscription)
+                entry.time == subscription.refill_at() if is_refill else is_unsorted(subscription)
             )
         if entry.kind == DELIVERY:
             return subscription.in_flight.first_expiry() == (entry.time, entry.number)
@@ -577,6 +590,7 @@ class State:
         """Schedule its timers, except those of producers, and add its deliveries to `holders`."""
         self.watch_schedules(partition)
         self.watch_sweeps(partition)
+        self.watch_folding(partition)
         for subscription in partition.subscriptions.values():
             self.watch_delayed(partition, subscription)
             self.watch_subscription(partition, subscription)
@@ -618,7 +632,7 @@ class State:
         self.deadlines = Deadlines(self._is_live)
 
 
-def _is_unsorted(subscription: Subscription) -> bool:
+def is_unsorted(subscription: Subscription) -> bool:
     ready_queue = subscription.ready_queue
     if isinstance(ready_queue, FairQueue):
         return ready_queue.unindexed is not None

@@ -4,6 +4,7 @@ Nothing here affects delivery. It is recorded from feature level 3, and kept unt
 the messages.
 """
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from raftq.queue.config import QueueConfig
@@ -27,7 +28,7 @@ def publish_options(config: QueueConfig) -> list[int]:
 class Origins:
     """The record of one partition."""
 
-    __slots__ = ("annulled", "periods", "since")
+    __slots__ = ("annulled", "folded_below", "periods", "since")
 
     def __init__(self) -> None:
         self.since = 0
@@ -36,6 +37,8 @@ class Origins:
         """Earlier options, oldest first, each with the offset where it ends. None is unknown."""
         self.annulled = {CANCELLED: RangeSet(), REPEATED: RangeSet()}
         """What removed subscriptions had discarded. The others have their own records."""
+        self.folded_below = 0
+        """The end of the last duplicate or cancelled message whose record was folded."""
 
     def begin(self, offset: int, *, was_reconfigured: bool) -> None:
         """Start recording in a partition that is older than feature level 3."""
@@ -58,6 +61,15 @@ class Origins:
                 for part in list(known.missing(start, stop)):
                     known.add(*part)
 
+    def fold(self, start: int, stop: int, subscriptions: Iterable[Subscription]) -> int:
+        """Call it before the subscriptions fold these messages. Returns the number of records."""
+        parts = [part for known in self.annulled.values() for part in known.take(start, stop)]
+        for each in subscriptions:
+            for gone in filter(None, map(each.discarded_ranges.get, self.annulled)):
+                parts += gone.covered(start, stop)
+        self.folded_below = max([self.folded_below, *(high for _, high in parts)])
+        return len(parts)
+
     def forget_below(self, offset: int) -> None:
         self.periods = [period for period in self.periods if period[0] > offset]
         for known in self.annulled.values():
@@ -66,11 +78,12 @@ class Origins:
     def encoded(self) -> list[Any]:
         """Empty if nothing is recorded."""
         annulled = [[reason, *known.chunks()] for reason, known in self.annulled.items() if known]
-        values = [self.since, self.periods, annulled]
+        values = [self.since, self.periods, annulled, *filter(None, [self.folded_below])]
         return values if any(values) else []
 
     def restore(self, values: list[Any]) -> Steps:
-        self.since, periods, annulled = values
+        self.since, periods, annulled, *folded = values
+        self.folded_below = folded[0] if folded else 0
         self.periods = [(stop, options) for stop, options in periods]
         for reason, *edges in annulled:
             yield from self.annulled[reason].restore(*edges)

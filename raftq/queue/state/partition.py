@@ -60,8 +60,12 @@ class Partition:
         "epoch",
         "evicted",
         "floor",
+        "fold_from",
+        "folded",
         "holds",
         "is_fair",
+        "is_folded",
+        "is_folding",
         "is_plain",
         "is_untouched",
         "journal",
@@ -76,8 +80,10 @@ class Partition:
         "needed_from",
         "number",
         "origins",
+        "passed",
         "producers",
         "queue",
+        "refold_from",
         "released",
         "retention_us",
         "saved",
@@ -114,12 +120,7 @@ class Partition:
         self.limits = limits_of(config, number)
         self.sealed = False
         """The queue is being deleted: publishes are rejected until a new configuration unseals it."""
-        self.needed_from = 0
-        self.log_start = 0 if config.is_log else None
-        """The offset at which retain="log" took effect; None if the partition is not a log."""
-        self.floor = 0
-        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
-        self.released = 0
+        self._init_retention(config)
         self.sizes = MessageBytes()
         self.messages = 0
         """Messages that count against max_messages."""
@@ -171,6 +172,24 @@ class Partition:
         self.saved: bytes | bytearray = b""
         """Its frames in the last snapshot, if they are few bytes; empty after a change."""
         self.journal: list[Change] | None = None
+
+    def _init_retention(self, config: QueueConfig) -> None:
+        self.needed_from = 0
+        self.log_start = 0 if config.is_log else None
+        """The offset at which retain="log" took effect; None if the partition is not a log."""
+        self.floor = 0
+        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
+        self.released = 0
+        self.passed = 0
+        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
+        self.is_folded = False
+        """Whether records of it were ever folded. Its state then needs `levels.KEPT_FILES`."""
+        self.folded = empties.RANGES
+        """The messages without records, until they are released; see `administration.folding`."""
+        self.is_folding = False
+        self.fold_from = 0
+        self.refold_from = 0
+        """Where folding continues: among the offsets that it has not visited yet, and among the others."""
 
     def unshare(self) -> None:
         """Replace the structures of `empties` with its own, also in its subscriptions."""
@@ -364,6 +383,21 @@ class Partition:
             if not subscription.is_done(start, stop):
                 return False
         return stop <= self.keep_from
+
+    def held_from(self, limit: int) -> int:
+        """The first offset that a hold keeps, or `limit` if that is lower."""
+        lowest = min((offset for offset, _ in self.holds.values()), default=limit)
+        return min(max(lowest, self.floor, self.released), limit)
+
+    def first_needed(self, start: int) -> int:
+        """The lowest offset from `start` on that is not `gone`."""
+        start = max(start, self.needed_from)
+        first = max(start, self.keep_from)
+        for each in self.subscriptions.values():
+            first = min(first, each.finished.first_missing(max(start, each.start)))
+            if each.dead.messages and start < first:
+                first = max(start, next(each.dead.ranges(start, first), (first, first))[0])
+        return first
 
     def awaits_all_scheduled(self) -> bool:
         """Whether some subscription still waits for every scheduled message."""
@@ -578,7 +612,15 @@ class Partition:
         for subscription in self.subscriptions.values():
             subscription.note_released(self.released, bound)
         self.origins.forget_below(bound)
+        self.folded.forget_below(bound)
         self.released = bound
+
+    def note_folded(self, start: int, stop: int) -> tuple[int, int]:
+        """Returns the whole folded range that these messages are now part of, from `needed_from` on."""
+        self.is_folded, self.folded = True, self.folded or RangeSet()
+        self.folded.include(start, stop)
+        start, stop = self.folded.range_of(start)
+        return max(start, self.needed_from), stop
 
     def _count(self, start: int, stop: int) -> None:
         self.messages += stop - start

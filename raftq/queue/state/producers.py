@@ -8,8 +8,8 @@ Rules:
 1. The last `PRODUCER_WINDOW` batches are remembered, which is as many as a producer may have in flight.
 2. A producer that was never opened may start at epoch 0 and sequence 0. Any other start is rejected, because
    the producer's earlier batches are no longer known and duplicates could not be detected.
-3. Epochs are assigned per partition and never reused, so a producer that expired and was reopened still fences
-   its earlier instances.
+3. Epochs are assigned per partition, so a producer that expired and was reopened still fences
+   its earlier instances. From feature level 5, epoch 1 follows `EPOCH_MAX`.
 4. Opening is a compare-and-set on the epoch. If the caller names the current epoch, it gets a new one.
    Otherwise it learns the current one: a new instance retries with it, and a previous owner knows that it is
    fenced. So a delayed or retried open fences no one. A retry, recognized by `opener`, gets the same epoch.
@@ -44,6 +44,7 @@ from raftq.queue.structures.deferred import read_rows, row_chunks
 _FIELDS: Final = 5
 _WINDOW: Final = _FIELDS * PRODUCER_WINDOW
 SEQUENCE_MAX: Final = 1 << 62
+EPOCH_MAX: Final = (1 << 32) - 1
 UNKNOWN_CHECKSUM: Final = 0
 """Of a batch that was stored in another cluster: a checksum covers the queue's id."""
 _OWNER: Final = attrgetter("owner")
@@ -260,7 +261,8 @@ def out_of_order(header: Header, epoch: int | None, next_sequence: int) -> Raftq
             f"{header.sequence} was published before cannot be said; open the producer anew",
             outcome="not_applied",
         )
-    if header.epoch < epoch:
+    has_wrapped = 0 < epoch < header.epoch - EPOCH_MAX // 2
+    if header.epoch < epoch or has_wrapped:
         return ProducerFenced(
             f"producer {header.producer} was opened anew {where}: epoch {header.epoch} is fenced by "
             f"{epoch}; this one must stop"

@@ -128,6 +128,10 @@ class Retries:
         self._order.add([_due_row(due, span.start) for due, span in _timed(outside)])
         return [span for _, span in (_timed(inside) if outside else timed)]
 
+    @property
+    def stored_bytes(self) -> int:
+        return self._spans.stored_bytes + self._order.stored_bytes
+
     def encoded(self) -> Chunks:
         """Below feature level 3, an array of (due time, span) in the order of waking."""
         order = self._order.copy()

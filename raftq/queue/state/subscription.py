@@ -47,6 +47,7 @@ class Subscription:
         "discarded_ranges",
         "expires_us",
         "finished",
+        "folded",
         "in_flight",
         "in_flight_messages",
         "lease_requests",
@@ -89,7 +90,9 @@ class Subscription:
         self.discarded_ranges: dict[str, RangeSet] = {}
         """Their offsets, until they are released."""
         self.released: dict[str, int] = {}
-        """The number of released messages, by outcome."""
+        """The number of released or folded messages, by outcome."""
+        self.folded = empties.RANGES
+        """The messages that `released` counts ahead of their release."""
         self.dead = empties.DEAD_LETTERS if shares else DeadLetters()
         self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
@@ -220,16 +223,39 @@ class Subscription:
             (reason, gone.count_below(stop)) for reason, gone in self.discarded_ranges.items()
         ]
         discarded = sum(count for _, count in counts)
-        settled = stop - max(start, self.start) - discarded
+        settled = stop - max(start, self.start) - discarded - self.folded.count_below(stop)
         return [(name, count) for name, count in ((SETTLED, settled), *counts) if count > 0]
 
     def note_released(self, start: int, stop: int) -> None:
         """Release [start, stop), keeping only the totals of its outcomes."""
         for name, count in self.outcomes(start, stop):
-            self.released[name] = self.released.get(name, 0) + count
-        for gone in self.discarded_ranges.values():
+            self._count_released(name, count)
+        for gone in (self.folded, *self.discarded_ranges.values()):
             gone.forget_below(stop)
-        # Drop empty sets, so that the dict has the same order after a restore.
+        self._drop_empty_ranges()
+
+    def fold(self, start: int, stop: int) -> int:
+        """Keep only the totals of these messages, which are gone; return the number of records dropped."""
+        records = 0
+        for low, high in list(self.folded.missing(max(start, self.start), stop)):
+            settled = high - low
+            for reason, gone in self.discarded_ranges.items():
+                for first, end in gone.take(low, high):
+                    self._count_released(reason, end - first)
+                    settled -= end - first
+                    records += 1
+            if settled:
+                self._count_released(SETTLED, settled)
+            self.folded = self.folded or RangeSet()
+            self.folded.add(low, high)
+        self._drop_empty_ranges()
+        return records
+
+    def _count_released(self, outcome: str, messages: int) -> None:
+        self.released[outcome] = self.released.get(outcome, 0) + messages
+
+    def _drop_empty_ranges(self) -> None:
+        """So that the dict has the same order after a restore."""
         self.discarded_ranges = {
             reason: gone for reason, gone in self.discarded_ranges.items() if gone
         }

@@ -64,8 +64,10 @@ class Transit:
         "number",
         "offsets",
         "parts",
+        "passed",
         "phase",
         "queue",
+        "released",
         "replaced",
         "shift",
         "since",
@@ -94,6 +96,9 @@ class Transit:
         """The imported messages."""
         self.copied = 0
         """The offset after the last of them."""
+        self.released = 0
+        self.passed = 0
+        """As in a partition, but only RELEASE_PAST records them."""
         self.stream = 0
         self.parts: list[bytes] = []
         """The encoded state, as far as it has arrived."""

@@ -25,6 +25,7 @@ SWEEP: Final = 7
 RELEASING: Final = 8
 UNSORTED: Final = 9
 REFILL: Final = 10
+FOLDING: Final = 11
 
 _CLEARED_MIN: Final = 1_024
 """A smaller heap is not worth compacting."""

@@ -13,7 +13,7 @@ bounds the error of a position. The marks are replicated state, because they dec
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from operator import floordiv, sub
 from typing import Final
 
@@ -180,6 +180,26 @@ class MessageBytes:
             self._is_shared, forgotten = False, 0
         self._forgotten = forgotten
 
+    def fold(self, ranges: Iterable[tuple[int, int]]) -> None:
+        """Drop the marks that only messages in these ascending ranges need. No other position changes."""
+        inner = [
+            (bisect_left(self._offsets, start) + 1, bisect_right(self._offsets, stop) - 1)
+            for start, stop in ranges
+        ]
+        if not (inner := [(first, last) for first, last in inner if first < last]):
+            return
+        self._unshare()
+        for marks in self._offsets, self._positions:
+            kept = array("Q")
+            for (_, first), (last, _) in pairwise(inner):
+                kept += marks[first:last]
+            marks[inner[0][0] : inner[-1][1]] = kept
+
+    def _unshare(self) -> None:
+        if self._is_shared:
+            self._offsets, self._positions = self._offsets[:], self._positions[:]
+            self._is_shared = False
+
     def range_to_thin(self) -> tuple[int, int] | None:
         """The next range of offsets to thin, if there are enough marks."""
         offsets = self._offsets
@@ -196,9 +216,7 @@ class MessageBytes:
 
         This changes the positions in between, but not those of `start` and `stop`.
         """
-        if self._is_shared:
-            self._offsets, self._positions = self._offsets[:], self._positions[:]
-            self._is_shared = False
+        self._unshare()
         offsets, positions = self._offsets, self._positions
         first, last = bisect_left(offsets, start), bisect_left(offsets, stop)
         at = first

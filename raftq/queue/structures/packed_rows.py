@@ -51,6 +51,7 @@ _RAW_COLUMNS: Final = 16
 """So few varying columns are mostly noise, and zlib would make random access several times slower."""
 _SPLIT_ROWS: Final = 64
 """`_split` pads to a multiple of this many pieces, so that few formats are compiled."""
+_SAMPLED: Final = 64
 _PLAIN: Final = (None, (b"",), None)
 """The lengths and texts of rows that have one width and no text."""
 
@@ -427,6 +428,19 @@ class PackedRows:
             for low in range(0, size, step)
         ]
         bounds[at : stop - 1] = [first[: self._key_bytes] for first in numbers[step::step]]
+
+    @property
+    def stored_bytes(self) -> int:
+        """Roughly its size in a snapshot, from a sample of the chunks."""
+        if not self._length:
+            return 0
+        buffered = self._buffer if self._is_adding else []
+        size = rows = 0
+        for count, packed, added, removed in self._chunks[:: len(self._chunks) // _SAMPLED + 1]:
+            rows += count
+            size += len(packed) + len(removed) + sum(map(len, chain.from_iterable(added)))
+        size = size * (self._length - len(buffered)) // max(rows, 1)
+        return size + sum(map(len, chain.from_iterable(buffered)))
 
     def encoded(self, values: Callable[[Self], Iterable[Any]]) -> Chunks:
         """The set as it is now. Below feature level 3 it is stored as `values(copy)`, one for each row."""

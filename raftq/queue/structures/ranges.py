@@ -187,6 +187,13 @@ class RangeSet:
             if len(edges) > 2 * _BLOCK_EDGES:
                 self._split(block)
 
+    def take(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """Remove and return the parts of [start, stop) that are members."""
+        parts = list(self.covered(start, stop))
+        for part in parts:
+            self.remove(*part)
+        return parts
+
     def _split(self, block: int) -> None:
         edges = self._blocks[block]
         starts = range(0, len(edges), _BLOCK_EDGES)
@@ -204,6 +211,11 @@ class RangeSet:
         edges = self._blocks[bisect_right(self._firsts, start)]
         at = bisect_right(edges, start)
         return edges[at] if at & 1 else start
+
+    def range_of(self, member: int) -> tuple[int, int]:
+        edges = self._blocks[bisect_right(self._firsts, member)]
+        at = bisect_right(edges, member)
+        return edges[at - 1], edges[at]
 
     def overlaps(self, start: int, stop: int) -> bool:
         """Whether the non-empty range [start, stop) contains a member."""

@@ -24,6 +24,8 @@ from raftq.wire import cbor, errors, handshake, reading, requests, transactions
 from raftq.wire import operations as ops
 from raftq.wire.frames import Frame, FrameKind
 
+_ROWS_MIN: Final = 64
+"""From this size on, a connection forgets deleted queues whenever its tables have doubled."""
 _LOG_READS_MAX: Final = 1_000
 
 
@@ -73,6 +75,7 @@ class Guard:
         self._allowed: dict[tuple[str, int], str] = {}
         """The queue's name, by permission and queue id."""
         self._subjects: set[str] = set()
+        self._rows_kept = 0
         self._log_reads: set[tuple[str, int | None]] = set()
         self._pending: dict[int, _Pending] = {}
         self.user = NOBODY
@@ -136,9 +139,25 @@ class Guard:
             self._services.quotas.disconnect(self._subjects.pop())
 
     def _connect(self, subject: str) -> None:
+        if len(self._allowed) + len(self._subjects) >= max(2 * self._rows_kept, _ROWS_MIN):
+            self._forget_deleted()
         if subject not in self._subjects:
             self._services.quotas.connect(subject)
             self._subjects.add(subject)
+
+    def _forget_deleted(self) -> None:
+        metadata = self._services.router.metadata()
+        self._allowed = {
+            (permission, queue): name
+            for (permission, queue), name in self._allowed.items()
+            if queue in metadata.queue_rows or queue in metadata.departures
+        }
+        for subject in list(self._subjects):
+            kind, _, name = subject.partition(":")
+            if kind == "queue" and metadata.queue_by_name(name) is None:
+                self._subjects.remove(subject)
+                self._services.quotas.disconnect(subject)
+        self._rows_kept = len(self._allowed) + len(self._subjects)
 
     # --- Requests -----------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """Operations for federations: pages of this cluster's registry, and what moves and mirrors need."""
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final, cast
 
 import msgspec
@@ -34,11 +35,22 @@ def registry_page(metadata: MetadataMachine, fields: ops.GetRegistry) -> ops.Reg
         return _reply(metadata, rows[0].layout.involved if rows else [], rows)
     if since is not None:
         return _changes(metadata, since)
+    named = cast("ops.GetRegistryPage", fields)
+    if (start := named.get("start")) is not None:
+        return _by_name(metadata, start, named.get("limit") or 1)
     rows, is_full = fill(() if after is None else metadata.registry_index.queues_after(after))
     following = rows[-1].revision if is_full else None
     if metadata.handovers:
         rows = [row for row in rows if not metadata.route(row.name).elsewhere]
     return _reply(metadata, clusters, rows, following)
+
+
+def _by_name(metadata: MetadataMachine, start: str, limit: int) -> ops.RegistryPage:
+    (clusters, queues), index = metadata.federation, metadata.registry_index
+    rows, _ = fill(queues[name] for name in islice(index.names_from(start), limit))
+    page = _reply(metadata, clusters, [r for r in rows if not metadata.route(r.name).elsewhere])
+    page["next_name"] = next(islice(index.names_from(start), len(rows), None), None)
+    return page
 
 
 def _elsewhere(metadata: MetadataMachine, role: ShardRole, name: str | None) -> list[str]:

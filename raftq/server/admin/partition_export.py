@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, RaftqError, ReplicaDamaged
 from raftq.host import Group
 from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
@@ -88,7 +89,7 @@ class PartitionExport:
 
     @serves(ops.EXPORT_BATCHES)
     async def _batches(self, call: ServerCall, fields: ops.ExportBatches) -> ops.ExportedBatches:
-        move_command(call, fields, is_source=True)
+        command = move_command(call, fields, is_source=True)
         group, export = call.group, _fenced(call.group, fields)
         partition = export.partition if export else _live(group, fields)
         start, end = max(fields["start"], partition.released), partition.next_offset
@@ -98,7 +99,10 @@ class PartitionExport:
         found, stop = read_piece(group, partition, start, end, self._damage)
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
-        return {"data": data, "stop": stop, "end": end, "log_time": group.raft.log_time()}
+        reply = ops.ExportedBatches(data=data, stop=stop, end=end, log_time=group.raft.log_time())
+        if partition.is_folded and command.is_external:
+            reply["level"] = levels.KEPT_FILES.level
+        return reply
 
     @serves(ops.FENCE_PARTITION)
     async def _fence(self, call: ServerCall, fields: ops.InMove) -> ops.Empty:

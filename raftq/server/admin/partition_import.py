@@ -3,14 +3,15 @@
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftq.errors import InvalidArgument, StorageFull
+from raftq import levels
+from raftq.errors import Busy, InvalidArgument, StorageFull
 from raftq.host import Group
 from raftq.ids import GroupId, Micros
 from raftq.limits import KIB, MIB, SECOND
 from raftq.presence import Row
 from raftq.presence.facts import load_of
 from raftq.queue.commands import move
-from raftq.queue.moving import pieces
+from raftq.queue.moving import pieces, state_stream
 from raftq.queue.state.transit import COPYING, GONE, VERIFIED, Transit
 from raftq.raft import Command
 from raftq.server.admin.move_steps import move_command
@@ -126,12 +127,22 @@ class PartitionImport:
     @serves(ops.VERIFY_IMPORT)
     async def _verify(self, call: ServerCall, fields: ops.VerifyImport) -> ops.ImportProgress:
         command = move_command(call, fields, is_source=False)
-        transit = _transit(call, command)
+        if (transit := _transit(call, command)) is not None:
+            await activate_for(call, command, transit.parts)
         is_quick = transit is None or transit.loaded or transit.size <= _VERIFIED_AT_ONCE_BYTES
         action = move.VERIFY if is_quick else move.LOAD
         command = command._replace(action=action, stream=fields["stream"], shift=fields["shift"])
         await call.propose(move.encode_move(command))
         return _progress(call, command)
+
+
+async def activate_for(call: ServerCall, command: move.Move, state: list[bytes]) -> None:
+    """Raise the group's level if this state needs it. If the cluster cannot, the group refuses the state."""
+    if state_stream.is_folded(state) and (header := call.machine.enable_passing_command()):
+        if levels.KEPT_FILES.at(call.context.host.identity.level):
+            await call.propose(header)
+        elif not command.is_external:
+            raise Busy("this node does not know the cluster's feature level yet; retry")
 
 
 def _transit(call: ServerCall, command: move.Move) -> Transit | None:
@@ -148,5 +159,6 @@ def _progress(call: ServerCall, command: move.Move) -> ops.ImportProgress:
         "stream": transit.stream,
         "size": transit.size,
         "verified": transit.phase == VERIFIED,
+        "level": call.context.host.identity.level,
         "log_time": call.group.raft.log_time(),
     }

@@ -27,6 +27,7 @@ from raftq.queue.config import BY_KEY, QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.admin import colocation
 from raftq.server.admin.paging import PAGE_BYTES, SLICE_QUEUES
+from raftq.server.admin.queue_names import list_names
 from raftq.server.admin.tenants import creator_of
 from raftq.server.compat.old_clients import OldClients
 from raftq.server.context import NodeContext
@@ -61,6 +62,10 @@ class QueueOperations:
                 page.append(row(queue))
                 size += len(cbor.encode(page[-1]))
         return {"queues": page, "next": None}
+
+    @serves(ops.QUEUE_NAMES)
+    async def _queue_names(self, call: ServerCall, fields: ops.GetQueueNames) -> ops.QueueNames:
+        return {"names": await list_names(call, fields)}
 
     @serves(ops.CREATE_QUEUE, check=lambda fields: QueueConfig.from_user(fields["config"]))
     async def _create_queue(self, call: ServerCall, fields: ops.NewQueue) -> ops.Configured:
@@ -234,15 +239,6 @@ async def visible_after(
             yield queue
         if not visited % SLICE_QUEUES:
             await asyncio.sleep(0)
-
-
-async def count_visible(call: ServerCall) -> int:
-    """The number of queues that the caller may see."""
-    metadata = call.metadata
-    if call.request.principal.may("audit"):
-        system = filter(None, map(metadata.queue_by_name, SYSTEM_QUEUES))
-        return len(metadata.queue_rows) - len(list(system))
-    return sum([1 async for _ in visible_after(call, 0)])
 
 
 def _is_listed(queue: Queue, request: Request) -> bool:

@@ -14,7 +14,8 @@ from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
 from raftq.server.admin.paging import DEAD_GROUP_QUEUES, PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
-from raftq.server.admin.queues import count_visible, shown_queue, visible_after
+from raftq.server.admin.queue_names import count_visible
+from raftq.server.admin.queues import shown_queue, visible_after
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.replicas.manifest import moved_aside
@@ -178,7 +179,7 @@ class StatusOperations:
     @serves(ops.STATUS)
     async def _status(self, call: ServerCall, fields: ops.PageRequest) -> ops.Status:
         context, request = self._context, call.request
-        queues = await count_visible(call) if context.metadata.machine is not None else 0
+        queues, partitions = await count_visible(call) if context.metadata.machine else (0, 0)
         after = fields.get("after")
         dead_groups = await self._dead_groups(call, after)
         machine = context.metadata.machine
@@ -224,6 +225,7 @@ class StatusOperations:
             "void": sorted({*self._replicas.void, *self._replicas.voided}),
             "moved_aside": moved_aside(context.environment.disk),
             "queues": queues,
+            "partitions": partitions,
             "busiest": [each for each in busiest if request.principal.sees(each["queue"])],
             "secured": machine is not None and machine.is_secured,
         }

@@ -16,6 +16,7 @@ from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.revisions import Revisions
 from raftq.server.admin.damage_check import DamageCheck
 from raftq.server.admin.partition_export import StateReader, find_partition, read_piece
+from raftq.server.compat.old_standbys import postpone_folding
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters.forwarder import producer_of
 from raftq.server.routing.calls import Calls
@@ -132,6 +133,7 @@ class BackupCuts:
     async def _read_revisions(self, call: ServerCall, fields: ops.GetRevisions) -> ops.Revisions:
         group = call.group
         found = [find_partition(group, *key) for key in fields["partitions"]]
+        postpone_folding(call, filter(None, found), fields.get("level") or 0)
         rows = [
             (self._revision(group, each), each.next_offset) if each else (0, 0) for each in found
         ]

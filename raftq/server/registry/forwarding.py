@@ -6,7 +6,8 @@ from typing import Final
 
 import msgspec
 
-from raftq.errors import Busy
+from raftq import levels
+from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
 from raftq.placement.federation import ClusterRecord, QueueRecord
 from raftq.placement.shards import ShardMap
 from raftq.server.admin.federation import fill
@@ -57,17 +58,10 @@ async def locate(
 
 async def gather(links: ShardLinks, first: ops.RegistryPage, after: int) -> ops.RegistryPage:
     """The queues of all shards after a revision, given one cluster's. Raises: Busy."""
-    shards = msgspec.convert(first["map"], ShardMap)
     merged: ops.RegistryPage = {**first, "queues": [], "next": _BEFORE_ALL}
     if not after:  # Released clients read this page to connect, which must not need every shard.
         return merged
-    if shards.unrebuilt:
-        raise _lost_error()
-    peers, request = peers_in(first), ops.SHARD_PAGE(after=after)
-    others = [peers[each] for each in shards.participants if each != first["shard"]]
-    pages = [first, *await together(links.call(peer, request) for peer in others)]
-    if not _covers_all(shards, pages):
-        raise Busy("records are moving between shards; retry", retry_after=_RETRY_SECONDS)
+    pages = await _all_pages(links, first, ops.SHARD_PAGE(after=after))
     end = min((page["next"] for page in pages if page["next"] is not None), default=None)
     found = chain.from_iterable(page["queues"] for page in pages)
     wanted = msgspec.convert([row for row in found if not end or row[1] <= end], list[QueueRecord])
@@ -77,6 +71,41 @@ async def gather(links: ShardLinks, first: ops.RegistryPage, after: int) -> ops.
     clusters = {row[0]: row for page in reversed(pages) for row in page["clusters"]}
     merged["clusters"] = sorted(clusters.values())
     return merged
+
+
+async def gather_names(
+    links: ShardLinks, first: ops.RegistryPage, fields: ops.GetRegistryPage
+) -> tuple[list[str], str | None]:
+    """The names of all shards from `start` on, and the next start. Raises: Busy, UnsupportedVersion."""
+    too_old = UnsupportedVersion(f"{levels.REGISTRY_NAMES.requirement}; upgrade every shard")
+    try:
+        pages = [await locate(links, first, fields) if "elsewhere" in first else first]
+        if is_sharded(pages[0]):
+            pages = await _all_pages(links, pages[0], ops.SHARD_PAGE(**fields))
+    except InvalidArgument as error:
+        raise too_old from error
+    if not all("next_name" in page for page in pages):
+        raise too_old
+    end = min(filter(None, (page["next_name"] for page in pages)), default=None)
+    names = (row[0] for page in pages for row in page["queues"])
+    return sorted(name for name in names if end is None or name < end), end
+
+
+def is_sharded(page: ops.RegistryPage) -> bool:
+    return "map" in page and bool(page["map"]["shards"] or page["map"]["previous"])
+
+
+async def _all_pages(
+    links: ShardLinks, first: ops.RegistryPage, request: ops.Call[ops.RegistryPage]
+) -> list[ops.RegistryPage]:
+    shards, peers = msgspec.convert(first["map"], ShardMap), peers_in(first)
+    if shards.unrebuilt:
+        raise _lost_error()
+    others = [peers[each] for each in shards.participants if each != first["shard"]]
+    pages = [first, *await together(links.call(peer, request) for peer in others)]
+    if not _covers_all(shards, pages):
+        raise Busy("records are moving between shards; retry", retry_after=_RETRY_SECONDS)
+    return pages
 
 
 def _covers_all(shards: ShardMap, pages: list[ops.RegistryPage]) -> bool:

@@ -14,6 +14,7 @@ from raftq.placement.federation import note_cursors
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.server.admin.federation import registry_page
+from raftq.server.admin.queue_names import visible_prefixes
 from raftq.server.admin.tenants import creator_of
 from raftq.server.registry import forwarding
 from raftq.server.registry.driver import ShardDriver
@@ -120,7 +121,7 @@ class RegistryOperations:
         if "elsewhere" in page:
             wanted: ops.GetRegistry = {"name": fields.get("name"), "after": fields.get("after")}
             page = await forwarding.locate(self._links, page, wanted)
-        is_sharded = "map" in page and (page["map"]["shards"] or page["map"]["previous"])
+        is_sharded = forwarding.is_sharded(page)
         if is_sharded and fields.get("name") is None and (after := fields.get("after")) is not None:
             page, can_follow = await forwarding.gather(self._links, page, after), False
         user = call.request.principal
@@ -143,21 +144,41 @@ class RegistryOperations:
             reply["deleted"] = list(filter(user.sees, page["gone"]))
         return reply
 
+    @serves(ops.FEDERATION_NAMES)
+    async def _names(self, call: ServerCall, fields: ops.GetNames) -> ops.QueueNames:
+        user, after, limit = call.request.principal, fields["after"], fields["limit"]
+        prefixes = tuple(visible_prefixes(user, fields["prefix"]))
+        found, size = list[str](), limit + 1
+        start: str | None = after
+        for prefix in prefixes:
+            while start is not None and len(found) < limit:
+                if not (start := max(start, prefix)).startswith(prefix):
+                    break
+                wanted = ops.GetRegistryPage(start=start, limit=size)
+                [page] = await call.cluster.gather([ops.FEDERATION_PAGE(**wanted)])
+                names, start = await forwarding.gather_names(self._links, page, wanted)
+                found += [
+                    n for n in names if n != after and n.startswith(prefixes) and user.sees(n)
+                ]
+                size = min(2 * size, ops.NAMES_MAX)
+        return {"names": found[:limit]}
+
     def _own_page(self, call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
         self._links.check_original()
         # The map alone is always served, because shards that start together ask each other for it.
-        if fields.get("name") or fields.get("after") or fields.get("since") is not None:
+        wants_rows = fields.get("name") or fields.get("after") or "start" in fields
+        if wants_rows or fields.get("since") is not None:
             self._fence.check()
         return registry_page(call.metadata, fields)
 
     @serves(ops.FEDERATION_PAGE)
-    async def _page(self, call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
+    async def _page(self, call: ServerCall, fields: ops.GetRegistryPage) -> ops.RegistryPage:
         page = self._own_page(call, fields)
         self.lookups += fields.get("name") is not None and "elsewhere" not in page
         return page
 
     @serves(ops.SHARD_PAGE)
-    async def _shard_page(self, call: ServerCall, fields: ops.GetRegistry) -> ops.RegistryPage:
+    async def _shard_page(self, call: ServerCall, fields: ops.GetRegistryPage) -> ops.RegistryPage:
         self._links.role()
         return await self._page(call, fields)
 

@@ -11,7 +11,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.standby import run_has_ended
 from raftq.queue.state.standby import Standby
 from raftq.queue.state.transit import Transit
-from raftq.server.admin.partition_import import PartitionImport
+from raftq.server.admin.partition_import import PartitionImport, activate_for
 from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -65,7 +65,8 @@ class StandbyPartitions:
     @serves(ops.SAVE_STATE)
     async def _save(self, call: ServerCall, fields: ops.SaveState) -> ops.SavedState:
         command, generation = _run_command(call, fields), fields["generation"]
-        incoming = _standby(call, command)[1].incoming
+        if (incoming := _standby(call, command)[1].incoming) is not None:
+            await activate_for(call, command, incoming.parts)
         is_quick = incoming is None or incoming.loaded or incoming.size <= _SAVED_AT_ONCE_BYTES
         command = command._replace(
             action=move.SAVE if is_quick else move.PREPARE,

@@ -63,6 +63,7 @@ async def _list(call: ServerCall, fields: ops.GetStandbys) -> ops.StandbyPage:
         "queues": page,
         "next": page[-1]["queue"]["id"] if next(rows, None) else None,
         "cluster": f"{call.context.host.identity.cluster:032x}",
+        "level": call.context.host.identity.level,
         "now": call.context.environment.clock.wall(),
     }
 

@@ -37,6 +37,7 @@ class ElasticPartitions:
 
     def second_passed(self) -> None:
         self._accepted.second_passed()
+        self._accepted.take_totals()  # Only the rates are used.
 
     def published(self, queue: QueueId, messages: int, size: int) -> None:
         """Count accepted messages of `size` bytes in total."""

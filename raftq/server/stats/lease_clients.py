@@ -30,9 +30,9 @@ class LeaseActivity:
 
     def note(self, queue: QueueId, subscription: str) -> None:
         last = self._last
-        last[queue, subscription] = self._now()
+        now = last[queue, subscription] = self._now()
         last.move_to_end((queue, subscription))
-        if len(last) > _SUBSCRIPTIONS_MAX:
+        while len(last) > _SUBSCRIPTIONS_MAX or next(iter(last.values())) < now - RECENT_MICROS:
             last.popitem(last=False)
 
     def is_recent(self, queue: QueueId, subscription: str) -> bool:

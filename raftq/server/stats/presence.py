@@ -81,6 +81,12 @@ class NodeStats:
         self._restarts = Repeats()
         self._clients: ClientStats | None = None
         context.events.closing.listen(self.stop)
+        context.events.metadata_changed.listen(self._forget_deleted)
+
+    def _forget_deleted(self) -> None:
+        view = self._context.metadata
+        if view.machine is not None:
+            self.counts.forget_deleted(view.changed, view.machine.queue_rows)
 
     def start(self, clients: ClientStats) -> None:
         """Begin reporting, and emitting the node's `tick` event."""

@@ -5,7 +5,7 @@ weight in the window falls as the current second fills.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
 
 from raftq.ids import Micros, Partition, QueueId
@@ -39,6 +39,12 @@ class RateCounters:
         """The counts since the previous call."""
         totals, self._totals, self._totals_size = self._totals, {}, 0
         return totals
+
+    def forget_deleted(self, changed: Iterable[QueueId] | None, live: Container[QueueId]) -> None:
+        """With None, any queue may have changed."""
+        for queue in list(self._totals) if changed is None else changed:
+            if queue not in live:
+                self._totals_size -= len(self._totals.pop(queue, ()))
 
     def second_passed(self) -> None:
         self._seconds.appendleft({})

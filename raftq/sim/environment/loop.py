@@ -355,6 +355,15 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Queue the callbacks that were withheld while their process was paused."""
         self._ready.extend(backlog)
 
+    def work_of(self, process: Process | None) -> list[object]:
+        """The unfinished tasks and the timers of a process."""
+        tasks = [each for each in asyncio.all_tasks(self) if isinstance(each, SimTask)]
+        timers = [each for _, _, each in self._timers if not each.cancelled()]
+        return [
+            *(each for each in tasks if each.process is process),
+            *(each for each in timers if each._context.get(PROCESS) is process),
+        ]
+
     def retain_process(self, process: Process) -> None:
         """Keep a dead process and its tasks referenced, so that none of them is finalized."""
         self._retained.append(process)

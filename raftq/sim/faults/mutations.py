@@ -21,6 +21,7 @@ from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.partition import PartitionReader
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.patience import Patience
+from raftq.client.transport.sweeper import Sweeper
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ProtocolError, SessionExpired
 from raftq.host.delays.monitor import DelayMonitor
@@ -28,6 +29,7 @@ from raftq.host.group import Group
 from raftq.host.leader import transfer
 from raftq.host.proposals.predicted import Candidate
 from raftq.host.quiet import QuietGroups
+from raftq.host.snapshots import passing
 from raftq.host.transport.tunnels import Tunnels
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
@@ -40,6 +42,7 @@ from raftq.queue.moving import loading
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.key_backlog import KeyBacklog
 from raftq.queue.ordering.ready_queue import FifoQueue
+from raftq.queue.ordering.traits import Traits
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.state.group import State
 from raftq.raft import Message, Raft, changes, commit, election, follower, replication
@@ -47,6 +50,7 @@ from raftq.raft.membership import Membership
 from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
+from raftq.server.access.guard import Guard
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.listener import ClientConnection
@@ -451,6 +455,14 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(SubscriptionUpkeep, "_note_poll", _returns(False)),
         Wrap(SubscriptionUpkeep, "_is_used", _returns(False)),
     ],
+    # No release passes a message that is still needed.
+    "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
+    # Keys and timestamps are kept for every message behind an old one.
+    "columns_not_folded": [Wrap(Traits, "fold", _returns(None))],
+    # A client keeps the producers and metadata of deleted queues.
+    "client_keeps_queues": [Wrap(Sweeper, "add", _returns(None))],
+    # A connection keeps its permissions for deleted queues.
+    "node_keeps_queues": [Wrap(Guard, "_forget_deleted", _returns(None))],
     # Log truncation also drops messages that are still needed.
     "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

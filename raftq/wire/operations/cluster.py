@@ -201,6 +201,7 @@ class Status(TypedDict):
     void: list[GroupId]
     moved_aside: list[str]
     queues: int
+    partitions: NotRequired[int]
     busiest: list[BusyPartition]
     secured: NotRequired[bool]
     next: NotRequired[int | None]

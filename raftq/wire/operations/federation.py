@@ -5,6 +5,7 @@ from typing import Annotated, NotRequired, TypedDict
 from raftq import levels
 from raftq.limits import DELAY_MICROS_MAX, MAX_PARTITIONS
 from raftq.wire.operations.declaration import (
+    U32,
     Empty,
     Field,
     Operation,
@@ -14,7 +15,7 @@ from raftq.wire.operations.declaration import (
     SubscriptionName,
     Word,
 )
-from raftq.wire.operations.queues import Position, QueueRequest
+from raftq.wire.operations.queues import GetNames, NamePart, Position, QueueNames, QueueRequest
 
 OffsetRange = Annotated[tuple[int, int], "start, stop"]
 PublishOptions = Annotated[list[int], "delay, message_ttl, dedup_window, max_message_bytes"]
@@ -84,6 +85,17 @@ and gathers a page; the page after 0 is empty. `since` covers only the records o
 asked. It has `revision`, `scope` and its own id in `shard` only if it served the response itself, outside
 a handover."""
 
+FEDERATION_NAMES = Operation(
+    "federation_names", GetNames, QueueNames, "authenticated", needs=levels.REGISTRY_NAMES
+)
+"""`queue_names` for the federated queues. UnsupportedVersion also means that a shard is too old."""
+
+
+class GetRegistryPage(GetRegistry, total=False):
+    start: NamePart
+    limit: U32
+
+
 HandoverRow = Annotated[tuple[str, str], "cluster_id, phase"]
 
 
@@ -94,11 +106,12 @@ class RegistryPage(RegistryRows, total=False):
     shard: str
     handovers: list[HandoverRow]
     elsewhere: list[str]
+    next_name: str | None
 
 
 SHARD_PAGE = Operation(
     "shard_page",
-    GetRegistry,
+    GetRegistryPage,
     RegistryPage,
     "registry",
     "metadata leader",
@@ -304,6 +317,8 @@ class Unsettled(TypedDict):
     ]
     lead: NotRequired[Annotated[list[int], "log_time, wall_time"]]
     holds: NotRequired[list[Annotated[tuple[str, int, str], "name, offset, target"]] | None]
+    folded: NotRequired[list[OffsetRange]]
+    folded_below: NotRequired[int]
 
 
 UNSETTLED = Operation(
@@ -312,7 +327,8 @@ UNSETTLED = Operation(
 """`ranges` are the offsets that some subscription needs, dead letters included. `repeated` lists the
 discarded duplicates, and is complete from `recorded_from` on. `options` are in microseconds and bytes;
 `earlier_options` gives them for older offsets, or null where they are unknown. `holds` is null below
-feature level 3. Release 0.2.0 has none of the six optional fields."""
+feature level 3. `folded` lists finished messages, all below `folded_below`, that may have been duplicates
+or cancelled. Release 0.2.0 has none of the optional fields."""
 
 Undelivered = TypedDict("Undelivered", {"ranges": list[OffsetRange], "dropped": int})
 UNDELIVERED = Operation(

@@ -7,7 +7,7 @@ from raftq import levels
 from raftq.ids import GroupId, NodeIncarnation, QueueId, ReplicaId, Term
 from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
-from raftq.wire.operations.federation import GetRegistry, RegistryPage
+from raftq.wire.operations.federation import GetRegistryPage, RegistryPage
 from raftq.wire.operations.queues import (
     KeyCounts,
     Letter,
@@ -238,12 +238,13 @@ METADATA_VERSION = Operation(
 
 
 FEDERATION_PAGE = Operation(
-    "federation_page", GetRegistry, RegistryPage, "node", "metadata leader", linearizable=True
+    "federation_page", GetRegistryPage, RegistryPage, "node", "metadata leader", linearizable=True
 )
 """`federation`, before it is filtered by the caller's permissions. `version` becomes `revision`, and
 `gone` becomes `deleted`. `history` is the metadata group's highest replica id. It changes with a forced
 recovery, after which versions may be used again. Release 0.3.0 ignores `since`, and has none of the three.
-A cluster with a shard map returns only the records that it serves, or the clusters to ask `elsewhere`."""
+A cluster with a shard map returns only the records that it serves, or the clusters to ask `elsewhere`.
+With `start`, the page has up to `limit` records from that name on, and `next_name` starts the next one."""
 
 LedGroup = Annotated[tuple[GroupId, Term, tuple[str, ...]], "group, term, voters"]
 Announcement = TypedDict("Announcement", {"node": str, "groups": list[LedGroup]})

@@ -172,13 +172,14 @@ class ExportedBatches(TypedDict):
     stop: int
     end: int
     log_time: int
+    level: NotRequired[int]
 
 
 EXPORT_BATCHES = Operation(
     "export_batches", ExportBatches, ExportedBatches, "admin", "group leader", audit="first read"
 )
 """A piece with the retained batches in [`start`, `stop`), or no `data` if there are none. `end` is the
-partition's next offset."""
+partition's next offset. `level` is the feature level that another cluster needs to load its state."""
 
 FENCE_PARTITION = Operation(
     "fence_partition", InMove, Empty, "admin", "group leader", audit="first read"
@@ -207,13 +208,16 @@ EXPORT_STATE = Operation(
 
 
 class ImportProgress(TypedDict):
-    """An import has the batches below the offset `copied`, and `size` bytes of the state's `stream`."""
+    """An import has the batches below the offset `copied`, and `size` bytes of the state's `stream`.
+    `level` is its cluster's feature level.
+    """
 
     copied: int
     stream: int
     size: int
     verified: bool
     log_time: int
+    level: NotRequired[int]
 
 
 class ImportBatches(InMove):

@@ -171,6 +171,26 @@ Queues = TypedDict("Queues", {"queues": list[QueueDefinition], "next": NotRequir
 LIST_QUEUES = Operation("list_queues", PageRequest, Queues, "authenticated")
 """The queues that the caller may see. Paged by queue id."""
 
+NAMES_MAX = 2_000
+NAME_PART_MAX = 256
+NamePart = Annotated[str, Field(high=NAME_PART_MAX)]
+
+
+class GetNames(TypedDict):
+    prefix: NamePart
+    after: NamePart
+    limit: Annotated[int, Field(low=1, high=NAMES_MAX)]
+
+
+class GetQueueNames(GetNames, total=False):
+    dead_letter_queue: QueueName | None
+
+
+QueueNames = TypedDict("QueueNames", {"names": list[str]})
+QUEUE_NAMES = Operation("queue_names", GetQueueNames, QueueNames, "authenticated")
+"""The first `limit` names that the caller may see, that start with `prefix` and that sort after `after`.
+It lists the sources of `dead_letter_queue`, or without one, the queues that are not being deleted."""
+
 
 class Counts(TypedDict):
     """A subscription's messages by state."""

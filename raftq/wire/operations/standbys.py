@@ -63,6 +63,7 @@ class StandbyPage(TypedDict):
     next: int | None
     cluster: str
     now: int
+    level: NotRequired[int]
 
 
 STANDBY_QUEUES = Operation("standby_queues", GetStandbys, StandbyPage, "authenticated")
@@ -206,7 +207,11 @@ SAVE_STATE = Operation(
 missing; with `compares`, also if the committed state had finished it. `arrived` names the subscriptions whose
 dead letters in flight have reached their target, separated by spaces."""
 
-GetRevisions = TypedDict("GetRevisions", {"group": GroupNumber, "partitions": list[list[int]]})
+
+class GetRevisions(TypedDict):
+    group: GroupNumber
+    partitions: list[list[int]]
+    level: NotRequired[int]
 
 
 class Revisions(TypedDict):
@@ -223,4 +228,5 @@ PARTITION_REVISIONS = Operation(
     linearizable=True,
     audit="first read",
 )
-"""For pairs of queue id and partition, a number that changes whenever the partition does; 0 if it is not here."""
+"""For pairs of queue id and partition, a number that changes whenever the partition does; 0 if it is not here.
+`level` is the standby's feature level. Without level 5, these partitions are not folded for a week."""

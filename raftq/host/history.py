@@ -1,0 +1,69 @@
+"""Which settled messages audits still need, at one log time."""
+
+from collections.abc import Iterable
+
+from raftq.host.view import ReplicaView
+from raftq.ids import Index, Micros, Offset
+from raftq.machine import Kept, Retaining
+from raftq.storage.kept.format import Key
+from raftq.storage.kept.lookup import NO_END
+
+
+def log_time(group: ReplicaView) -> Micros:
+    return group.raft.log_time() if group.leading else group.raft.log.last_log_time
+
+
+def complement(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> list[tuple[int, int]]:
+    """The rest of [start, stop), which contains the ascending `ranges`."""
+    edges = [start, *(edge for each in ranges for edge in each), stop]
+    return [each for each in zip(edges[::2], edges[1::2], strict=True) if each[0] < each[1]]
+
+
+class History:
+    """Lasts for one pass, and caches its results, because they are read from disk."""
+
+    def __init__(self, group: ReplicaView, machine: Retaining) -> None:
+        self._log = group.log
+        self._machine = machine
+        self._now = log_time(group)
+        self._young: dict[Micros, Index | None] = {}
+        self._starts: dict[Key, Offset] = {}
+
+    def first_young(self, audit_micros: Micros) -> Index | None:
+        """The first entry no older than `audit_micros`, or None if unknown."""
+        if audit_micros not in self._young:
+            timestamp = Micros(self._now - audit_micros + 1)
+            self._young[audit_micros] = self._log.extent.first_index_since(timestamp)
+        return self._young[audit_micros]
+
+    def start(self, kept: Kept) -> Offset:
+        """The first offset of a partition that is within its audit retention."""
+        key, log = (kept.queue, kept.partition, kept.arrival), self._log
+        if log.is_pressed or not kept.audit_micros:
+            return NO_END
+        if key not in self._starts:
+            by_size = log.extent.begin_of_newest(*key[:2], kept.audit_bytes)
+            self._starts[key] = max(self._by_age(kept), by_size)
+        return max(self._starts[key], kept.released)
+
+    def _by_age(self, kept: Kept) -> Offset:
+        log, queue, partition, audit_micros = (
+            self._log,
+            kept.queue,
+            kept.partition,
+            kept.audit_micros,
+        )
+        found = log.below.first_since(queue, partition, Micros(self._now - audit_micros + 1))
+        if found is None:
+            young = self.first_young(audit_micros) or log.compaction.base.index + 1
+            found = log.extent.first_offset_after(queue, partition, Index(young - 1))
+        return kept.end if found is None else found
+
+    def live(self, key: Key, start: int, stop: int) -> list[tuple[int, int]]:
+        """The ranges in [start, stop) whose bodies must stay, for delivery or for audits."""
+        kept = self._machine.kept_of(*key[:2])
+        if kept is None or key[2] < kept.arrival:
+            return []
+        old = min(stop, self.start(kept)) if key[2] == kept.arrival else start
+        dead = self._machine.settled(*key[:2], Offset(start), Offset(old)) if start < old else []
+        return complement(dead, start, stop)

@@ -1,0 +1,78 @@
+"""Keeps `Shared.dropped` and `Shared.rotation` in proportion to the queues and subscriptions that exist.
+
+A group sees only some queue ids, so its dropped partitions form separate ranges. CLEAN_UP joins them across
+the ids that the metadata has deleted. Released audit tools cannot follow a log at the level that this needs,
+so a group activates it only after thousands of deletions, or when producer epochs are half used up.
+"""
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Final
+
+from raftq import levels
+from raftq.ids import Partition, QueueId
+from raftq.limits import MAX_PARTITIONS
+from raftq.machine import Applied, Meta
+from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.cleanup import CleanUp, encode_clean_up
+from raftq.queue.effects import Result
+from raftq.queue.state.group import State, partition_key
+
+ROWS_MIN: Final = 32
+"""Fewer unused rows are not worth a command."""
+ROWS_MAX: Final = 4_096
+"""The ranges that one command joins. As many unused rows are worth a feature level."""
+
+AreDeleted = Callable[[QueueId, QueueId], bool]
+"""Whether all queues from the first id through the second are deleted."""
+
+
+def next_command(state: State, are_deleted: AreDeleted) -> bytes | None:
+    """What the leader should propose, in a cluster that has `levels.CLEANUP`."""
+    shared = state.shared
+    if state.lacks_epochs and not state.has(levels.CLEANUP):
+        return encode_activate_level(levels.CLEANUP.level)
+    rows = len(shared.dropped) + len(shared.rotation)
+    least = ROWS_MIN if state.has(levels.CLEANUP) else ROWS_MAX
+    state.rows_checked = min(state.rows_checked, rows)
+    if rows < max(least, state.rows_checked + max(ROWS_MIN, rows // 8)):
+        return None
+    runs, joined = _deleted_runs(state, are_deleted)
+    if joined + len(_unused_turns(state)) < least:
+        state.rows_checked = rows
+        return None
+    if not state.has(levels.CLEANUP):
+        return encode_activate_level(levels.CLEANUP.level)
+    return encode_clean_up(CleanUp(tuple(runs)))
+
+
+def _deleted_runs(
+    state: State, are_deleted: AreDeleted
+) -> tuple[list[tuple[QueueId, QueueId]], int]:
+    """Also returns the number of gaps that they close."""
+    runs, joined = list[tuple[QueueId, QueueId]](), 0
+    for (_, start), (stop, _) in pairwise(state.shared.dropped):
+        first, last = QueueId(start // MAX_PARTITIONS), QueueId((stop - 1) // MAX_PARTITIONS)
+        if are_deleted(first, last):
+            runs.append((runs.pop()[0] if runs and first <= runs[-1][1] + 1 else first, last))
+            if (joined := joined + 1) == ROWS_MAX:
+                break
+    return runs, joined
+
+
+def _unused_turns(state: State) -> list[tuple[QueueId, str]]:
+    return [
+        (queue, name)
+        for queue, name in state.shared.rotation
+        if not any(name in each.subscriptions for each in state.queues.get(queue, ()))
+    ]
+
+
+def clean_up(state: State, _: Meta, command: CleanUp) -> Result[None]:
+    shared, zero = state.shared, Partition(0)
+    state.touch(shared)
+    for first, last in command.deleted:
+        shared.dropped.include(partition_key(first, zero), partition_key(QueueId(last + 1), zero))
+    for key in _unused_turns(state):
+        del shared.rotation[key]
+    return Applied(None)

@@ -1,0 +1,78 @@
+"""Folding: drops the records of messages that are gone, but cannot be released behind an older one.
+
+Rules:
+1. Only messages that are gone, passed and not held are folded. Their outcomes go into the totals of released
+   messages at once. Nothing below `needed_from` is folded, so a release in flight stays valid.
+2. A RELEASE_PAST starts the work for the partitions that it names, and ticks do it in steps.
+3. New offsets are visited once. Older ones are then revisited in turn, for as long as that finds something, so
+   many dead letters do not make each release expensive.
+4. Nothing is folded while a subscription reads its backlog, or while a standby could not load the result.
+"""
+
+from itertools import islice
+from typing import Final
+
+from raftq.queue.state.group import State, is_unsorted
+from raftq.queue.state.partition import Partition
+from raftq.queue.structures.ranges import union
+
+UNFOLDED_UNTIL: Final = "raftq-unfolded-until"
+"""A cursor whose offset is the log time until which a standby below the feature level forbids folding."""
+
+
+def begin(state: State, partition: Partition, now: int) -> None:
+    if partition.needed_from < _limit(partition, now):
+        state.touch(partition)
+        partition.is_folding = True
+        state.watch_folding(partition)
+
+
+def step(state: State, partition: Partition, now: int, most: int) -> int:
+    """Do about `most` work, and return the work done."""
+    state.touch(partition)
+    limit, work = _limit(partition, now), 1
+    if (start := max(partition.fold_from, partition.needed_from)) < limit:
+        partition.fold_from = _reach(partition, start, limit, most)
+        work += _fold(partition, start, partition.fold_from)
+    elif (start := max(partition.refold_from, partition.needed_from)) < limit:
+        stop, before = _reach(partition, start, limit, most), partition.folded.count()
+        work += _fold(partition, start, stop)
+        partition.refold_from = stop if stop < limit else 0
+        partition.is_folding = stop < limit and partition.folded.count() > before
+    else:
+        partition.refold_from, partition.is_folding = 0, False
+    state.watch_folding(partition)
+    return max(work, most // 4)
+
+
+def _limit(partition: Partition, now: int) -> int:
+    if now < partition.cursors.get(UNFOLDED_UNTIL, 0) or any(
+        each.is_joining or is_unsorted(each) for each in partition.subscriptions.values()
+    ):
+        return 0
+    return partition.held_from(min(partition.passed, partition.keep_from))
+
+
+def _reach(partition: Partition, start: int, stop: int, most: int) -> int:
+    """An end up to which the subscriptions together have about `most` records of each kind."""
+    most = most // len(partition.subscriptions) or 1
+    records = [partition.folded, partition.void, *partition.origins.annulled.values()]
+    for each in partition.subscriptions.values():
+        stop = each.dead.reach(start, stop, most)
+        records += (each.finished, each.folded, *each.discarded_ranges.values())
+    for ranges in records:
+        stop, _ = next(islice(ranges.covered(start, stop), most, None), (stop, stop))
+    return stop
+
+
+def _fold(partition: Partition, start: int, stop: int) -> int:
+    """Returns the work done."""
+    work, whole = 0, []
+    for low, high in partition.gone(start, stop):
+        work += len(partition.void.take(low, high))
+        work += partition.origins.fold(low, high, partition.subscriptions.values())
+        work += sum([1 + each.fold(low, high) for each in partition.subscriptions.values()])
+        whole.append(partition.note_folded(low, high))
+    partition.sizes.fold(whole)
+    partition.traits.fold(union(whole))
+    return work

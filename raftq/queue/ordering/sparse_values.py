@@ -1,0 +1,160 @@
+"""The folded part of a column: the values of scattered offsets, at 10 bytes for each run of them.
+
+Pages are immutable, so snapshots share them. Where they end depends only on the log, and is part of the state.
+"""
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from raftq.queue.structures.chunks import Chunks, Steps
+from raftq.queue.structures.deferred import read_rows, row_chunks
+from raftq.queue.structures.ranges import RangeSet
+
+PAGE_VALUES = 4_096
+PAGE_RUNS = 128
+
+Run = tuple["array[int]", int, int, int]
+"""(values, base, start, stop): each offset in [start, stop) has the value at position offset - base."""
+
+
+class Page(NamedTuple):
+    """Run n begins at offset `starts[n]`, and has the values from `edges[n]` to `edges[n + 1]`."""
+
+    starts: "array[int]"
+    edges: "array[int]"
+    values: "array[int]"
+
+    @property
+    def stop(self) -> int:
+        return self.starts[-1] + self.edges[-1] - self.edges[-2]
+
+    @property
+    def size(self) -> int:
+        return sum([len(each) * each.itemsize for each in self])
+
+    def runs(self, first: int = 0) -> Iterator[Run]:
+        starts, edges, values = self
+        for at in range(first, len(starts)):
+            base = starts[at] - edges[at]
+            yield values, base, starts[at], base + edges[at + 1]
+
+
+def _fits(values: int, runs: int) -> bool:
+    return values <= PAGE_VALUES and runs <= PAGE_RUNS
+
+
+def _paged(runs: Iterable[Run]) -> list[Page]:
+    pages: list[Page] = []
+    for values, base, first, stop in runs:
+        for start in range(first, stop, PAGE_VALUES):
+            some = values[start - base : min(start + PAGE_VALUES, stop) - base]
+            if not pages or not _fits(len(pages[-1].values) + len(some), len(pages[-1].starts) + 1):
+                pages.append(Page(array("Q"), array("H", (0,)), values[:0]))
+            pages[-1].starts.append(start)
+            pages[-1].values.extend(some)
+            pages[-1].edges.append(len(pages[-1].values))
+    return pages
+
+
+def _without(page: Page, gone: RangeSet) -> list[Page]:
+    if gone.first_missing(page.starts[0]) >= page.stop:
+        return []
+    if not any(gone.overlaps(start, stop) for _, _, start, stop in page.runs()):
+        return [page]
+    return _paged(
+        (values, base, *part)
+        for values, base, start, stop in page.runs()
+        for part in gone.missing(start, stop)
+    )
+
+
+class SparseValues:
+    """Pages of ascending, disjoint runs."""
+
+    __slots__ = ("_stops", "pages", "size")
+
+    def __init__(self) -> None:
+        self.pages: list[Page] = []
+        self._stops: list[int] = []
+        self.size = 0
+        """In bytes."""
+
+    def get(self, offset: int) -> int:
+        """The value, or 0 if it has none."""
+        number = bisect_right(self._stops, offset)
+        if number == len(self.pages):
+            return 0
+        starts, edges, values = self.pages[number]
+        at = bisect_right(starts, offset)
+        position = edges[at - 1] + offset - starts[at - 1]
+        return values[position] if at and position < edges[at] else 0
+
+    def runs(self, start: int, stop: int) -> Iterator[Run]:
+        """The parts of [start, stop) that have values, ascending. They may touch."""
+        for number in range(bisect_right(self._stops, start), len(self.pages)):
+            page = self.pages[number]
+            for values, base, low, high in page.runs(max(bisect_right(page.starts, start) - 1, 0)):
+                if max(low, start) >= stop:
+                    return
+                if high > start:
+                    yield values, base, max(low, start), min(high, stop)
+
+    def runs_backwards(self, start: int, stop: int) -> Iterator[Run]:
+        for number in range(min(bisect_left(self._stops, stop), len(self.pages) - 1), -1, -1):
+            page = self.pages[number]
+            if page.stop <= start:
+                return
+            yield from reversed(list(self.runs(max(page.starts[0], start), min(page.stop, stop))))
+
+    def extend(self, runs: Iterable[Run]) -> None:
+        """Copy runs that are above all others."""
+        self._merge(len(self.pages), len(self.pages), _paged(runs))
+
+    def remove(self, gone: RangeSet) -> None:
+        """Drop the values that it has of these offsets."""
+        done = 0
+        for start, stop in gone:
+            if stop <= done:
+                continue
+            low = bisect_right(self._stops, max(start, done))
+            high = bisect_left(self._stops, stop) + 1
+            if not (old := self.pages[low:high]):
+                return
+            done = old[-1].stop
+            self._merge(low, high, [new for page in old for new in _without(page, gone)])
+
+    def forget_below(self, offset: int) -> None:
+        """Drop the pages that are wholly below `offset`."""
+        if count := bisect_right(self._stops, offset):
+            self._replace(0, count, [])
+
+    def _merge(self, low: int, high: int, pages: list[Page]) -> None:
+        """`_replace` that joins neighbours which fit in one page."""
+        before, merged = max(low - 1, 0), list[Page]()
+        for page in *self.pages[before:low], *pages, *self.pages[high : high + 1]:
+            pair = [*merged[-1:], page]
+            values, runs = sum(len(p.values) for p in pair), sum(len(p.starts) for p in pair)
+            if merged and _fits(values, runs):
+                merged[-1:] = _paged(run for each in pair for run in each.runs())
+            else:
+                merged.append(page)
+        self._replace(before, high + 1, merged)
+
+    def _replace(self, low: int, high: int, pages: list[Page]) -> None:
+        self.size -= sum([page.size for page in self.pages[low:high]])
+        self.size += sum([page.size for page in pages])
+        self.pages[low:high] = pages
+        self._stops[low:high] = [page.stop for page in pages]
+
+    def encoded(self) -> Chunks:
+        pages = self.pages.copy()
+        return row_chunks(len(pages), lambda: (list(map(bytes, page)) for page in pages), size=1)
+
+    def restore(self, code: str, stored: Chunks | Iterable[Any]) -> Steps:
+        """Load the result of `encoded`, whose values have this type code."""
+        for rows in read_rows(stored):
+            pages = [Page._make(map(array, ("Q", "H", code), row)) for row in rows]
+            self._replace(len(self.pages), len(self.pages), pages)
+            yield

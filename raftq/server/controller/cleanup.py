@@ -1,0 +1,44 @@
+"""Proposes the commands of `raftq.queue.administration.cleanup` in the groups that this node leads."""
+
+from functools import partial
+
+from raftq import levels
+from raftq.ids import GroupId, Micros, QueueId
+from raftq.limits import SECOND
+from raftq.metadata import MetadataMachine
+from raftq.queue.machine import QueueMachine
+from raftq.server.context import NodeContext
+
+
+class GroupCleanup:
+    """Each group has at most one such command in flight."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._proposing: set[GroupId] = set()
+        self._next_round = 0
+        context.events.tick.listen(self._tick)
+
+    def _tick(self, now: Micros) -> None:
+        host, metadata = self._context.host, self._context.metadata.machine
+        if now < self._next_round or metadata is None or not levels.CLEANUP.at(host.identity.level):
+            return
+        self._next_round = now + SECOND
+        are_deleted = partial(_are_deleted, metadata)
+        for number, group in list(host.groups.items()):
+            if (
+                group.leading
+                and number not in self._proposing
+                and isinstance(group.machine, QueueMachine)
+                and (header := group.machine.cleanup_command(are_deleted))
+            ):
+                self._proposing.add(number)
+                group.propose(header, b"", partial(self._done, number), reserve=True)
+
+    def _done(self, group: GroupId, _reply: object, _position: object) -> None:
+        self._proposing.discard(group)
+
+
+def _are_deleted(metadata: MetadataMachine, first: QueueId, last: QueueId) -> bool:
+    following = next(metadata.queues_after(first - 1), None)
+    return last < (metadata.next_queue if following is None else following.queue)

@@ -1,0 +1,65 @@
+"""The expiry times and caps that an ageing run shortens, so that it reaches them within seconds.
+
+No table is exempt from the check. If a new one has a bound that a run does not reach, add it here.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Final
+from unittest import mock
+
+from raftq.limits import KIB, SECOND
+
+_BOUNDS: Final[dict[str, object]] = {
+    "client.consuming.flow.CREDIT_US": 3 * SECOND,
+    "client.consuming.flow._WATCH_US": 4 * SECOND,
+    "client.consuming.receive.RECEIVERS_MAX": 2,
+    "client.transport.session.FORMER_SESSIONS_MAX": 2,
+    "client.transport.session._SEEN_MAX": 4,
+    "client.transport.sweeper.KEYS_MIN": 4,
+    "federation.clusters.registry.UNUSED_SECONDS": 2.0,
+    "federation.sending._TURNS_MAX": 4,
+    "limits.CACHED_LOG_BYTES": 4 * KIB,
+    "limits.SESSION_EXPIRES_MICROS": 3 * SECOND,
+    "limits.PRODUCER_EXPIRES_MICROS": 3 * SECOND,
+    "limits.UNNAMED_PRODUCER_EXPIRES_MICROS": 3 * SECOND,
+    "metadata.registry_index.RECENT_CHANGES": 8,
+    "presence.library.LOG_ENTRIES": 4,
+    "presence.table.KEPT_MICROS": 3 * SECOND,
+    "queue.administration.cleanup.ROWS_MAX": 4,
+    "queue.administration.cleanup.ROWS_MIN": 2,
+    "queue.consuming.leases.RETRY_MICROS": 3 * SECOND,
+    "queue.state.activity._UNREAD_MIN": 2,
+    "queue.state.producers._WINDOW": 40,
+    "queue.structures.deadlines._CLEARED_MIN": 16,
+    "queue.structures.table._GAPS_MIN": 2,
+    "server.access.guard._ROWS_MIN": 4,
+    "server.access.ownership._UNOPENED_MAX": 8,
+    "server.access.securing._SYSTEM_QUEUE": {
+        "retain": "log",
+        "retain_seconds": 1,
+        "audit_retention": 0,
+    },
+    "server.handlers.receive.ENDED_KEPT": 4,
+    "server.metadata_view.DELETED_NAMES_MAX": 4,
+    "server.stats.consumers.SUBSCRIPTIONS_MAX": 6,
+    "server.stats.lease_clients.RECENT_MICROS": 3 * SECOND,
+    "server.stats.partition_loads._WINDOWS": 1,
+    "server.stats.rates.TOTALS_MAX": 16,
+    "storage.reading.PROVED_CHAINS": 2,
+}
+
+
+@contextmanager
+def shortened() -> Iterator[None]:
+    """Replace each bound in its module, and those of `limits` wherever they are imported."""
+    modules = [module for name, module in sys.modules.items() if name.startswith("raftq.")]
+    with ExitStack() as undo:
+        for path, value in _BOUNDS.items():
+            home, _, name = f"raftq.{path}".rpartition(".")
+            usual = getattr(sys.modules[home], name)
+            for module in modules if home == "raftq.limits" else [sys.modules[home]]:
+                if vars(module).get(name) is usual:
+                    undo.enter_context(mock.patch.object(module, name, value))
+        yield

@@ -1,0 +1,167 @@
+"""Jobs, keys, clients, queues and users that come and go, beside a few messages that stay.
+
+Each kind of churn uses new names, and leaves as much live data as it found.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftq.client.client import AsyncClient
+from raftq.env import Environment
+from raftq.federation.client import AsyncFederatedClient
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.users import EVERYTHING, create_users
+from raftq.worker.dispatch import DispatchOptions, Job, JobDispatcher, Outcome, WorkerStats
+from raftq.worker.shutdown import ShutdownDeadline
+
+KINDS: Final = ("jobs", "clients", "queues", "subscriptions", "users", "federated")
+
+_QUEUES: Final[dict[str, dict[str, Any]]] = {
+    "plain": {"dedup_window": 1},
+    "keyed": {"ordering": "key"},
+    "fair": {"fair": True, "max_in_flight_per_key": 1},
+    "timed": {"ordering": "timestamp", "reorder_window": 0.5},
+}
+_SHORT: Final[dict[str, Any]] = {"audit_retention": 0, "visibility_timeout": 3}
+_JOBS: Final = 16
+_WAIT_SECONDS: Final = 3
+
+
+class _Handlers:
+    """A worker's `Runner`. A job without a body fails once, with its key as the reason."""
+
+    is_isolated = False
+    free = _JOBS
+
+    def __init__(self) -> None:
+        self.succeeded = asyncio.Semaphore(0)
+
+    async def open(self, wake: Callable[[], None], fail: Callable[[Exception], None]) -> None:
+        """It is always ready."""
+
+    def start(self, job: Job) -> asyncio.Future[Outcome]:
+        return asyncio.ensure_future(self._handle(job))
+
+    async def _handle(self, job: Job) -> Outcome:
+        if not job.message.body and job.message.delivery_count == 1:
+            return repr(job.message.key)
+        self.succeeded.release()
+        return None
+
+    async def is_stuck(self, job: Job, outcome: asyncio.Future[Outcome]) -> bool:
+        del job, outcome
+        return False
+
+    def stop(self) -> None:
+        """Nothing is restarted."""
+
+    async def close(self, seconds: float) -> None:
+        """No handler takes time."""
+
+
+class Churn:
+    """The `service` uses queues that the `owner` creates and deletes. Both run for ever."""
+
+    def __init__(self, cluster: SimCluster, outside: Environment) -> None:
+        self._cluster, self._outside = cluster, outside
+        self._owner, self._service = (AsyncClient(cluster.url, outside=outside) for _ in range(2))
+        self._federated_owner, self._federated_service = (
+            AsyncFederatedClient(cluster.url, outside=outside) for _ in range(2)
+        )
+        self._handlers = _Handlers()
+
+    def roots(self) -> dict[str, object]:
+        """The services come first, because a violation names the first path to an attribute."""
+        first = {"service": self._service, "federated_service": self._federated_service}
+        return {**first, **{name.lstrip("_"): each for name, each in vars(self).items()}}
+
+    async def prepare(self, *, has_old_messages: bool) -> None:
+        """Create the lasting queues, and start their worker."""
+        owner = self._owner
+        await self._federated_owner.add_cluster("home", self._cluster.url)
+        await owner.create_queue("events", **_SHORT)
+        for queue, options in _QUEUES.items():
+            await owner.create_queue(queue, **_SHORT, **options)
+            if has_old_messages:
+                await owner.send(queue, b"dead", key=b"dead")
+                await owner.nack(await owner.receive(queue, wait=_WAIT_SECONDS), reject=True)
+        if has_old_messages:
+            await owner.send("plain", b"reminder", delay="365d")
+        self._worker = JobDispatcher(
+            [self._service.consumer(queue) for queue in _QUEUES],
+            self._handlers,
+            DispatchOptions(_JOBS, 0.01, 0.01, None, uniform=max),
+            WorkerStats(),
+            ShutdownDeadline(_WAIT_SECONDS, self._cluster.loop.time),
+        )
+        self._working = asyncio.create_task(self._worker.run())
+
+    async def check_old_messages(self) -> None:
+        """Raises: ViolationError if the cluster has stayed small by losing them."""
+        for queue in _QUEUES:
+            bodies = [each.body for each in await self._owner.dead_letters(queue)]
+            if bodies != [b"dead"]:
+                raise ViolationError(f"the dead letters of {queue!r} are {bodies}")
+        if (await self._owner.describe_queue("plain")).delayed != 1:
+            raise ViolationError("the reminder is gone")
+
+    async def jobs(self, name: str) -> None:
+        """Each job has a new key. One fails once, and one is cancelled."""
+        keys = [f"{name}-{number}".encode() for number in range(_JOBS)]
+        for queue in _QUEUES:
+            await self._owner.send_many(queue, [bytes(size) for size in range(_JOBS)], keys=keys)
+            for _ in keys:
+                await self._handlers.succeeded.acquire()
+        receipt = await self._owner.send("plain", b"cancelled", delay="1d", dedup_id=name)
+        await self._owner.cancel("plain", [receipt])
+
+    async def clients(self, name: str) -> None:
+        async with AsyncClient(self._cluster.url, outside=self._outside) as client:
+            async with client.producer("events", name=name) as producer:
+                await producer.send(b"named")
+            async with client.transaction() as transaction:
+                for message in await transaction.receive("events", wait=_WAIT_SECONDS):
+                    await message.ack()
+            await _pass_message(client, "events")
+
+    async def queues(self, name: str) -> None:
+        service = self._service
+        await self._owner.create_queue(name, **_SHORT)
+        await _pass_message(service, name)
+        await service.send_many(name, [b"leased", b"consumed"])
+        await service.lease(name, request_id=name)
+        async with service.consumer(name) as consumer:
+            await anext(consumer)
+        await self._owner.describe_queue(name)
+        await self._owner.delete_queue(name, force=True)
+
+    async def subscriptions(self, name: str) -> None:
+        await self._owner.subscribe("events", name, start="latest", expires_after="1h")
+        await _pass_message(self._service, "events")
+        await self._service.receive("events", subscription=name)
+        await self._owner.unsubscribe("events", name)
+
+    async def users(self, name: str) -> None:
+        if not self._cluster.setup.has_users:
+            return
+        await create_users(self._owner, {name: {"*": EVERYTHING}})
+        await self._owner.set_quota(name, messages_per_second=1_000, stored_bytes="1GB")
+        async with AsyncClient(self._cluster.url_for(name), outside=self._outside) as client:
+            await client.create_queue(name, **_SHORT)
+            await _pass_message(client, name)
+            await _pass_message(client, "events")
+        await self._owner.delete_queue(name)
+        await self._owner.delete_user(name)
+
+    async def federated(self, name: str) -> None:
+        await self._federated_owner.create_queue(name, **_SHORT)
+        await _pass_message(self._federated_service, name)
+        await self._federated_owner.delete_queue(name)
+
+
+async def _pass_message(client: AsyncClient | AsyncFederatedClient, queue: str) -> None:
+    await client.send(queue, b"job")
+    [message] = await client.receive(queue, wait=_WAIT_SECONDS)
+    await message.ack()

@@ -1,0 +1,140 @@
+"""A folded partition is read, moved, restored and followed; groups clean up after deleted queues."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import server_world
+from backup_world import new_repository
+from standby_world import Sites, sync
+
+from raftq.backup.create import create
+from raftq.backup.restore import restore
+from raftq.errors import OffsetOutOfRange, UnsupportedVersion
+from raftq.machine import PastBound
+from raftq.queue.administration import cleanup
+
+
+def groups(site):
+    (node,) = site.nodes.values()
+    return [each for number, each in node.host.groups.items() if number]
+
+
+def hosted(site):
+    """The group with the only partition, and that partition."""
+    return next((g, each) for g in groups(site) for each in g.machine._state.partitions.values())
+
+
+async def fill(east, _west):
+    await east.create_queue("q", ordering="key", dedup_window=60, delivery_limit=1)
+    for name in "abbc":
+        await east.send("q", name.encode(), key=name.encode(), dedup_id=name)
+    first, second = await east.receive("q", max_messages=2, wait=1)
+    await first.nack()
+    await second.ack()
+
+
+def pass_all(site):
+    group, partition = hosted(site)
+    machine, bound = group.machine, PastBound(partition.queue, 0, 0, 4, 0)
+    for header in (
+        machine.enable_passing_command(),
+        machine.release_past_command(*machine.released, (bound,)),
+    ):
+        group.propose(header, b"", lambda *_: None)
+        site.run(1)
+    assert partition.passed == 4
+    return partition
+
+
+async def moved(east, _west):
+    group = (await east.describe_queue("q")).partitions[0].group
+    await east.cluster.move_partition("q", 0, 3 - group)
+
+
+async def restored(east, west):
+    repository = new_repository()
+    await restore(west, repository, await create(east, repository))
+
+
+async def promoted(east, west):
+    await sync(east, west)
+    await west.cluster.promote("q")
+
+
+async def remaining(client):
+    await client.redrive("q")
+    return sorted([each.body for each in await client.receive("q", max_messages=9, wait=1)])
+
+
+@pytest.mark.parametrize("travel", [moved, restored, promoted])
+def test_the_target_activates_the_level(travel):
+    with Sites() as sites:
+        sites.run(fill)
+        if travel is promoted:
+            sites.run(sync)
+        assert pass_all(sites.east).is_folded
+        sites.run(travel)
+        site = sites.east if travel is moved else sites.west
+        assert sites.run(remaining, site) == [b"a", b"c"]
+        group, partition = hosted(site)
+        assert (group.machine.level, list(partition.folded)) == (5, [(1, 3)])
+
+
+@pytest.fixture
+def older_west(monkeypatch):
+    def config(real, name, *rest, **options):
+        return real(name, *rest, **options, max_feature_level=4 if name == "w1" else 5)
+
+    monkeypatch.setattr(server_world, "NodeConfig", partial(config, server_world.NodeConfig))
+    with Sites() as sites:
+        sites.run(fill)
+        yield sites
+
+
+def test_an_older_standby_postpones_folding(older_west):
+    older_west.run(sync)
+    assert not pass_all(older_west.east).is_folded
+    older_west.run(promoted)
+    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
+
+
+def test_an_older_cluster_refuses_folded_state(older_west):
+    pass_all(older_west.east)
+    with pytest.raises(UnsupportedVersion, match="level 5"):
+        older_west.run(restored)
+
+
+def test_a_reader_that_skips_duplicates_gets_no_folded_message():
+    async def read(client):
+        found, reader = [], client.reader("q", start="earliest", skip_duplicates=True)
+        while b"c" not in found:
+            found.append("gap")
+            with suppress(OffsetOutOfRange):
+                found[-1] = (await anext(reader)).body
+        return found
+
+    with Sites() as sites:
+        sites.run(fill)
+        pass_all(sites.east)
+        assert sites.run(read, sites.east) == [b"a", "gap", b"c"]
+
+
+def test_a_group_cleans_up_after_many_deleted_queues(monkeypatch):
+    monkeypatch.setattr(cleanup, "ROWS_MIN", 2)
+    monkeypatch.setattr(cleanup, "ROWS_MAX", 5)
+
+    async def churn(client):
+        for number in range(16):
+            await client.create_queue(f"q{number}")
+            if number != 3:
+                await client.delete_queue(f"q{number}")
+        await asyncio.sleep(8)
+        await client.update_queue("q3", partitions=2)
+
+    with Sites(groups=(1, 1)) as sites:
+        sites.run(churn, sites.east)
+        machine = groups(sites.east)[0].machine
+        assert len(machine._state.shared.dropped) <= 4
+        assert machine.partition_count() == 2

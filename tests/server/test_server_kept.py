@@ -1,0 +1,138 @@
+"""Releases pass old messages, which survive restarts, damage and the replacement of a replica."""
+
+import pytest
+from server_world import SECOND, World
+
+from raftq.host.tuning import Tuning
+from raftq.storage.sizes import Sizes
+
+TUNING = Tuning(
+    snapshot_entries=20,
+    retention_micros=SECOND,
+    live_batches=20,
+    sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
+)
+EVENTS = [b"event %03d" % number for number in range(60)]
+
+
+async def age(client):
+    await client.create_queue("jobs", audit_retention=0)
+    await client.create_queue("events", retain="log")
+    await client.send("jobs", b"old")
+    await client.nack(await client.receive("jobs", wait=5), reject=True)
+    for event in EVENTS:
+        await client.send("events", event)
+        await client.send("jobs", bytes(8_000))
+        await client.ack(await client.receive("jobs", wait=5))
+
+
+async def check_all_is_there(client):
+    assert [each.body async for each in client.reader("events", follow=False)] == EVENTS
+    await client.redrive("jobs")
+    assert [each.body for each in await client.receive("jobs", wait=5)] == [b"old"]
+
+
+def check_as_leader(world, name):
+    def has_caught_up():
+        group = world.nodes[name].host.groups.get(1)
+        return group and group.raft.may_vote and group.lag.progress(group) is None
+
+    world.until(has_caught_up, 60)
+    world.run(2)
+    world.group(world.leader(1), 1).transfer(name)
+    world.leader(1, among=[name])
+    world.carry_out(check_all_is_there)
+    assert world.group(name, 1).leading
+    assert not world.failures
+
+
+def kept_paths(disk):
+    return [path for path in disk.paths() if path.endswith("kept")]
+
+
+def find(disk, body):
+    [path] = [path for path in kept_paths(disk) if body in disk.contents(path)]
+    return path, disk.contents(path).index(body)
+
+
+@pytest.fixture
+def world():
+    with World(groups=1, tuning=TUNING) as world:
+        world.carry_out(age)
+        world.run(5)
+        yield world
+
+
+def test_only_old_messages_stay_and_survive_a_power_loss(world):
+    for name in world.names:
+        log = world.group(name, 1).log
+        assert log.compaction.base.index > log.last_index / 2
+        assert 0 < log.kept.stored_bytes < 16_000
+        world.nodes.pop(name)
+        world.machines[name].power_loss()
+    world.start()
+    world.carry_out(check_all_is_there)
+    assert not any(world.group(name, 1).log.damage for name in world.names)
+
+
+LOSSES = {
+    "file": lambda disk: disk.lose_file(find(disk, EVENTS[0])[0]),
+    "end": lambda disk: disk.truncate(*find(disk, EVENTS[0])),
+    "manifest": lambda disk: disk.lose_file(max(kept_paths(disk))),
+    "all": lambda disk: [disk.lose_file(path) for path in kept_paths(disk)],
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_a_replica_fetches_what_it_lost_while_stopped(world, loss):
+    world.kill("n1")
+    LOSSES[loss](world.machines["n1"].disk)
+    world.start("n1")
+    check_as_leader(world, "n1")
+
+
+def test_a_replaced_replica_fetches_them(world):
+    world.kill("n1")
+    world.wipe("n1", below="group-1/")
+    world.start("n1")
+    world.run(20)
+    check_as_leader(world, "n1")
+
+
+def test_a_read_finds_damage_and_the_file_is_rewritten(world):
+    name = world.leader(1)
+    disk, log = world.machines[name].disk, world.group(name, 1).log
+    path, position = find(disk, EVENTS[3])
+    disk.flip_bit(path, position)
+    world.carry_out(check_all_is_there)
+    world.until(lambda: path not in disk.paths())
+    assert log.kept.is_complete
+    assert find(disk, EVENTS[3])
+
+
+def test_nobody_leads_until_the_only_copy_is_back(world):
+    for name in world.names:
+        world.kill(name)
+    for name in "n1", "n2":
+        LOSSES["all"](world.machines[name].disk)
+        world.start(name)
+    world.run(10)
+    for name in "n1", "n2":
+        assert not world.group(name, 1).leading
+        assert "no reachable replica has offset 0" in world.group(name, 1).repair.health
+    world.start("n3")
+    check_as_leader(world, "n1")
+
+
+def test_a_restart_does_not_forget_damage(world):
+    name = world.leader(1)
+    disk = world.machines[name].disk
+    path, position = find(disk, EVENTS[3])
+    disk.flip_bit(path, position)
+    world.isolate(name)
+    world.machines[name].process.call(list, world.group(name, 1).log.scrub())
+    world.run(2)
+    world.kill(name)
+    world.start(name)
+    world.run(5)
+    assert "no reachable replica has offset 3" in world.group(name, 1).repair.health
