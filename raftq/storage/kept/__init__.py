@@ -4,6 +4,7 @@ format     the bytes of a kept file and of the manifest
 files      finds and verifies batches; read-only, so offline tools use it too
 writer     writes one file
 store      a running replica's files, and whether they are complete
+needs      what the files ask of a state machine
 lookup     joins them with the log, and checks the gaps
 copying    copies batches from the log before it is released
 merging    rewrites files that are small, half dead or damaged

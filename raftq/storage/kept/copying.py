@@ -2,6 +2,7 @@
 
 Repair and packing may move entries between two steps, so a copy remembers only offsets and indexes.
 It takes the batches from entries that the chain has verified, and reads no entry without one.
+The entry after a hole has no chain value to start from, so checksums and the index vouch for its batches.
 """
 
 from bisect import bisect_left
@@ -9,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Final
 
 from raftq import batch
-from raftq.errors import Corrupted
+from raftq.errors import Corrupted, RaftqError
 from raftq.ids import Index, Offset
 from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.storage.damage import Damage
@@ -17,7 +18,7 @@ from raftq.storage.kept.format import Key
 from raftq.storage.kept.store import KeptStore
 from raftq.storage.kept.writer import STEP_BYTES
 from raftq.storage.patches import Patches
-from raftq.storage.reading import LogFiles, StoredBatch, published_at
+from raftq.storage.reading import LogFiles, StoredBatch, check_batch, published_at
 from raftq.storage.replay import LogContents
 
 _STEP_ENTRIES: Final = 64
@@ -82,7 +83,7 @@ class Copier:
         is_lossless &= not self._holes_in(after, through)
         with store.writing() as writer:
             try:
-                for entries, has_all in self._read(after, is_wanted):
+                for entries, has_all in self._read(after, is_wanted, live):
                     is_lossless &= has_all
                     for key, found in live_batches(entries, live).items():
                         yield from writer.add(key, found)
@@ -150,7 +151,9 @@ class Copier:
             start = last[1]
             yield first[2], last[2]
 
-    def _read(self, after: Index, is_wanted: bytearray) -> Iterator[tuple[list[Entry], bool]]:
+    def _read(
+        self, after: Index, is_wanted: bytearray, live: dict[Key, Live]
+    ) -> Iterator[tuple[list[Entry], bool]]:
         """The marked entries, a step at a time, and whether none was lost. Raises: Corrupted."""
         at, stored = is_wanted.find(1), self._contents.entries
         while at >= 0:
@@ -158,19 +161,30 @@ class Copier:
             while at >= 0 and room > 0 and left > 0:
                 count = (is_wanted[at : at + left] + b"\0").find(0)
                 first, stop = Index(after + 1 + at), Index(after + 1 + at + count)
-                # The entry after a hole cannot be verified.
-                is_lost = stored.is_lost(Index(first - 1))
-                locations = [] if is_lost else self._files.locations(first, stop, room)
+                locations = self._files.locations(first, stop, room)
                 try:
-                    found += self._files.entries(first, locations)
+                    read = self._files.entries(first, locations)
                 except Corrupted as error:
                     self._damage.suspect(first, stop, str(error))
                     raise
-                has_all &= bool(locations)
+                follows_hole = stored.is_lost(Index(first - 1))
+                found += read[1:] if follows_hole and not self._is_intact(read[:1], live) else read
+                has_all &= bool(locations) and not follows_hole
                 room -= sum([each.length for each in locations])
                 left -= len(locations) + 1
                 at = is_wanted.find(1, at + max(len(locations), 1))
             yield found, has_all
+
+    def _is_intact(self, entries: list[Entry], live: dict[Key, Live]) -> bool:
+        try:
+            for key, batches in live_batches(entries, live).items():
+                for start, count, index, _, data in batches:
+                    check_batch(data, start, count)
+                    if self._at(key, start) != (start, start + count, index):
+                        return False
+        except RaftqError:
+            return False
+        return True
 
 
 def live_batches(entries: list[Entry], live: dict[Key, Live]) -> dict[Key, list[StoredBatch]]:
