@@ -166,5 +166,8 @@ CLEANUP: Final = Rule(5, "cleaning up after deleted queues")
 REGISTRY_NAMES: Final = Rule(5, "listing federated queues by name")
 """A node can ask for a page of the registry in the order of names."""
 
+FAILURE_COUNTS: Final = Rule(5, "failure counts in deliveries", is_plural=True)
+"""A receive can ask how often each of its messages has failed."""
+
 TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
 """Two nodes whose link is cut connect through a third."""

@@ -91,6 +91,7 @@ class Source:
         "batch",
         "delivery",
         "delivery_count",
+        "failures",
         "log_time",
         "partition",
         "settler",
@@ -122,6 +123,7 @@ class Source:
         self.log_time = stored.log_time
         self.delivery = delivery
         self.delivery_count = delivery_count
+        self.failures = delivery_count and delivery_count - 1
         self.start = start
         self.stop = stop
         self.suspicion = 0
@@ -192,6 +194,14 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
     def delivery_count(self) -> int:
         """Deliveries so far, including this one and prefetches; 0 for a message from a reader."""
         return self.source.delivery_count
+
+    @property
+    def failures(self) -> int:
+        """Earlier deliveries that count against the queue's `delivery_limit`. A redrive resets it.
+
+        Below feature level 5 it is `delivery_count - 1`, which is never too low.
+        """
+        return self.source.failures
 
     @property
     def duplicate(self) -> bool:
@@ -293,7 +303,7 @@ def sources_of(
             raise ProtocolError("a batch of another queue was delivered")
         batch = _opened(data, header)
         stored.setdefault(each.partition, []).append((each, header.count, batch))
-    for partition, delivery, _, ranges, suspicions in reply.deliveries:
+    for partition, delivery, _, ranges, suspicions, failures in reply.deliveries:
         batches = stored.get(partition, [])
         bases = [each.base_offset for each, _, _ in batches]
         for number, (start, stop, delivery_count) in enumerate(ranges):
@@ -312,6 +322,8 @@ def sources_of(
                             target, settler, batch, each, delivery, delivery_count, position, until
                         )
                         source.suspicion = suspicions[number] if suspicions else 0
+                        if failures:
+                            source.failures = failures[number]
                         yield source
                     position = until
             if position != stop:

@@ -88,6 +88,8 @@ class Delivery(NamedTuple):
     ranges: Sequence[Range]
     suspicions: tuple[int, ...] = ()
     """`suspects.suspicion` of each range of a prefetched delivery; empty means all 0."""
+    failures: tuple[int, ...] = ()
+    """Those of each range; empty if every earlier delivery has failed."""
 
 
 class Attached(NamedTuple):

@@ -535,6 +535,7 @@ class ClientConnection(BufferedProtocol):
             features=(
                 handshake.FORWARDED_REPLIES,
                 handshake.PREFETCH,
+                handshake.FAILURES,
                 handshake.CREDIT,
                 handshake.PROGRESS,
             ),

@@ -46,6 +46,9 @@ ALERTS: Final = "alerts"
 PREFETCH: Final = "prefetch"
 """The feature of nodes that accept the prefetch flag of a RECEIVE."""
 
+FAILURES: Final = "failures"
+"""The feature of nodes that accept the failures flag of a RECEIVE."""
+
 CREDIT: Final = "credit"
 """The feature of nodes that serve waiting receives before watches, and pass notifications on."""
 

@@ -9,11 +9,12 @@ not copied: encoders return a list of vectors, and decoders return slices.
                | repeated u32 | repeated x { position u32 | offset u64 }
     RECEIVE    group u32 | session u64 | attachment u32 | number u64 | wanted u64 | queue u32
                | max_messages u32 | max_bytes u32 | visibility i64 | wait i64
-               | flags u8 (1 notify only, 2 existing, 4 prefetch, 8 placement) | subscription_length u8
+               | flags u8 (1 notify only, 2 existing, 4 prefetch, 8 placement, 16 failures) | subscription_length u8
                | partitions u16 | subscription, UTF-8 | partitions x u32 | placement u32, with flag 8 only
     DELIVERED  deliveries u32 | batches u32
                | deliveries x { partition u32 | delivery u64 | deadline i64 | ranges u32
-                                | ranges x { start u64 | stop u64 | delivery_count u32 } }
+                                | ranges x { start u64 | stop u64 | delivery_count u32 }
+                                | ranges x failures u32, if the top bit of `ranges` is set }
                  (for a prefetch, the top two bits of delivery_count are the suspicion)
                | batches x { partition u32 | base_offset u64 | log_time i64 | length u32 }
                | the batches
@@ -66,6 +67,9 @@ _NOTIFY_ONLY: Final = 1
 _EXISTING: Final = 2
 _PREFETCH: Final = 4
 _PLACEMENT: Final = 8
+_FAILURES: Final = 16
+_RECEIVE_FLAGS: Final = _NOTIFY_ONLY | _EXISTING | _PREFETCH | _PLACEMENT | _FAILURES
+_HAS_FAILURES: Final = 1 << 31
 _SUSPICION_SHIFT: Final = 30
 _COUNT_MAX: Final = (1 << _SUSPICION_SHIFT) - 1
 _COUNTS: Final = 1
@@ -143,6 +147,8 @@ class Receive(NamedTuple):
     """If the delivery expires or the client vanishes, only messages named by a START have failed."""
     placement: int = 0
     """The queue's `placement`, as the client knows it. A request with an outdated one gets Moved."""
+    failures: bool = False
+    """The reply may have `Delivery.failures`."""
 
 
 class Range(NamedTuple):
@@ -162,6 +168,8 @@ class Delivery(NamedTuple):
     ranges: tuple[Range, ...]
     suspicions: tuple[int, ...] = ()
     """One for each range; empty means all 0."""
+    failures: tuple[int, ...] = ()
+    """One for each range; empty means that every earlier delivery counts as one."""
 
 
 class Item(NamedTuple):
@@ -186,7 +194,7 @@ class Delivered(NamedTuple):
         """The delivered ranges, as items for a SETTLE."""
         return [
             Item(partition, delivery, start, stop)
-            for partition, delivery, _, ranges, _ in self.deliveries
+            for partition, delivery, _, ranges, _, _ in self.deliveries
             for start, stop, _ in ranges
         ]
 
@@ -294,7 +302,7 @@ def encode_receive(request: Receive) -> list[Buffer]:
         request.queue, request.max_messages, request.max_bytes, request.visibility_us,
         request.wait_us,
         request.notify_only * _NOTIFY_ONLY | request.existing * _EXISTING | request.prefetch * _PREFETCH
-        | (_PLACEMENT if request.placement else 0),
+        | (_PLACEMENT if request.placement else 0) | request.failures * _FAILURES,
         len(subscription), len(partitions),
     )  # fmt: skip
     numbers = (*partitions, request.placement) if request.placement else partitions
@@ -312,7 +320,7 @@ def decode_receive(body: memoryview) -> Receive:
     end = begin + 4 * count
     if len(body) != (end + 4 if flags & _PLACEMENT else end) or count > MAX_PARTITIONS:
         raise ProtocolError(f"a RECEIVE of {len(body)} bytes does not add up")
-    if flags & ~(_NOTIFY_ONLY | _EXISTING | _PREFETCH | _PLACEMENT) or visibility < 0 or wait < 0:
+    if flags & ~_RECEIVE_FLAGS or visibility < 0 or wait < 0:
         raise ProtocolError("a RECEIVE has unknown flags or a negative time")
     placement = 0
     if flags & _PLACEMENT and not (placement := _COUNT.unpack_from(body, end)[0]):
@@ -321,20 +329,23 @@ def decode_receive(body: memoryview) -> Receive:
         group, session, attachment, number, wanted, queue,
         read_text(body[_RECEIVE.size : begin], MAX_QUEUE_NAME), max_messages, max_bytes, visibility,
         wait, bool(flags & _NOTIFY_ONLY), Struct(f"<{count}I").unpack_from(body, begin),
-        bool(flags & _EXISTING), bool(flags & _PREFETCH), placement,
+        bool(flags & _EXISTING), bool(flags & _PREFETCH), placement, bool(flags & _FAILURES),
     )  # fmt: skip
 
 
-def encode_delivered(reply: Delivered) -> list[Buffer]:
+def encode_delivered(reply: Delivered, *, with_failures: bool = True) -> list[Buffer]:
     parts = [_DELIVERED.pack(len(reply.deliveries), len(reply.batches))]
-    for partition, delivery, deadline, ranges, suspicions in reply.deliveries:
-        parts.append(_DELIVERY.pack(partition, delivery, deadline, len(ranges)))
+    for partition, delivery, deadline, ranges, suspicions, failures in reply.deliveries:
+        flag = _HAS_FAILURES if failures and with_failures else 0
+        parts.append(_DELIVERY.pack(partition, delivery, deadline, len(ranges) | flag))
         parts += [
             _RANGE.pack(start, stop, count & _COUNT_MAX | suspicion << _SUSPICION_SHIFT)
             for (start, stop, count), suspicion in zip(
                 ranges, suspicions or repeat(0), strict=False
             )
         ]
+        if flag:
+            parts += map(_COUNT.pack, failures)
     return with_batches(parts, reply.batches)
 
 
@@ -351,8 +362,12 @@ def decode_delivered(body: memoryview) -> Delivered:
             raise ProtocolError("a DELIVERED is cut short")
         partition, delivery, deadline, ranges = _DELIVERY.unpack_from(body, position)
         position += _DELIVERY.size
+        failure_bytes = 0
+        if ranges > _HAS_FAILURES:
+            ranges -= _HAS_FAILURES
+            failure_bytes = ranges * _COUNT.size
         end = position + ranges * _RANGE.size
-        if end > len(body):
+        if end + failure_bytes > len(body):
             raise ProtocolError(f"a delivery claims {ranges} ranges in {len(body)} bytes")
         held = tuple(map(tuple.__new__, repeat(Range), _RANGE.iter_unpack(body[position:end])))
         has_suspect = False
@@ -364,8 +379,9 @@ def decode_delivered(body: memoryview) -> Delivered:
         if has_suspect:
             suspicions = tuple(each.delivery_count >> _SUSPICION_SHIFT for each in held)
             held = tuple(Range(start, stop, field & _COUNT_MAX) for start, stop, field in held)
-        deliveries.append(Delivery(partition, delivery, deadline, held, suspicions))
-        position = end
+        failures = Struct(f"<{ranges}I").unpack_from(body, end) if failure_bytes else ()
+        deliveries.append(Delivery(partition, delivery, deadline, held, suspicions, failures))
+        position = end + failure_bytes
     return Delivered(tuple(deliveries), decode_rows(body, position, batches))
 
 

@@ -44,6 +44,7 @@ class MessageCopy(NamedTuple):
     partition: Partition
     delivery: int
     delivery_count: int
+    failures: int
     cluster: str | None
     """In a federation."""
 
@@ -53,7 +54,8 @@ class MessageCopy(NamedTuple):
         return cls(
             message.body, message.offset, message.key, message.headers,
             source.time_us(message.offset), source.target, source.partition,
-            source.delivery, source.delivery_count, getattr(message, "cluster", None),
+            source.delivery, source.delivery_count, source.failures,
+            getattr(message, "cluster", None),
         )  # fmt: skip
 
 

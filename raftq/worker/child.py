@@ -61,6 +61,7 @@ class _CopiedSource(Source):
         self.partition = copy.partition
         self.delivery = copy.delivery
         self.delivery_count = copy.delivery_count
+        self.failures = copy.failures
         self.start = self.base_offset = copy.offset
         self.stop = Offset(copy.offset + 1)
         self.suspicion = 0

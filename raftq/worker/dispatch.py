@@ -312,4 +312,4 @@ class JobDispatcher:
         if first is None:
             first = 0.0 if consumer.info.config.get("backoff_us") else DEFAULT_BACKOFF
         backoff = Backoff(first=first, limit=self._policy.max_backoff)
-        return backoff.pause(message.delivery_count - 1) * self._policy.uniform(0.5, 1)
+        return backoff.pause(message.failures) * self._policy.uniform(0.5, 1)

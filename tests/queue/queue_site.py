@@ -121,13 +121,16 @@ class Site:
 
     def _delivery(self, found):
         suspicions = found.suspicions or [0] * len(found.ranges)
-        ranges = [(*each, more) for each, more in zip(found.ranges, suspicions, strict=True)]
+        failures = found.failures or [each.delivery_count - 1 for each in found.ranges]
+        rows = zip(found.ranges, suspicions, failures, strict=True)
+        ranges = [(*each, *more) for each, *more in rows]
         return found._replace(
             delivery=self._numbers[found.delivery],
             queue=self.queues.index(found.queue),
             deadline=self.time(found.deadline),
             ranges=_joined(ranges),
             suspicions=(),
+            failures=(),
         )
 
     def receive(self, client, number, queue, subscription, messages, **options):

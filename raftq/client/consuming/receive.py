@@ -492,6 +492,7 @@ class Receiver(Generic[AnyMessage]):
                 group, header.session, header.attachment, header.number, header.wanted, self._info.id,
                 self._subscription, wanted, max_bytes, visibility_us, 0,
                 existing=existing, prefetch=prefetch, placement=placement, partitions=self._relayed,
+                failures=True,
             )  # fmt: skip
 
         deadline.before_retry = (

@@ -54,7 +54,7 @@ from raftq.wire import operations as ops
 from raftq.wire import requests
 from raftq.wire.errors import Moved, NotLeader, WireError
 from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.handshake import PREFETCH
+from raftq.wire.handshake import FAILURES, PREFETCH
 from raftq.wire.requests import Delivered, Item, Settle
 
 Result = TypeVar("Result")
@@ -150,8 +150,11 @@ class GroupSession:
             nonlocal session
             session = header.session
             request = wanted(header)
-            if self._connection is None or PREFETCH not in self._connection.features:
+            features = () if self._connection is None else self._connection.features
+            if PREFETCH not in features:
                 request = request._replace(prefetch=False)
+            if FAILURES not in features:
+                request = request._replace(failures=False)
             if header.number not in self._in_transit:
                 micros = request.visibility_us or visibility_us
                 self._in_transit[header.number] = InTransit(

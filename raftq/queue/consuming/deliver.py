@@ -35,6 +35,7 @@ from raftq.queue.state.suspects import suspicion
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import Span
 
+_DELIVERY_COUNT: Final = itemgetter(2)
 _RANGE_FIELDS: Final = itemgetter(0, 1, 2)
 _SCATTERED_MESSAGES_MIN: Final = 32
 
@@ -327,7 +328,12 @@ def _as_delivery(
         return Delivery(number, *where, Micros(flight.deadline), whole)
     held = subscription.ready_queue.in_delivery_order(flight.held)
     ranges = tuple(map(tuple.__new__, repeat(Range), map(_RANGE_FIELDS, held)))
+    if sum(map(_DELIVERY_COUNT, held)) == len(held):
+        return Delivery(number, *where, Micros(flight.deadline), ranges)
     suspicions: tuple[int, ...] = ()
     if flight.started is not None and any(span.history for span in flight.held):
         suspicions = tuple([suspicion(span, partition.config.delivery_limit) for span in held])
-    return Delivery(number, *where, Micros(flight.deadline), ranges, suspicions)
+    failures: tuple[int, ...] = ()
+    if any(span.failures != span.delivery_count - 1 for span in held):
+        failures = tuple([span.failures for span in held])
+    return Delivery(number, *where, Micros(flight.deadline), ranges, suspicions, failures)

@@ -181,7 +181,7 @@ def cut_out(
 
 def _as_sent(deliveries: tuple[Delivery, ...]) -> tuple[requests.Delivery, ...]:
     return tuple(
-        requests.Delivery(d.partition, d.delivery, d.deadline, _ranges(d), d.suspicions)
+        requests.Delivery(d.partition, d.delivery, d.deadline, _ranges(d), d.suspicions, d.failures)
         for d in deliveries
     )
 

@@ -68,6 +68,10 @@ class ReceiveHandler:
 
     def handle(self, request: Request) -> None:
         receive = requests.decode_receive(request.body)
+        if receive.failures and not levels.FAILURE_COUNTS.at(self._context.host.identity.level):
+            # The request may pass to a node that is too old for the flag.
+            receive = receive._replace(failures=False)
+            request.body = memoryview(*requests.encode_receive(receive))
         group = self._router.leading(self._router.queue_group(receive.group))
         if group is None:
             request.receives = receive
@@ -196,10 +200,11 @@ class ReceiveHandler:
             except RaftqError as damage:
                 request.fail(damage)
                 return
-            request.answer(FrameKind.DELIVERED, *requests.encode_delivered(reply))
+            parts = requests.encode_delivered(reply, with_failures=waiter.receive.failures)
+            request.answer(FrameKind.DELIVERED, *parts)
         if reply is not None and reply.batches:
             self.delivery_ages.observe(max(group.raft.log_time() - reply.batches[0].log_time, 0))
-        for _, queue, partition, subscription, _, ranges, _ in deliveries:
+        for _, queue, partition, subscription, _, ranges, _, _ in deliveries:
             messages = sum([stop - start for start, stop, _ in ranges])
             self._stats.counts.delivered(queue, partition, subscription, messages)
 

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, RaftqError
 from raftq.ids import Partition
 from raftq.queue import commands
@@ -58,7 +59,12 @@ class GuestOperations:
         )
         hosted = [each.number for each in machine.partitions_of(queue) if each.number in asked]
         missing = hosted if self._upkeep.needs(group, queue, name) else []
-        delivered = requests.encode_delivered(stored(group, held, self._recent)) if held else []
+        delivered = []
+        if held:
+            delivered = requests.encode_delivered(
+                stored(group, held, self._recent),
+                with_failures=levels.FAILURE_COUNTS.at(call.context.host.identity.level),
+            )
         return {
             "hosted": hosted,
             "ready": [each for each in machine.ready_in(queue, name) if each in asked],

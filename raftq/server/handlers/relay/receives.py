@@ -144,7 +144,8 @@ class RelayedReceives:
             return _held(surveys)
 
         if (held := await self._relay.retry(attempt)) is not None:
-            request.answer(FrameKind.DELIVERED, *requests.encode_delivered(held))
+            parts = requests.encode_delivered(held, with_failures=receive.failures)
+            request.answer(FrameKind.DELIVERED, *parts)
         else:
             self._route(group, request, receive, self._relay.queue(receive.queue))
 
@@ -173,7 +174,7 @@ class RelayedReceives:
             group, receive, caller, self._wanted(group, receive, queue)
         )
         if (held := _held(surveys)) is not None:
-            return b"".join(requests.encode_delivered(held))
+            return b"".join(requests.encode_delivered(held, with_failures=receive.failures))
         key = (group.group, queue.queue)
         is_patient = problem is not None and now >= self._incomplete_until.get(key, 0)
         if problem is None:
