@@ -1,8 +1,11 @@
 """Releases pass old messages, which survive restarts, damage and the replacement of a replica."""
 
-import pytest
-from server_world import SECOND, World
+from dataclasses import replace
 
+import pytest
+from server_world import NAMES, SECOND, World, read_bodies
+
+from raftq.errors import StorageFull
 from raftq.host.tuning import Tuning
 from raftq.storage.sizes import Sizes
 
@@ -136,3 +139,95 @@ def test_a_restart_does_not_forget_damage(world):
     world.start(name)
     world.run(5)
     assert "no reachable replica has offset 3" in world.group(name, 1).repair.health
+
+
+def test_a_single_node_outlasts_a_transient_read_error():
+    with World("n1", groups=1, tuning=TUNING) as world:
+        world.carry_out(age)
+        world.run(5)
+        machine, log = world.machines["n1"], world.group("n1", 1).log
+        machine.disk.unreadable.add(".kept")
+        machine.process.call(list, log.scrub())
+        world.run(3)
+        assert not log.kept.is_complete
+        machine.disk.unreadable.clear()
+        world.carry_out(check_all_is_there)
+
+
+def test_a_power_loss_at_any_step_of_a_copy_loses_nothing():
+    with World("n1", groups=1, tuning=TUNING) as world:
+        machine, steps, sent = world.machines["n1"], [], []
+        machine.disk.on_operation = lambda _, kind, path: (
+            ("kept" in path or "horizon" in path) and steps.append(kind)
+        )
+        events = world.connect(world.leader(1)).create("events", retain="log")
+        for count in range(1, 30):
+            wire = world.connect(world.leader(1))
+            assert not world.group("n1", 1).log.damage
+            stored = read_bodies(wire.read(events))
+            assert stored in (sent, sent[:-1])
+            sent = stored
+            steps.clear()
+            while len(steps) < count:
+                sent.append(b"%d" % len(sent))
+                reply, pause = wire.ask_publish(events, sent[-1:]), world.loop.time() + 0.02
+                while len(steps) < count and (not reply or world.loop.time() < pause):
+                    world.run(0.0002)
+            world.nodes.pop("n1")
+            machine.power_loss()
+            world.start()
+        assert world.group("n1", 1).log.compaction.base.index > 100
+
+
+def test_a_copy_over_a_hole_takes_every_intact_batch():
+    with World("n1", groups=1) as world:
+        wire = world.connect(world.leader(1))
+        events = wire.create("events", retain="log")
+        for event in EVENTS[:6]:
+            wire.publish(events, [event])
+        world.run(1)
+        machine, log = world.machines["n1"], world.group("n1", 1).log
+        [path] = [each for each in machine.disk.paths() if EVENTS[2] in machine.disk.contents(each)]
+        machine.disk.flip_bit(path, machine.disk.contents(path).index(EVENTS[2]))
+        machine.process.call(list, log.scrub())
+        key = (events["id"], 0, 0)
+        copy = log.copier.copy(log.last_index, [key], lambda _, *offsets: [offsets])
+        while machine.process.call(next, copy, None) is not None:
+            world.run(0.01)
+        assert log.kept.files.gaps(key, 0, 6) == ([(2, 3)], 6)
+        assert log.kept.complete_through == 0
+
+
+@pytest.mark.parametrize("names", [NAMES[:1], NAMES])
+def test_a_disk_that_is_full_of_kept_messages_frees_them_once_they_are_settled(names):
+    sizes = replace(TUNING.sizes, reserve_bytes=256 * 1024, pressed_bytes=512 * 1024)
+
+    async def fill(client):
+        await client.create_queue("jobs", compression="none")
+        await client.send("jobs", b"old")
+        await client.nack(await client.receive("jobs", wait=5), reject=True)
+        for _ in range(150):
+            await client.send("jobs", bytes(8_000))
+
+    async def drain(client):
+        with pytest.raises(StorageFull):
+            await client.send("jobs", b"refused")
+        await client.ack(await client.receive("jobs", max_messages=150))
+
+    async def check(client):
+        await client.send("jobs", b"accepted")
+        assert [each.body for each in await client.dead_letters("jobs")] == [b"old"]
+
+    with World(*names, groups=1, tuning=replace(TUNING, sizes=sizes)) as world:
+        world.carry_out(fill)
+        world.run(5)
+        stores = [world.group(name, 1).log.kept for name in names]
+        assert all(store.stored_bytes > 600_000 for store in stores)
+        for name in names:
+            disk = world.machines[name].disk
+            disk.capacity_bytes = disk.used_bytes + 100_000
+        world.run(3)
+        world.carry_out(drain)
+        world.until(lambda: all(store.stored_bytes < 300_000 for store in stores), 30)
+        world.run(2)
+        world.carry_out(check)

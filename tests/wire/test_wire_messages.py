@@ -84,6 +84,22 @@ def test_repair_messages_there_and_back(name):
     assert message[:4] == REPAIRS[name][:4]
 
 
+def test_kept_batches_there_and_back_but_never_damaged():
+    def decode(data):
+        return repair_messages.decode_repair(memoryview(data))[1]
+
+    request = repair_messages.BatchesRequest(1, 2, 3, 4, 5, 6, ((7, 9), (20, 21)))
+    response = repair_messages.BatchesResponse(2, 1, 3, 4, 5, 6, 21, ((7, 2, 40, 77, b"ab"),), True)
+    for message in request, response:
+        data = joined(repair_messages.encode_repair(9, message))
+        assert decode(data) == message
+        with pytest.raises(ProtocolError):
+            decode(data[:-1])
+    for at in range(len(data) - 42, len(data)):
+        with pytest.raises(ProtocolError):
+            decode(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+
+
 def test_append_carries_its_entries_uncopied():
     message = MESSAGES["append"]
     vectors = raft_messages.encode(message)
