@@ -26,6 +26,12 @@ with raftq.Client(sys.argv[1], timeout=60) as client:
 """
 
 
+def run_jobs(client, count):
+    for _ in range(count):
+        client.send("jobs", bytes(4_000))
+        client.ack(client.receive("jobs", wait=30))
+
+
 def packs(root, node, index):
     """Whether a patch starts at or before that entry."""
     return any(int(path.name.split("-")[1]) <= index for path in root.glob(f"{node}/*/patch-*.log"))
@@ -44,9 +50,7 @@ def test_packed_entries_go_and_old_messages_stay(tree_of, tmp_path):
             client.nack(client.receive("jobs", wait=30), reject=True)
             for event in events:
                 client.send("events", event.encode())
-                for _ in range(3):
-                    client.send("jobs", bytes(4_000))
-                    client.ack(client.receive("jobs", wait=30))
+                run_jobs(client, 3)
         for name in nodes.names:
             wait_for("packing", lambda name=name: packs(tmp_path, name, 200))
         with under_load(nodes.url) as progress:
@@ -54,7 +58,10 @@ def test_packed_entries_go_and_old_messages_stay(tree_of, tmp_path):
                 assert not any(tmp_path.glob("*/*/kept"))
                 restart(nodes, name, CURRENT)
                 progress()
-            # The newest may stay: releasing one alone is not worth a copy.
+            wait_for("a copy on each node", lambda: len([*tmp_path.glob("*/*/kept")]) == 3)
+            # Merged patches are deleted only when the release has passed their end.
+            with raftq.Client(nodes.url, timeout=90) as client:
+                run_jobs(client, 150)
             wait_for("the patches to go", lambda: not packs(tmp_path, "*", 400))
             progress()
         assert all(any((tmp_path / name).glob("*/*.kept")) for name in nodes.names)
