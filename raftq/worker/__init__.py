@@ -5,6 +5,7 @@
                (`raftq.client.consuming.scheduler` decides what starts)
     handlers   on the application's threads or event loop: calls the function
     hooks      middleware, `on_start` and `on_stop`
+    jobs       options for single jobs, and reports of those that were killed
     loading    imports a handler or a hook by name
     flags      parses the text of command-line flags
     logs       escapes the text of exceptions

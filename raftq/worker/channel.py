@@ -64,6 +64,7 @@ class RunHandler(NamedTuple):
 
     job: int
     message: MessageCopy
+    name: str = ""
 
 
 class Started(NamedTuple):

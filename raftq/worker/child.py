@@ -37,6 +37,7 @@ from raftq.worker.dispatch import Job, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
+from raftq.worker.jobs import JobOptions
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr
 from raftq.worker.watchdog import STOP_SIGNALS, kill_session
@@ -148,11 +149,11 @@ class _Server:
         self._worker.send(channel.HandlerLoaded())
         async for item in self._worker:
             match item:
-                case channel.RunHandler(number, copy):
+                case channel.RunHandler(number, copy, name):
                     self._running[number] = self._message(number, copy)
                     self._worker.send(channel.Started(number))
                     # uvloop writes at the end of this iteration, and the handler may crash at once.
-                    asyncio.get_running_loop().call_soon(self._start, number)
+                    asyncio.get_running_loop().call_soon(self._start, number, name)
                 case channel.SettleReply():
                     self._remote.respond(item)
                 case channel.Overdue(number) if number in self._running:
@@ -171,8 +172,10 @@ class _Server:
         source = _CopiedSource(number, copy, self._settler)
         return self._kinds[copy.cluster](copy.body, copy.offset, source)
 
-    def _start(self, number: int) -> None:
-        outcome = self._runner.start(Job(self._running[number], None, _is_unsettled))
+    def _start(self, number: int, name: str) -> None:
+        outcome = self._runner.start(
+            Job(self._running[number], None, _is_unsettled, options=JobOptions(name))
+        )
         outcome.add_done_callback(partial(self._done, number))
 
     def _done(self, number: int, outcome: asyncio.Future[Outcome]) -> None:

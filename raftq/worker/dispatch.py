@@ -16,7 +16,8 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.federation.polled import PolledParts
 from raftq.tasks import cancel_all
-from raftq.worker.logs import log
+from raftq.worker.jobs import JobOptions, SupervisedHandler, options_of, report_lost
+from raftq.worker.logs import escape, log
 from raftq.worker.recurring import ScheduleSender
 from raftq.worker.shutdown import ShutdownDeadline
 
@@ -25,6 +26,8 @@ DEFAULT_BACKOFF: Final = 1.0
 _OPTIONS_SECONDS: Final = 2.0
 """How often the queues' options are read again."""
 
+_NAME_LENGTH_MAX: Final = 200
+
 PolledConsumer = Consumer[Any] | PolledParts
 
 Outcome = str | None
@@ -32,6 +35,19 @@ Outcome = str | None
 
 NOT_STARTED: Final = ""
 """The outcome of a suspect whose handler was not called. It goes back without a failure."""
+
+
+class Killed(str):
+    """The outcome of a handler whose process has ended."""
+
+    __slots__ = ("error",)
+    error: Exception
+
+    @classmethod
+    def by(cls, error: Exception) -> "Killed":
+        outcome = cls(error)
+        outcome.error = error
+        return outcome
 
 
 @dataclass(slots=True)
@@ -54,6 +70,7 @@ class DispatchOptions:
     uniform: Callable[[float, float], float] = random.uniform
     """Draws the jitter of retries. The simulator passes a seeded one."""
     fetches_ahead: bool = True
+    supervised: SupervisedHandler | None = None
 
 
 class Job(NamedTuple):
@@ -66,6 +83,12 @@ class Job(NamedTuple):
     """Commits a suspect's START, and returns whether it may run. From then on a crash counts against
     it, so a runner that is isolated calls this only once it has a process for it.
     """
+    options: JobOptions = JobOptions()
+
+    @property
+    def label(self) -> str:
+        """What the log calls it. The name may come from the message."""
+        return f"{escape(self.options.name[:_NAME_LENGTH_MAX])} {self.message!r}".lstrip()
 
     @property
     def overdue_reason(self) -> str:
@@ -230,7 +253,9 @@ class JobDispatcher:
     def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
         seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND_US
         confirm = partial(self._confirm, consumer, message) if message.source.suspicion else None
-        job = Job(message, seconds or None, consumer.is_unsettled, confirm)
+        options = options_of(self._policy.supervised, message)
+        time_limit = options.time_limit or seconds or None
+        job = Job(message, time_limit, consumer.is_unsettled, confirm, options)
         outcome = None if confirm and not self._runner.is_isolated else self._runner.start(job)
         self._running.add(self._loop.create_task(self._handle(consumer, job, outcome)))
 
@@ -242,7 +267,10 @@ class JobDispatcher:
             if outcome is None and await self._confirm(consumer, message):
                 outcome = self._runner.start(job)
             reason = await self._counted(consumer, job, outcome) if outcome else NOT_STARTED
-            await self._settle(consumer, message, reason)
+            if isinstance(reason, Killed):
+                await self._settle_lost(consumer, job, reason.error)
+            else:
+                await self._settle(consumer, job, reason)
             if job.confirm and outcome and not self._runner.is_isolated:
                 await consumer.finish_suspect(message)
         except Exception as error:
@@ -269,7 +297,7 @@ class JobDispatcher:
         except asyncio.CancelledError:
             outcome.cancel()
             self._stats.abandoned += 1
-            log.warning("abandoned the handler of %r; the message will be redelivered", job.message)
+            log.warning("abandoned the handler of %s; the message will be redelivered", job.label)
             raise
         if reason is None:
             self._stats.succeeded += 1
@@ -280,18 +308,22 @@ class JobDispatcher:
     async def _fail_stuck(self, consumer: PolledConsumer, job: Job) -> None:
         self._stats.failed += 1
         log.error(
-            "the handler failed on %r: %s. It is still running; only a worker with processes "
+            "the handler failed on %s: %s. It is still running; only a worker with processes "
             "can kill it",
-            job.message,
+            job.label,
             job.overdue_reason,
         )
         self._scheduler.overdue(job.message)
         self._schedule_soon()
-        await self._settle(consumer, job.message, job.overdue_reason)
+        await self._settle_lost(consumer, job, TimeoutError(job.overdue_reason))
 
-    async def _settle(
-        self, consumer: PolledConsumer, message: BaseMessage, reason: Outcome
-    ) -> None:
+    async def _settle_lost(self, consumer: PolledConsumer, job: Job, error: Exception) -> None:
+        if self._policy.supervised is not None:
+            await report_lost(self._policy.supervised, job.message, error)
+        await self._settle(consumer, job, str(error))
+
+    async def _settle(self, consumer: PolledConsumer, job: Job, reason: Outcome) -> None:
+        message = job.message
         if not consumer.is_unsettled(message):
             return
         if reason == NOT_STARTED:
@@ -302,14 +334,16 @@ class JobDispatcher:
             if reason is None:
                 await consumer.settle_ack([message])
             else:
-                delay = self._delay(consumer, message)
+                is_last = job.options.is_last_attempt
+                delay = 0.0 if is_last else self._delay(consumer, job)
                 await consumer.settle_nack(
-                    [message], delay=delay, reason=reason, count=True, reject=False
+                    [message], delay=delay, reason=reason, count=True, reject=is_last
                 )
 
-    def _delay(self, consumer: PolledConsumer, message: BaseMessage) -> float:
-        first = self._policy.backoff
+    def _delay(self, consumer: PolledConsumer, job: Job) -> float:
+        message, own = job.message, job.options.backoff
+        first = self._policy.backoff if own is None else own
         if first is None:
             first = 0.0 if consumer.info.config.get("backoff_us") else DEFAULT_BACKOFF
-        backoff = Backoff(first=first, limit=self._policy.max_backoff)
+        backoff = Backoff(first=first, limit=max(self._policy.max_backoff, own or 0))
         return backoff.pause(message.failures) * self._policy.uniform(0.5, 1)

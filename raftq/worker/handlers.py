@@ -240,7 +240,7 @@ class HandlerRunner:
         self._end_fork(None, error, None)
         if error is None:
             return None
-        log.error("the handler failed on %r", job.message, exc_info=error)
+        log.error("the handler failed on %s", job.label, exc_info=error)
         return describe(error)
 
 

@@ -23,8 +23,9 @@ from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
-from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
+from raftq.worker.dispatch import NOT_STARTED, Job, Killed, Outcome
 from raftq.worker.handlers import CANCEL_SECONDS
+from raftq.worker.jobs import ProcessDied
 from raftq.worker.logs import escape, log
 from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import ProcessWatchdog
@@ -226,7 +227,8 @@ class ProcessPool:
     def _send(self, child: _Child, number: int) -> None:
         call = child.calls[number]
         call.started_ns = time.time_ns()
-        child.process.send(channel.RunHandler(number, channel.MessageCopy.of(call.job.message)))
+        copy = channel.MessageCopy.of(call.job.message)
+        child.process.send(channel.RunHandler(number, copy, call.job.options.name))
         if call.job.time_limit is not None:
             call.timer = self._loop.call_later(call.job.time_limit, self._overdue, child, number)
 
@@ -349,26 +351,26 @@ class ProcessPool:
                 continue
             is_only = started == [call]
             if call.is_overdue and (is_clear or is_only):
-                self._blame(call, "TimeoutError", call.job.overdue_reason)
+                self._blame(call, TimeoutError(call.job.overdue_reason))
             elif (is_only and not child.is_killed) or not call.job.is_unsettled(message):
-                self._blame(call, "ProcessDied", f"the handler's process {ending}")
+                self._blame(call, ProcessDied(f"the handler's process {ending}"))
             else:
-                log.warning("the handler of %r was interrupted, and will run again", message)
+                log.warning("the handler of %s was interrupted, and will run again", call.job.label)
                 call.is_alone |= call.was_interrupted or (call.may_have_started and not is_clear)
                 call.may_have_started = True
                 call.was_interrupted, call.is_overdue = True, False
                 reruns.append(call)
         self._waiting[:0] = reruns
 
-    def _blame(self, call: _Call, error_type: str, reason: str) -> None:
+    def _blame(self, call: _Call, error: Exception) -> None:
         message = call.job.message
-        log.error("the handler failed on %r: %s", message, reason)
+        log.error("the handler failed on %s: %s", call.job.label, error)
         self._culprits[_identity(message)] = None
         if len(self._culprits) > _CULPRITS_MAX:
             del self._culprits[next(iter(self._culprits))]
         copy = channel.MessageCopy.of(message)._replace(body=b"")
-        self._lost.append(channel.Lost(copy, call.started_ns, error_type, reason))
-        call.outcome.set_result(reason)
+        self._lost.append(channel.Lost(copy, call.started_ns, type(error).__name__, str(error)))
+        call.outcome.set_result(Killed.by(error))
 
     # --- Restarting processes ----------------------------------------------------------------
 

@@ -40,6 +40,7 @@ from raftq.worker.handlers import (
     run_loop,
 )
 from raftq.worker.hooks import Hook, Hooks, Middleware
+from raftq.worker.jobs import SupervisedHandler
 from raftq.worker.loading import check_handler, is_async
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
@@ -153,6 +154,7 @@ class Worker:
             _seconds(max_backoff, "max_backoff"),
             _seconds(max_handling_time or 0, "max_handling_time") or None,
             fetches_ahead=prefetch != 0,
+            supervised=handler if isinstance(handler, SupervisedHandler) else None,
         )
         self._deadline = ShutdownDeadline(_seconds(shutdown_timeout, "shutdown_timeout"))
         self._url = url

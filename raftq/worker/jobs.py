@@ -1,0 +1,71 @@
+"""Lets a handler that runs many kinds of jobs give each its own options, and learn of lost ones."""
+
+import asyncio
+from abc import ABC, abstractmethod
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftq.client.message import BaseMessage
+from raftq.env.threads import run_on_thread
+from raftq.worker.logs import log
+
+_REPORT_SECONDS: Final = 10.0
+
+
+class ProcessDied(Exception):
+    """The process ended while it was running the job."""
+
+
+class JobOptions(NamedTuple):
+    """Replaces the worker's options for one attempt. Times are seconds; None keeps the worker's."""
+
+    name: str = ""
+    """Shown in the log."""
+    time_limit: float | None = None
+    backoff: float | None = None
+    is_last_attempt: bool = False
+    """A failure makes the message a dead letter."""
+
+
+class SupervisedHandler(ABC):
+    """Both methods run in the worker's own process, and must not settle the message."""
+
+    @abstractmethod
+    def job_options(self, message: BaseMessage) -> JobOptions:
+        """Called on the client's thread before each job, so it must not block."""
+
+    @abstractmethod
+    def job_lost(self, message: BaseMessage, error: Exception) -> None:
+        """The job has failed with `TimeoutError` or `ProcessDied`, and the handler saw neither.
+
+        Called on a new thread before the nack, with `error` as the current exception. Without
+        processes, the handler is still running.
+        """
+
+
+def options_of(handler: SupervisedHandler | None, message: BaseMessage) -> JobOptions:
+    if handler is not None:
+        try:
+            return handler.job_options(message)
+        except Exception:
+            log.exception("cannot read the options of %r, so it gets the worker's", message)
+    return JobOptions()
+
+
+async def report_lost(handler: SupervisedHandler, message: BaseMessage, error: Exception) -> None:
+    """A report that fails or hangs does not keep the job from being retried."""
+    try:
+        async with asyncio.timeout(_REPORT_SECONDS):
+            await run_on_thread(partial(_report, handler, message, error), name="raftq-report")
+    except TimeoutError:
+        log.warning("still reporting the failure of %r; not waiting for that", message)
+
+
+def _report(handler: SupervisedHandler, message: BaseMessage, error: Exception) -> None:
+    try:
+        try:
+            raise error
+        except Exception:
+            handler.job_lost(message, error)
+    except BaseException:
+        log.exception("cannot report the failure of %r", message)
