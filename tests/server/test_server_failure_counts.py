@@ -42,3 +42,17 @@ def test_requeues_are_not_failures_and_a_redrive_resets_them(world, monkeypatch,
 
     world.carry_out(scenario)
     assert seen == ([0, 0, 1, 1, 0] if cluster == "current" else [0, 1, 2, 3, 4])
+
+
+def test_a_lease_has_the_failures_too(world):
+    async def scenario(client):
+        await client.create_queue("leased")
+        await client.send("leased", b"job")
+        for counts in (True, False):
+            [message] = await client.receive("leased", wait=5)
+            await message.nack(count=counts)
+        [lease] = await client.lease("leased", wait=5)
+        assert (lease.message.delivery_count, lease.message.failures) == (3, 1)
+        await client.delete_queue("leased", force=True)
+
+    world.carry_out(scenario)

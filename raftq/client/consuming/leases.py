@@ -112,7 +112,11 @@ class _LeaseReceiver(Receiver[BaseMessage]):
             self._served.add(group)
             lease = leases.read(handle)
             self._rows[lease.partition, lease.delivery] = (handle, first)
-        return wanted.session, requests.decode_delivered(memoryview(reply["delivered"]))
+        deliveries, batches = requests.decode_delivered(memoryview(reply["delivered"]))
+        if failures := reply.get("failures"):
+            pairs = zip(deliveries, failures, strict=True)
+            deliveries = tuple(each._replace(failures=(count,)) for each, count in pairs)
+        return wanted.session, requests.Delivered(deliveries, batches)
 
     def lease_of(self, message: BaseMessage) -> Lease:
         handle, first = self._rows[message.partition, message.source.delivery]

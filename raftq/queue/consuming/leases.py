@@ -67,6 +67,8 @@ class Leased(NamedTuple):
     """The reply to LEASE."""
 
     leases: tuple[Lease, ...]
+    failures: tuple[int, ...] = ()
+    """Those of each lease."""
 
 
 class LeasesSettled(NamedTuple):
@@ -91,15 +93,16 @@ def take(state: State, meta: Meta, command: TakeLeases) -> Result[Leased]:
     )
     if not taken and (full := too_many_in_flight(state, command.queue, command.subscription)):
         return Applied(full, tuple(effects))
-    leases = []
+    leases, failures = [], []
     for delivery, held in taken:
         flight = held.flight
-        offset, _, count, _, history = flight.held[0]
+        offset, _, count, failed, history = flight.held[0]
+        failures.append(failed)
         first = history[0].handed_out_at if history else flight.since
         leases.append(Lease(held.partition.number, delivery, offset, count, flight.deadline, first))
         if not flight.visibility:
             effects += _time_out(state, meta, held, delivery)
-    return Applied(Leased(tuple(leases)), tuple(dict.fromkeys(effects)))
+    return Applied(Leased(tuple(leases), tuple(failures)), tuple(dict.fromkeys(effects)))
 
 
 _Subscriptions = list[tuple[Partition, Subscription]]

@@ -119,10 +119,13 @@ class LeaseOperations:
         delivered = requests.Delivered(
             tuple(deliveries), stored(group, tuple(reads), self._recent).batches
         )
-        return {
+        leased: ops.Leased = {
             "leases": b"".join(rows),
             "delivered": b"".join(requests.encode_delivered(delivered)),
         }
+        if any(each.delivery_count > 1 for each in reply.leases):
+            leased["failures"] = list(reply.failures)
+        return leased
 
     async def _settle_here(self, call: ServerCall, fields: ops.SettleLeases) -> ops.Settled:
         queue, name, machine = fields["queue"], fields["subscription"], call.machine

@@ -92,11 +92,17 @@ class Lease(OfLeases):
     request_id: Word
 
 
-Leased = TypedDict("Leased", {"leases": bytes, "delivered": bytes})
+class Leased(TypedDict):
+    leases: bytes
+    delivered: bytes
+    failures: NotRequired[list[int]]
+
+
 LEASE = Operation("lease", Lease, Leased, "receive", "group leader")
 """`delivered` is the body of a DELIVERED frame with one delivery per message. For each message,
 `leases` has a 42-byte handle (queue u32, partition u32, delivery u64, offset u64, signature) and its
-first delivery time i64. The deliveries belong to no session. Needs feature level 2."""
+first delivery time i64. `failures` says how often each has failed, if any is a redelivery. The
+deliveries belong to no session. Needs feature level 2."""
 
 
 class SettleLeases(OfLeases):
