@@ -167,6 +167,29 @@ def test_dead_letters(client, objects, run):
     assert "1 by delivery_limit" in run("dead", "list", "orders").stdout
 
 
+@pytest.mark.parametrize(
+    ("body", "task"),
+    [
+        (b'{"task":"shop.mail","args":[NaN]}', "shop.mail"),
+        (b' { "task": "caf\\u00e9.mail"}', "caf\xe9.mail"),
+        (b'{"task":"\\u001b[2J"}', None),
+        (b'{"task":"\xff"}', None),
+        (b'{"task":7}', None),
+    ],
+)
+def test_dead_tasks_are_named(client, objects, run, monkeypatch, body, task):
+    stored = client.dead_letters
+
+    async def dead_letters(*args, **options):
+        [letter] = await stored(*args, **options)
+        return [dataclasses.replace(letter, body=body), letter]
+
+    monkeypatch.setattr(client, "dead_letters", dead_letters)
+    assert [each.get("task") for each in objects("dead", "list", "orders")] == [task, None]
+    shown = run("dead", "list", "orders").stdout
+    assert task in shown if task else "task" not in shown
+
+
 def test_what_others_wrote_does_not_command_the_terminal(client, objects, run, monkeypatch):
     reason = "a\nb\x1b[31mred\u202e"
     letter = dataclasses.replace(cli_fakes.LETTER, error=reason)

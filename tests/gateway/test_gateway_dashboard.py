@@ -206,6 +206,13 @@ def test_bad_parameters_get_an_error_page(site):
     assert {return_path({"next": path}) for path in ("//x.invalid", "/ui/\r\n", "")} == {"/ui"}
 
 
+def test_a_dead_task_is_named_beside_its_error(site):
+    site.admin.create_queue("named")
+    site.admin.send("named", b'{"task":"shop.<i>mail","args":[]}')
+    site.admin.receive("named", wait=20)[0].nack(reject=True, reason="killed")
+    assert ">shop.&lt;i&gt;mail</b> killed" in site.visitor.get("/ui/queues/named/dead").text
+
+
 def test_paging_shows_everything_once(site, monkeypatch):
     monkeypatch.setattr(pages, "MESSAGES_PER_PAGE", 2)
     monkeypatch.setattr(pages, "QUEUES_PER_PAGE", 1)

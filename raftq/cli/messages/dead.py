@@ -27,6 +27,7 @@ from raftq.cli.framework.output import (
 )
 from raftq.cli.framework.tables import print_table
 from raftq.client.results import DeadLetter
+from raftq.client.task_names import task_name
 from raftq.parsing import normalize_choice
 
 app = App(help="Inspect, redrive and purge dead letters.")
@@ -57,7 +58,7 @@ def list_dead_letters(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """List dead letters, without their bodies. Nothing is consumed.
+    """List dead letters, without their bodies. Django tasks are named. Nothing is consumed.
 
     ```
     raftq dead list orders
@@ -77,12 +78,12 @@ def list_dead_letters(
     if not letters:
         print_text(f"{name} has no dead letters")
         return
+    rows = [_dead_letter_map(letter, with_body=False) for letter in letters]
+    task = ["task"] if any("task" in row for row in rows) else []
+    fields = ["partition", "offset", *task, "reason", "delivery_count", "error"]
     print_table(
-        ("partition", "offset", "reason", "deliveries", "error"),
-        [
-            (each.partition, each.offset, each.reason, each.delivery_count, each.error)
-            for each in letters
-        ],
+        ["deliveries" if field == "delivery_count" else field for field in fields],
+        [[row.get(field, "") for field in fields] for row in rows],
     )
     reasons = Counter(letter.reason for letter in letters)
     print_text(", ".join(f"{count} by {name}" for name, count in sorted(reasons.items())))
@@ -237,6 +238,8 @@ def _dead_letter_map(letter: DeadLetter, *, with_body: bool) -> dict[str, Any]:
         "timestamp": letter.timestamp,
         **bytes_fields("key", letter.key),
     }
+    if task := task_name(letter.body):
+        shown["task"] = task
     if with_body:
         shown["headers"] = headers_map(letter.headers)
         shown["history"] = [asdict(attempt) for attempt in letter.attempts]

@@ -8,6 +8,7 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from raftq.client.task_names import task_name
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.redaction import redact
@@ -91,6 +92,7 @@ def _templates(prefix: str) -> Environment:
     )
     templates.filters.update(
         preview=preview,
+        task_name=task_name,
         number=_number,
         duration=_duration,
         utc=_utc,

@@ -1,0 +1,18 @@
+"""Finds the name of the task that a message calls, for lists of messages."""
+
+import json
+import re
+from contextlib import suppress
+from typing import Final
+
+_FIRST_FIELD: Final = re.compile(rb'\s*\{\s*"task"\s*:\s*("(?:[^"\\]|\\.)*")')
+_SEARCHED_BYTES: Final = 1_024
+
+
+def task_name(body: bytes) -> str | None:
+    """The field "task", if a JSON object begins with it, as a Django task does."""
+    if found := _FIRST_FIELD.match(body, 0, _SEARCHED_BYTES):
+        with suppress(ValueError):
+            name: str = json.loads(found[1])
+            return name if name and name.isprintable() else None
+    return None
