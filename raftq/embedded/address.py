@@ -10,7 +10,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from raftq.env import Entropy, Network
-from raftq.env.network import Address, is_wildcard, process_slot, reserved_port
+from raftq.env.network import Address, is_wildcard, parse_address, process_slot, reserved_port
 from raftq.errors import InvalidArgument
 
 __all__ = ["Address", "format_address", "free_addresses", "parse_address"]
@@ -31,21 +31,6 @@ _TRIES: Final = 200
 _RECENT_PORTS: Final = 48
 _recent: Final[deque[tuple[int, ExitStack]]] = deque()
 """Ports that are not returned again soon, with the reservations that no caller holds."""
-
-
-def parse_address(text: str) -> Address:
-    """`HOST:PORT`; port 0 stands for any free one.
-
-    Raises: InvalidArgument.
-    """
-    host, colon, port = text.strip().rpartition(":")
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
-        raise InvalidArgument(f"{text!r}: write an IPv6 address in brackets, like [::1]:7400")
-    if not colon or not host or not port.isascii() or not port.isdigit() or int(port) >= 1 << 16:
-        raise InvalidArgument(f"{text!r} is not an address like 127.0.0.1:7400")
-    return Address(host, int(port))
 
 
 def parse_advertised(text: str, option: str, default_port: int = 0) -> Address:

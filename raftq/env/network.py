@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, cast
 import aiohappyeyeballs
 
 from raftq.env import Listener, ProtocolFactory
+from raftq.errors import InvalidArgument
 
 SILENCE_SECONDS = 10
 """How long sent data or keepalive probes may stay unacknowledged before the connection breaks."""
@@ -47,6 +48,21 @@ class Address(NamedTuple):
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def parse_address(text: str) -> Address:
+    """`HOST:PORT`; port 0 stands for any free one.
+
+    Raises: InvalidArgument.
+    """
+    host, colon, port = text.strip().rpartition(":")
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+    elif ":" in host:
+        raise InvalidArgument(f"{text!r}: write an IPv6 address in brackets, like [::1]:7400")
+    if not colon or not host or not port.isascii() or not port.isdigit() or int(port) >= 1 << 16:
+        raise InvalidArgument(f"{text!r} is not an address like 127.0.0.1:7400")
+    return Address(host, int(port))
 
 
 def parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

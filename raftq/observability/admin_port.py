@@ -1,6 +1,6 @@
 """The admin port: health checks and metrics over HTTP/1.x, parsed with h11.
 
-    GET /health/live    200 while the process responds
+    GET /health/live    200 while the process responds, unless it is a stuck worker
     GET /health/ready   200, or 503 with the reasons as JSON
     GET /metrics        the Prometheus text format
 
@@ -124,17 +124,21 @@ def json_answer(status: int, value: object) -> HttpResponse:
     return HttpResponse(status, _JSON, json.dumps(value).encode() + b"\n")
 
 
-def health_pages(reasons: Callable[[], Sequence[str]]) -> dict[str, Page]:
-    """The liveness and readiness pages. The node is ready while `reasons` returns none."""
+def health_pages(
+    reasons: Callable[[], Sequence[str]], not_live: Callable[[], Sequence[str]] = tuple
+) -> dict[str, Page]:
+    """The liveness and readiness pages. The process is ready while `reasons` returns none."""
+
+    def live() -> HttpResponse:
+        if found := list(not_live()):
+            return json_answer(503, {"live": False, "reasons": found})
+        return json_answer(200, {"live": True})
 
     def ready() -> HttpResponse:
         found = list(reasons())
         return json_answer(503 if found else 200, {"ready": not found, "reasons": found})
 
-    return {
-        "/health/live": lambda: json_answer(200, {"live": True}),
-        _READY_PATH: ready,
-    }
+    return {"/health/live": live, _READY_PATH: ready}
 
 
 class AdminPort:

@@ -1,0 +1,75 @@
+"""What a worker is doing, and whether that makes it live and ready.
+
+The client's thread writes, and the admin port's thread reads. A restart cures no outage of the
+cluster, so nothing that an outage can cause fails liveness.
+"""
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
+
+from raftq.errors import RaftqError
+from raftq.observability.histogram import Histogram
+from raftq.worker.shutdown import ShutdownDeadline
+
+OUTCOMES: Final = ("succeeded", "failed", "abandoned")
+
+_CHECK_INTERVAL_SECONDS: Final = 2.0
+_CHECK_SECONDS: Final = 5.0
+_BLOCKED_SECONDS: Final = 30.0
+
+
+class QueueJobs:
+    """The handler calls for one queue."""
+
+    def __init__(self) -> None:
+        self.running = 0
+        self.stuck = 0
+        """Running handlers that have exceeded their time limit and cannot be stopped."""
+        self.ended = dict.fromkeys(OUTCOMES, 0)
+        self.durations = Histogram()
+
+
+class WorkerHealth:
+    """Its reasons are shown without a login, so they quote no errors."""
+
+    def __init__(self, queues: Iterable[str], slots: int, deadline: ShutdownDeadline) -> None:
+        self.queues = defaultdict(QueueJobs, {name: QueueJobs() for name in queues})
+        self.slots = slots
+        self.is_consuming = False
+        self.is_connected = False
+        self._deadline = deadline
+        self._checked_at: float | None = None
+
+    async def watch(self, check_cluster: Callable[[], Awaitable[object]]) -> None:
+        """Runs on the client's thread, and so also shows that its event loop is running."""
+        while True:
+            self._checked_at = time.monotonic()
+            try:
+                async with asyncio.timeout(_CHECK_SECONDS):
+                    await check_cluster()
+            except (RaftqError, TimeoutError):
+                self.is_connected = False
+            else:
+                self.is_connected = True
+            await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
+
+    def not_live(self) -> list[str]:
+        if self._checked_at is not None and time.monotonic() - self._checked_at > _BLOCKED_SECONDS:
+            return ["the thread that receives messages is blocked"]
+        # During an outage, the handlers may be waiting for the cluster.
+        if self.is_connected and sum(each.stuck for each in self.queues.values()) >= self.slots:
+            return ["every handler has exceeded its time limit and cannot be stopped"]
+        return []
+
+    def not_ready(self) -> list[str]:
+        if self._deadline.is_started:
+            return ["the worker is stopping"]
+        reasons = self.not_live()
+        if not self.is_consuming:
+            reasons.append("the worker is starting")
+        if not self.is_connected:
+            reasons.append("the cluster has not responded")
+        return reasons
